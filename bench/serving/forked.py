@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import os
 import runpy
 import sys
-from collections.abc import Callable, Sequence
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
 
+from bench.serving import models
 from kvorum.cli.engine import launcher
+from kvorum.cli.engine.process import ProcessGroup
 from kvorum.cli.engine.server import Server
 from tests.engines.lmcache.server import LmcacheServer
 
@@ -51,21 +55,46 @@ def _run_script(command: Sequence[str]) -> None:
     runpy.run_path(command[0], run_name="__main__")
 
 
+def _serve(prepare: Callable[[], None] | None, request: Mapping[str, object]) -> None:
+    if prepare is not None:
+        prepare()
+    launcher.serve(request["arguments"], request["overrides"])
+
+
+@contextlib.contextmanager
+def saved_model(model: Mapping[str, object]) -> Iterator[Path]:
+    """Yield a temporary directory with a model of `models`."""
+    with tempfile.TemporaryDirectory(prefix="kvorum-serving-") as name:
+        saver = CONTEXT.Process(target=models.save, args=(model, Path(name)))
+        saver.start()
+        saver.join()
+        yield Path(name)
+
+
 class ForkedVllm(Server):
-    """A vLLM server with this process's environment."""
+    """A vLLM server with this process's environment, whose process first calls `prepare`."""
 
     start_s = 600.0
 
-    def __init__(self, arguments: Sequence[str], transfer_config: object) -> None:
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        transfer_config: object,
+        prepare: Callable[[], None] | None = None,
+    ) -> None:
         super().__init__([sys.executable], arguments, {}, kv_transfer_config=transfer_config)
+        self._prepare = prepare
 
     def _spawn(self, log_path: Path) -> _Child:
-        request = self.request
-        return _Child(log_path, launcher.serve, request["arguments"], request["overrides"])
+        return _Child(log_path, _serve, self._prepare, self.request)
 
 
-class ForkedLmcache(LmcacheServer):
-    """`lmcache server` with this process's environment."""
+class ForkedScript(ProcessGroup):
+    """A Python script with this process's environment."""
 
     def _spawn(self, log_path: Path) -> _Child:
         return _Child(log_path, _run_script, [*map(str, self.command)])
+
+
+class ForkedLmcache(LmcacheServer, ForkedScript):
+    """`lmcache server` with this process's environment."""

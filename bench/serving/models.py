@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -29,23 +30,38 @@ MODELS: Final = {
         "sliding_window": 512,
     },
 }
+PACED: Final = {
+    "model_type": "llama",
+    "num_hidden_layers": 80,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
+    "head_dim": 128,
+    "dtype": "bfloat16",
+    "hidden_size": 32,
+    "intermediate_size": 32,
+    "max_position_embeddings": 4_608,
+}
+"""The KV of one rank of Llama 3 70B at TP 8. Its layers never run, so their weights are tiny."""
+PACED_TOKEN_BYTES: Final = 40 << 10
 
 
-def save(name: str, directory: Path) -> None:
-    """Write a model."""
+def save(model: Mapping[str, object], directory: Path) -> None:
+    """Write `PACED` or one of `MODELS`."""
     import torch  # noqa: PLC0415  # only the forked processes have it loaded
     import transformers  # noqa: PLC0415  # likewise
 
     torch.manual_seed(0)
     transformers.logging.disable_progress_bar()
-    config = transformers.AutoConfig.for_model(**_SIZES, **MODELS[name])
+    config = transformers.AutoConfig.for_model(**{**_SIZES, **model})
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(directory)
 
 
-def arguments(directory: Path, kv_cache_bytes: int = KV_CACHE_BYTES) -> list[str]:
+def arguments(
+    directory: Path, kv_cache_bytes: int = KV_CACHE_BYTES, dtype: str = "float32"
+) -> list[str]:
     """Return the arguments of `vllm serve`."""
     return [
-        *(str(directory), "--dtype=float32", "--enforce-eager", "--skip-tokenizer-init"),
+        *(str(directory), f"--dtype={dtype}", "--enforce-eager", "--skip-tokenizer-init"),
         f"--max-num-seqs={RUNNING_REQUESTS}",
         f"--kv-cache-memory-bytes={kv_cache_bytes}",
     ]

@@ -7,18 +7,26 @@ which spins while it waits. Every system gets the same.
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Callable
 
+import compressed_tensors
+import vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector
 import vllm.entrypoints.cli.serve
+import vllm.model_executor.layers.quantization.online.fp8
 import vllm.model_executor.models.gemma3
 import vllm.model_executor.models.llama
 import vllm.v1.attention.backends.cpu_attn
+import vllm.v1.core.sched.scheduler
 import vllm.v1.engine.async_llm
+import vllm.v1.kv_offload.tiering.spec
 import vllm.v1.worker.cpu_worker
 from vllm.config import VllmConfig
 from vllm.model_executor.models import registry
 from vllm.platforms.cpu import CpuPlatform
+
+import kvorum.client.engines.vllm.connector
 
 _update_config = CpuPlatform.check_and_update_config
 
@@ -38,4 +46,5 @@ registry._run_in_subprocess = _run_here  # noqa: SLF001  # it would import every
 # vLLM's search for kernels fails on a module that LMCache imports, so it runs before that, once.
 CpuPlatform.register_triton_kernel_overrides()
 CpuPlatform.register_triton_kernel_overrides = staticmethod(lambda: None)
-del vllm
+del compressed_tensors, kvorum, vllm
+gc.freeze()  # vLLM collects several times during a start, which would copy all these pages

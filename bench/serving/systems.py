@@ -49,12 +49,12 @@ class System:
         """Run the cache and the engines; raises `EngineError` if one does not start."""
         with contextlib.ExitStack() as stack:
             configs = self._start_cache(stack)
-            self.engines = _start(stack, (ForkedVllm(arguments, config) for config in configs))
+            self.engines = start_all(stack, (ForkedVllm(arguments, config) for config in configs))
             yield
 
     def cpu_s(self) -> tuple[float, float]:
         """Return the CPU time so far of the engines' processes, and of the cache's own."""
-        return _cpu_s(engine.pid for engine in self.engines), _cpu_s(self._cache_pids)
+        return tree_cpu_s(engine.pid for engine in self.engines), tree_cpu_s(self._cache_pids)
 
     def recomputed_tokens(self) -> int:
         """Return the tokens so far that vLLM reported as cached although their load failed."""
@@ -72,19 +72,7 @@ class Offload(System):
     """vLLM's `OffloadingConnector`: each engine has its own cache in host memory."""
 
     def _start_cache(self, stack: contextlib.ExitStack) -> Sequence[object]:
-        names = [f"bench-{secrets.token_hex(4)}" for _ in range(self._count)]
-        for name in names:  # vLLM leaves the file when it is terminated
-            stack.callback(Path(f"/dev/shm/vllm_offload_{name}.mmap").unlink, missing_ok=True)
-        config = {
-            "kv_connector": "OffloadingConnector",
-            "kv_role": "kv_both",
-            "kv_connector_extra_config": {
-                "cpu_bytes_to_use": CACHE_GIB << 30,
-                "spec_name": "HostMemorySpec",
-                "spec_module_path": "bench.serving.offload",
-            },
-        }
-        return [config | {"engine_id": name} for name in names]
+        return [offload_config(stack, CACHE_GIB << 30) for _ in range(self._count)]
 
 
 class Lmcache(System):
@@ -94,7 +82,7 @@ class Lmcache(System):
         children = set(psutil.Process().children())
         redis = stack.enter_context(redis_l2())
         (redis_process,) = set(psutil.Process().children()) - children
-        servers = _start(stack, (ForkedLmcache(redis, CACHE_GIB) for _ in range(self._count)))
+        servers = start_all(stack, (ForkedLmcache(redis, CACHE_GIB) for _ in range(self._count)))
         self._cache_pids = [redis_process.pid, *(server.pid for server in servers)]
         return [server.transfer_config() for server in servers]
 
@@ -122,13 +110,13 @@ class Kvorum(System):
         """Require that each engine used the nodes' bulk ports, and mapped no node's memory."""
         listening = {
             f"{LOOPBACK}:{one.laddr.port}"
-            for process in _trees(self._cache_pids)
+            for process in process_trees(self._cache_pids)
             for one in process.net_connections("tcp")
             if one.status == psutil.CONN_LISTEN
         }
         bulk = listening - set(self._cluster.endpoints)
         for engine in self.engines:
-            processes = _trees([engine.pid])
+            processes = process_trees([engine.pid])
             connections = [one for process in processes for one in process.net_connections("tcp")]
             peers = {f"{LOOPBACK}:{one.raddr.port}" for one in connections if one.raddr}
             maps = [Path(f"/proc/{process.pid}/maps").read_text() for process in processes]
@@ -206,7 +194,25 @@ SYSTEMS: Final[dict[str, Callable[[int], System]]] = {
 """Each takes the size of the conversations' KV."""
 
 
-def _start(stack: contextlib.ExitStack, groups: Iterable[Group]) -> list[Group]:
+def offload_config(stack: contextlib.ExitStack, memory_bytes: int, **options: object) -> object:
+    """Return the `--kv-transfer-config` of one engine with vLLM's `OffloadingConnector`."""
+    name = f"bench-{secrets.token_hex(4)}"
+    # vLLM leaves the file when it is terminated.
+    stack.callback(Path(f"/dev/shm/vllm_offload_{name}.mmap").unlink, missing_ok=True)
+    return {
+        "kv_connector": "OffloadingConnector",
+        "kv_role": "kv_both",
+        "engine_id": name,
+        "kv_connector_extra_config": {
+            "cpu_bytes_to_use": memory_bytes,
+            "spec_name": "HostMemorySpec",
+            "spec_module_path": "bench.serving.offload",
+            **options,
+        },
+    }
+
+
+def start_all(stack: contextlib.ExitStack, groups: Iterable[Group]) -> list[Group]:
     """Start several servers at once."""
     groups = list(groups)
     for group in groups:
@@ -215,11 +221,13 @@ def _start(stack: contextlib.ExitStack, groups: Iterable[Group]) -> list[Group]:
     return [stack.enter_context(group) for group in groups]
 
 
-def _cpu_s(pids: Iterable[int]) -> float:
-    times = [process.cpu_times() for process in _trees(pids)]
+def tree_cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU time so far of some processes and their descendants."""
+    times = [process.cpu_times() for process in process_trees(pids)]
     return sum(one.user + one.system for one in times)
 
 
-def _trees(pids: Iterable[int]) -> list[psutil.Process]:
+def process_trees(pids: Iterable[int]) -> list[psutil.Process]:
+    """Return some processes and their descendants."""
     roots = [psutil.Process(pid) for pid in pids]
     return [process for root in roots for process in (root, *root.children(recursive=True))]

@@ -20,9 +20,6 @@ from kvorum.cli.engine.server import Completion, Server
 ENGINES: Final = 2
 CLIENTS: Final = 16
 TURNS: Final = 4
-_DOCUMENT_TOKENS: Final = (1_024, 2_048)
-_QUESTION_TOKENS: Final = (32, 256)
-_ANSWER_TOKENS: Final = (8, 32)
 _TOKEN_IDS: Final = range(8, VOCABULARY)
 
 
@@ -34,21 +31,76 @@ class Turn(NamedTuple):
     answer: list[int]
 
 
-def conversations(count: int, turns: int, text: str) -> list[list[Turn]]:
-    """Return conversations about a document each, with every turn on a random engine.
+class Shape(NamedTuple):
+    """The lowest and highest lengths in a conversation, and its routing.
+
+    Attributes:
+        sticky: the chance that a turn stays on its engine instead of moving to another; first turns
+            take the engines in order. With None, every turn goes to a random engine.
+    """
+
+    document_tokens: tuple[int, int] = (1_024, 2_048)
+    question_tokens: tuple[int, int] = (32, 256)
+    answer_tokens: tuple[int, int] = (8, 32)
+    engines: int = ENGINES
+    sticky: float | None = None
+
+
+_DEFAULT_SHAPE: Final = Shape()
+
+
+def conversations(
+    count: int, turns: int, text: str, shape: Shape = _DEFAULT_SHAPE
+) -> list[list[Turn]]:
+    """Return conversations about a document each.
 
     `text` selects the tokens only: the lengths and engines are the same for any.
     """
     shapes, words, result = random.Random(0), random.Random(text), []
-    for _ in range(count):
-        history, conversation = words.choices(_TOKEN_IDS, k=shapes.randint(*_DOCUMENT_TOKENS)), []
-        for _ in range(turns):
-            prompt = history + words.choices(_TOKEN_IDS, k=shapes.randint(*_QUESTION_TOKENS))
-            answer = [words.choice(_TOKEN_IDS)] * shapes.randint(*_ANSWER_TOKENS)
-            conversation.append(Turn(shapes.randrange(ENGINES), prompt, answer))
+    for number in range(count):
+        history = words.choices(_TOKEN_IDS, k=shapes.randint(*shape.document_tokens))
+        engine, conversation = number % shape.engines, []
+        for turn in range(turns):
+            prompt = history + words.choices(_TOKEN_IDS, k=shapes.randint(*shape.question_tokens))
+            answer = [words.choice(_TOKEN_IDS)] * shapes.randint(*shape.answer_tokens)
+            if shape.sticky is None:
+                engine = shapes.randrange(shape.engines)
+            elif turn and shapes.random() >= shape.sticky:
+                engine = (engine + shapes.randrange(1, shape.engines)) % shape.engines
+            conversation.append(Turn(engine, prompt, answer))
             history = prompt + answer
         result.append(conversation)
     return result
+
+
+class Router:
+    """Sends each turn to its engine, or to another if that one is lost. Thread-safe.
+
+    Attributes:
+        lost: the numbers of the engines that are killed. Only their requests are retried.
+    """
+
+    def __init__(self, engines: Sequence[Server]) -> None:
+        self.lost: set[int] = set()
+        self._engines = engines
+
+    def complete(self, turn: Turn) -> Completion:
+        """Return the response; raises `EngineError`."""
+        number = turn.engine % len(self._engines)
+        if number not in self.lost:
+            try:
+                return self._complete_on(number, turn)
+            except EngineError:
+                if number not in self.lost:
+                    raise
+        others = [other for other in range(len(self._engines)) if other not in self.lost]
+        # All turns of a conversation have the same first token, so they stay together.
+        return self._complete_on(others[turn.prompt[0] % len(others)], turn)
+
+    def _complete_on(self, number: int, turn: Turn) -> Completion:
+        return self._engines[number].complete(
+            turn.prompt, len(turn.answer), allowed_token_ids=turn.answer[:1]
+        )
 
 
 @dataclass(slots=True)
@@ -56,6 +108,7 @@ class Run:
     """The responses to some conversations."""
 
     completions: list[Completion] = field(default_factory=list)
+    answered: list[Turn] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
     seconds: float = 0.0
 
@@ -63,6 +116,13 @@ class Run:
     def cached_tokens(self) -> int:
         """Prompt tokens that vLLM reported as cached."""
         return sum(one.cached_tokens for one in self.completions)
+
+    def extend(self, other: Run) -> None:
+        """Add a later run."""
+        self.completions += other.completions
+        self.answered += other.answered
+        self.errors += other.errors
+        self.seconds += other.seconds
 
     def figures(self) -> dict[str, object]:
         """Return the rate, the latencies and the failures."""
@@ -82,7 +142,7 @@ def _percentile(values: Sequence[float], percent: int) -> float | None:
 
 
 def send(
-    engines: Sequence[Server],
+    router: Router,
     traffic: Sequence[Sequence[Turn]],
     halfway: Callable[[], object] | None = None,
 ) -> Run:
@@ -99,15 +159,17 @@ def send(
                 if not waiting:
                     return
                 conversation = waiting.popleft()
-            engine, prompt, answer = conversation.popleft()
+            turn = conversation.popleft()
             try:
-                outcome = engines[engine % len(engines)].complete(
-                    prompt, len(answer), allowed_token_ids=answer[:1]
-                )
+                outcome = router.complete(turn)
             except EngineError as error:
                 outcome = error.message
             with lock:
-                (run.errors if isinstance(outcome, str) else run.completions).append(outcome)
+                if isinstance(outcome, str):
+                    run.errors.append(outcome)
+                else:
+                    run.completions.append(outcome)
+                    run.answered.append(turn)
                 is_halfway = len(run.errors) + len(run.completions) == half
                 if conversation:
                     waiting.append(conversation)

@@ -58,7 +58,7 @@ class LmcacheServer(ProcessGroup):
 
     start_s = START_S
 
-    def __init__(self, l2_adapter, l1_gib=2):
+    def __init__(self, l2_adapter, l1_gib=2, flags=()):
         self._port, http_port, metrics_port = free_ports(3)
         self._url = f"http://127.0.0.1:{http_port}"
         command = lmcache_command(
@@ -68,6 +68,7 @@ class LmcacheServer(ProcessGroup):
             *("--supported-transfer-mode", "auto"),  # the default needs a GPU
             *("--l1-size-gb", str(l1_gib), "--eviction-policy", "LRU"),
             *("--l2-adapter", json.dumps(l2_adapter)),
+            *flags,
         )
         super().__init__("LMCache", command, engine_environment(), f"{self._url}/healthcheck")
 
@@ -90,6 +91,10 @@ class LmcacheServer(ProcessGroup):
     def status(self):
         """Return the storage manager's part of `/status`."""
         return json.loads(read_url(f"{self._url}/status"))["storage_manager"]
+
+    def peer_count(self):
+        """Return the number of servers whose memory this one can read."""
+        return json.loads(read_url(f"{self._url}/status"))["p2p_peer_count"]
 
     def clear_l1(self):
         """Wait for pending stores and empty L1, so that the next hit comes from L2.

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from bench.serving import models, traffic
-from bench.serving.__main__ import _CPU_FIGURES, _FIGURES, _summarize
+from bench.serving.report import FIGURES, summarize
 from bench.serving.systems import SYSTEMS
 from tests.engines.environments import ROOT
 
@@ -25,10 +25,10 @@ def test_each_turn_extends_the_last_and_many_change_engine():
 
 def test_rounds_give_medians_but_keep_every_failure():
     names = ("requests_per_s", "delivered", "failed")
-    empty = dict.fromkeys(_FIGURES + _CPU_FIGURES)
+    empty = dict.fromkeys(FIGURES)
     rounds = [(9.0, 1.0, 0), (4.0, 0.5, 2), (5.0, 1.0, 1)]
     rows = [empty | dict(zip(names, figures, strict=True)) for figures in rounds]
-    summary = _summarize([empty | {"error": "did not start"}, *rows])
+    summary = summarize([empty | {"error": "did not start"}, *rows])
     assert [summary[name] for name in names] == [5.0, 0.5, 3]
     assert (summary["error"], summary["cache_cpu_s"]) == ("did not start", None)
 

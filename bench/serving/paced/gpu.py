@@ -1,0 +1,123 @@
+"""A simulated GPU: vLLM's forward pass becomes a timed wait that marks and checks pages.
+
+A page's mark depends on all tokens up to its end, on the layer and on the offset. The rest of every
+page is the same noise, so KV is a function of the prefix, as a real model's is.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+PAGE_TOKENS: Final = 128
+STEP_TOKENS: Final = 100
+"""A step's fixed cost, as the time of this many tokens."""
+_MARK_STRIDE_WORDS: Final = 509
+"""Under 4 KiB, and prime so that marks fall on both keys and values."""
+
+Words = NDArray[np.uint64]
+
+
+class Counts(NamedTuple):
+    """The work of one or more GPUs."""
+
+    computed_tokens: int
+    checked_pages: int
+    wrong_pages: int
+
+
+def map_counts(path: Path) -> NDArray[np.int64]:
+    """Map a file of `Counts`, which outlasts a killed engine. Creates it if necessary."""
+    return np.memmap(path, np.int64, "r+" if path.exists() else "w+", shape=len(Counts._fields))
+
+
+class Chunk(NamedTuple):
+    """A request's share of a step: it computes `tokens[start:]`, and has its KV in `pages`."""
+
+    tokens: NDArray[np.int32]
+    start: int
+    pages: Sequence[int]
+
+
+def _finite(words: Words) -> Words:
+    """Make each word four bfloat16 values with a magnitude from 1/128 to 2."""
+    return words & np.uint64(0x83FF_83FF_83FF_83FF) | np.uint64(0x3C00_3C00_3C00_3C00)
+
+
+class MarkedKv:
+    """An engine's KV cache, given as [page, word] for each layer."""
+
+    def __init__(self, layers: Sequence[Words]) -> None:
+        shape = len(layers), 1, layers[0].shape[1]
+        noise = np.random.default_rng(0).integers(1 << 64, size=shape, dtype=np.uint64)
+        for layer, page in zip(layers, _finite(noise), strict=True):
+            layer[:] = page
+        self._layers = [layer[:, ::_MARK_STRIDE_WORDS] for layer in layers]
+        self._factors = noise[:, :, ::_MARK_STRIDE_WORDS] | np.uint64(1)
+        self._previous_ends: dict[str, int] = {}
+
+    def step(self, chunks: Mapping[str, Chunk]) -> Counts:
+        """Check the cached pages of requests that start or resume, and mark the computed ones."""
+        computed = checked = wrong = 0
+        for request, (tokens, start, pages) in chunks.items():
+            digests = _page_digests(tokens)
+            first = start // PAGE_TOKENS
+            if first and self._previous_ends.get(request) != start:
+                cached = np.array(pages[:first])
+                found = np.stack([layer[cached] for layer in self._layers])
+                wrong += int((found != self._marks(digests[:first])).any(axis=(0, 2)).sum())
+                checked += first
+            written = np.array(pages[first : len(digests)])
+            for layer, marks in zip(self._layers, self._marks(digests[first:]), strict=True):
+                layer[written] = marks
+            computed += len(tokens) - start
+        self._previous_ends = {request: len(chunk.tokens) for request, chunk in chunks.items()}
+        return Counts(computed, checked, wrong)
+
+    def _marks(self, digests: Words) -> Words:
+        """Return [layer, page, mark]."""
+        return _finite(self._factors * digests[:, None])
+
+
+def _page_digests(tokens: NDArray[np.int32]) -> Words:
+    prefix, digests = hashlib.blake2b(digest_size=8), []
+    for start in range(0, len(tokens), PAGE_TOKENS):
+        prefix.update(tokens[start : start + PAGE_TOKENS].tobytes())
+        digests.append(prefix.digest())
+    return np.frombuffer(b"".join(digests), np.uint64)
+
+
+def install(counts_path: Path, tokens_per_s: float) -> None:
+    """Replace vLLM's model runner in this process and in those that it forks."""
+    import torch  # noqa: PLC0415  # only the forked processes have it loaded
+    from vllm.v1.worker import cpu_worker  # noqa: PLC0415  # likewise
+
+    counts = map_counts(counts_path)
+
+    class PacedRunner(cpu_worker.CPUModelRunner):
+        def initialize_kv_cache(self, *arguments: object, **options: object) -> None:
+            super().initialize_kv_cache(*arguments, **options)
+            layers = [layer.view(len(layer), -1).view(torch.uint64) for layer in self.kv_caches]
+            self._marked = MarkedKv([layer.numpy() for layer in layers])
+
+        def _model_forward(self, positions: torch.Tensor, **_: object) -> torch.Tensor:
+            end_s = time.monotonic() + (STEP_TOKENS + len(positions)) / tokens_per_s
+            batch, chunks = self.input_batch, {}
+            lengths = np.diff(self.query_start_loc.np)
+            for row, request in enumerate(batch.req_ids):
+                start = int(batch.num_computed_tokens_cpu[row])
+                tokens = batch.token_ids_cpu[row, : start + lengths[row]]
+                chunks[request] = Chunk(tokens, start, self.requests[request].block_ids[0])
+            counts[:] += self._marked.step(chunks)
+            width = self.model_config.get_hidden_size()
+            hidden = torch.zeros(len(positions), width, dtype=self.dtype)
+            time.sleep(max(end_s - time.monotonic(), 0))
+            return hidden
+
+    cpu_worker.CPUModelRunner = PacedRunner

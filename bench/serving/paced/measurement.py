@@ -1,0 +1,134 @@
+"""Runs the workloads on each system, and computes their rows."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+import traceback
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from bench.serving import models, report, traffic
+from bench.serving.forked import saved_model
+from bench.serving.paced import workloads
+from bench.serving.paced.fleets import FLEETS, Fleet
+from bench.serving.paced.network import NetworkMeter
+from bench.serving.report import Row
+from kvorum.cli.engine.process import EngineError
+
+COLUMNS: Final = ("hit_ratio", *report.FIGURES, "wrong", "network_bytes_per_computed")
+FIGURES: Final = (*COLUMNS, "checked_pages", "computed_tokens", "network_bytes")
+_SETTLE_S: Final = 1.0
+"""Stores continue after the last response. Their bytes and CPU time count for this long."""
+_STALL_S: Final = 90.0
+
+
+def rows(
+    systems: Sequence[str], names: Sequence[str], count: int, tokens_per_s: float
+) -> Iterator[Row]:
+    """Yield a row for each system and workload. One that could not be measured has no figures."""
+    with saved_model(models.PACED) as model:
+        for system in systems:
+            report.progress(f"starting {system} on simulated GPUs")
+            for workload, figures in _measure_all(
+                FLEETS[system](model, tokens_per_s), names, count
+            ):
+                report.progress(f"{system}, {workload}: {figures}")
+                yield {"system": system, "workload": workload} | figures
+
+
+def _measure_all(fleet: Fleet, names: Sequence[str], count: int) -> Iterator[tuple[str, Row]]:
+    remaining = deque(names)
+    try:
+        with fleet.running():
+            moving = workloads.AGENTS._replace(sticky=0.0)
+            _send(fleet, traffic.conversations(moving.engines, 2, "warm-up", moving))
+            report.progress("warmed up")
+            while remaining:
+                figures = _measure(fleet, remaining[0], count)
+                yield remaining.popleft(), figures
+    except Exception as error:  # noqa: BLE001  # the other systems can still be measured
+        traceback.print_exception(error)
+        for workload in remaining:
+            yield workload, dict.fromkeys(FIGURES) | {"error": f"{type(error).__name__}: {error}"}
+
+
+def _measure(fleet: Fleet, workload: str, count: int) -> Row:
+    requests = workloads.conversations(workload, count)
+    first, *later = workloads.between_restarts(requests) if workload == "rollout" else [requests]
+    run, totals = _send(fleet, first, loses_host=workload == "host_lost")
+    for engine, stage in enumerate(later):
+        # Traffic pauses meanwhile, because a start would take the other hosts' CPUs.
+        fleet.restart_engine(engine)
+        stage_run, stage_totals = _send(fleet, stage)
+        run.extend(stage_run)
+        totals.update(stage_totals)
+    error = run.errors[0] if run.errors else fleet.problem()
+    return figures_of(requests, run, totals) | ({"error": error} if error else {})
+
+
+def _send(
+    fleet: Fleet, requests: workloads.Conversations, *, loses_host: bool = False
+) -> tuple[traffic.Run, Counter[str]]:
+    """Return the responses, and the increase of `Fleet.totals` with the network's bytes."""
+    network, before = NetworkMeter(fleet.machines()), fleet.totals()
+
+    def lose_host() -> None:
+        network.sample()
+        fleet.kill_host(workloads.LOST_HOST)
+
+    with network.sampling(), _watchdog(fleet):
+        run = traffic.send(fleet.router, requests, lose_host if loses_host else None)
+        time.sleep(_SETTLE_S)
+    totals = fleet.totals() - before
+    if not run.answered or not totals["computed_tokens"]:
+        raise EngineError(f"no request ran on a simulated GPU: {run.errors[:1]}")
+    return run, totals + Counter(network_bytes=network.total_bytes)
+
+
+@contextlib.contextmanager
+def _watchdog(fleet: Fleet) -> Iterator[None]:
+    """Kill the engines if none computes, so that requests which hang fail; raises `EngineError`."""
+    ended, stalled = threading.Event(), threading.Event()
+
+    def watch() -> None:
+        before = fleet.gpu_counts()
+        while not ended.wait(_STALL_S):
+            if (counts := fleet.gpu_counts()) == before:
+                stalled.set()
+                fleet.kill_engines()
+            before = counts
+
+    thread = threading.Thread(target=watch, name="watchdog")
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+    if stalled.is_set():
+        raise EngineError(f"requests waited, but no engine computed for {_STALL_S:.0f} s")
+
+
+def figures_of(
+    requests: workloads.Conversations, run: traffic.Run, totals: Mapping[str, float]
+) -> Row:
+    """Return a workload's figures.
+
+    A token is a hit if no GPU computed it. vLLM's `cached_tokens` would also count failed loads.
+    """
+    computed = totals["computed_tokens"]
+    cached = max(sum(map(workloads.kv_tokens, run.answered)) - computed, 0)
+    reusable = workloads.reusable_tokens(requests)
+    computed_bytes = computed * models.PACED_TOKEN_BYTES
+    return {
+        "hit_ratio": round(cached / sum(len(turn.prompt) for turn in run.answered), 4),
+        "delivered": round(cached / reusable, 4) if reusable else None,
+        **run.figures(),
+        **{name: round(totals[name] / len(run.answered), 4) for name in report.CPU_FIGURES},
+        "wrong": totals["wrong_pages"],
+        "network_bytes_per_computed": round(totals["network_bytes"] / computed_bytes, 4),
+        **{name: totals[name] for name in ("checked_pages", "computed_tokens", "network_bytes")},
+    }
