@@ -19,12 +19,17 @@ _SITUATIONS: Final = (
     ("Llama 3 70B, chat", "llama-3-70b.json", ""),
     ("Llama 3 70B, agents", "llama-3-70b.json", f"{_AGENTS} --host-disk 16TiB"),
     (
-        "the same, on fast nodes",
+        "the same, on better disks",
         "llama-3-70b.json",
-        f"{_AGENTS} --host-disk 16TiB --node-rate 10GB/s --disk-rate 10GB/s",
+        f"{_AGENTS} --host-disk 16TiB --disk-rate 10GB/s --disk-writes-per-day 3",
     ),
     ("DeepSeek-V3, chat", "deepseek-v3.json", "--gpu h200"),
     ("DeepSeek-V3, agents", "deepseek-v3.json", f"{_AGENTS} --gpu h200 --host-disk 16TiB"),
+    (
+        "the same, less sticky",
+        "deepseek-v3.json",
+        f"{_AGENTS} --gpu h200 --host-disk 16TiB --sticky 50%",
+    ),
     (
         "the same, without spare memory",
         "deepseek-v3.json",
@@ -34,7 +39,7 @@ _SITUATIONS: Final = (
 _EXAMPLE: Final = f"examples/models/deepseek-v3.json --gpu h200 {_AGENTS} --host-disk 16TiB"
 _CHOICES: Final = {
     "offload": "Offload",
-    "gpu_hosts": "Kvorum on GPU hosts",
+    "gpu_hosts": "Host nodes",
     "own_nodes": "Kvorum on own nodes",
 }
 HEADER: Final = ", ".join(("Situation", "Flags", *_CHOICES.values()))

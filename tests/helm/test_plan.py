@@ -26,9 +26,13 @@ def test_planned_values_for_gpu_hosts_give_the_planned_arena_and_disk(capsys):
     model = CHART.parents[2] / "examples/models/deepseek-v3.json"
     flags = ["--gpu=h200", "--prompt-tokens=32k", "--reuse=90%", "--reuse-after=20m"]
     assert run(["plan", str(model), *flags, "--host-disk=16TiB", "--json"]) == 0
-    _, hosts, _ = json.loads(capsys.readouterr().out)["choices"]
-    objects = render(hosts["helm_values"], f"--values={CHART / 'values-gpu-hosts.yaml'}")
-    variables = environment(objects[f"StatefulSet/kv-kvorum-{ZONES[0]}"])
-    assert int(variables["KVORUM_NODE_MEMORY"]) * 3 * hosts["shards"] == hosts["arena_bytes"]
-    assert int(variables["KVORUM_NODE_COLD_MAX"]) == (8 << 40) * 9 // 10
-    assert variables["KVORUM_NODE_COLD_DAILY_MAX"] == "8Ti"
+    plan = json.loads(capsys.readouterr().out)
+    _, hosts, _ = plan["choices"]
+    values = hosts["helm_values"]
+    values["host"]["nodeSelector"] = {"gpu": "true"}
+    values["host"]["drives"]["paths"] = ["/mnt/nvme"]
+    objects = render(values, f"--values={CHART / 'values-host-nodes.yaml'}")
+    (variables,) = (environment(objects[key]) for key in objects if key.startswith("DaemonSet/"))
+    assert int(variables["KVORUM_NODE_MEMORY"]) * plan["hosts"] == hosts["arena_bytes"]
+    assert int(variables["KVORUM_NODE_COLD_MAX"]) == hosts["disk_bytes"] // plan["hosts"] * 9 // 10
+    assert variables["KVORUM_NODE_COLD_DAILY_MAX"] == values["host"]["drives"]["size"]

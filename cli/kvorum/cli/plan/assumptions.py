@@ -7,14 +7,17 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from kvorum.cli.errors import UsageError
+from kvorum.cli.plan import rates
 from kvorum.cli.plan.estimate import Disks, Pods, Site
 from kvorum.cli.plan.flags import flag_of
 from kvorum.cli.plan.gpus import GPUS
 from kvorum.cli.plan.model.checkpoint import Checkpoint
+from kvorum.cli.plan.model.config import Config
+from kvorum.cli.plan.model.context import context_tokens
 from kvorum.cli.plan.model.sizes import Model, describe
 from kvorum.cli.plan.reuse import Traffic, traffic_of_log, traffic_of_rates
 from kvorum.cli.plan.workload import ZONES, Workload, in_whole_blocks
-from kvorum.core.zone_prices import ZonePrices
+from kvorum.core.zone_prices import GB, ZonePrices
 
 _WEIGHTS_SHARE_MAX: Final = 0.7
 _VLLM_MEMORY_SHARE: Final = 0.9
@@ -30,13 +33,26 @@ _GIB: Final = 1 << 30
 
 
 class Inputs(NamedTuple):
-    """What a plan is calculated from. `assumptions` has the value of every flag."""
+    """What a plan is calculated from.
+
+    Attributes:
+        assumptions: the value of every flag.
+        given: the same, with None for those that were derived after the model was placed.
+    """
 
     model: Model
     workload: Workload
     site: Site
     assumptions: dict[str, Any]
     warnings: list[str]
+    given: dict[str, Any]
+
+    def vary(self, name: str, value: float) -> tuple[Workload, Site]:
+        """Return the inputs with another value of one flag, which must not affect the model."""
+        flags = self.given | {name: value}
+        traffic = self.workload.traffic if flags["log"] else _traffic(self.model, flags)
+        workload = _workload(self.model, traffic, flags)
+        return workload, _site(workload, flags)
 
 
 def derive(checkpoint: Checkpoint, given: dict[str, Any]) -> Inputs:
@@ -50,6 +66,12 @@ def derive(checkpoint: Checkpoint, given: dict[str, Any]) -> Inputs:
     warnings = _unsettled_doubts(model, given)
     traffic = _traffic(model, flags)
     warnings += traffic.notes
+    if 0 < (context := context_tokens(Config(checkpoint.config))) < traffic.prompt_tokens:
+        warnings.append(
+            f"The mean prompt has {traffic.prompt_tokens:,} tokens, but the model's configuration "
+            f"allows {context:,}. An engine refuses such prompts unless its context is extended."
+        )
+    placed = dict(flags)
     workload = _workload(model, traffic, flags)
     if workload.busy_gpus * workload.computed_share() > workload.engines * workload.gpus:
         warnings.append("Without a further cache, prefill alone needs more than --engines.")
@@ -63,7 +85,7 @@ def derive(checkpoint: Checkpoint, given: dict[str, Any]) -> Inputs:
             f"The log has {traffic.requests_per_s:.3g} requests per second. The cache sizes are "
             "those for the log, and do not grow with --requests-per-s."
         )
-    return Inputs(model, workload, _site(workload, flags), flags, warnings)
+    return Inputs(model, workload, _site(workload, flags), flags, warnings, placed)
 
 
 def _default(flags: dict[str, Any], **values: object) -> None:
@@ -191,15 +213,42 @@ def _gpu_cache_bytes(model: Model, workload: Workload, memory_bytes: float) -> f
     return free_bytes * distinct / held
 
 
+def _node_rates(flags: dict[str, Any]) -> None:
+    if (measured := flags["node_rate"]) is not None:
+        # It tells how fast the CPUs are, and so the local rate too.
+        local = rates.node_rate(measured / GB * rates.TLS_CPU_S, rates.LOCAL_STORE_CPU_S)
+        _default(flags, remote_rate=measured, local_rate=max(local, measured))
+    _default(
+        flags,
+        node_rate=rates.node_rate(flags["node_cpus"], rates.TLS_CPU_S),
+        remote_rate=rates.node_rate(flags["host_cpus"], rates.TLS_CPU_S),
+        local_rate=rates.node_rate(flags["host_cpus"], rates.LOCAL_STORE_CPU_S),
+    )
+
+
 def _site(workload: Workload, flags: dict[str, Any]) -> Site:
     _default(flags, host_memory=flags["host_gpus"] * _HOST_BYTES_PER_GPU)
+    _default(flags, node_price=flags["node_cpus"] * flags["cpu_price"])
+    _node_rates(flags)
+    host_price = flags["host_cpus"] * flags["cpu_price"]
+    blocks = math.ceil(workload.traffic.prompt_tokens / flags["block_tokens"])
     memory_price = flags["memory_price"] * flags["node_memory"] / _GIB
     return Site(
         shards=flags["shards"],
         hosts=math.ceil(workload.engines * workload.gpus / flags["host_gpus"]),
-        host_pods=Pods(flags["host_memory"], flags["host_disk"], 0.0),
-        own_pods=Pods(flags["node_memory"], flags["node_disk"], flags["node_price"] + memory_price),
+        host_pods=Pods(flags["host_memory"], flags["host_disk"], flags["host_cpus"], host_price),
+        own_pods=Pods(
+            flags["node_memory"],
+            flags["node_disk"],
+            flags["node_cpus"],
+            flags["node_price"] + memory_price,
+        ),
         node_bytes_per_s=flags["node_rate"],
+        local_bytes_per_s=flags["local_rate"],
+        remote_bytes_per_s=flags["remote_rate"],
+        block_bytes=workload.prompt_bytes / blocks,
+        cpu_price=flags["cpu_price"],
+        gib_price=flags["memory_price"],
         disks=Disks(flags["disk_rate"], flags["disk_price"], flags["disk_writes_per_day"]),
         prices=ZonePrices(
             cross_zone_price=flags["cross_zone_price"],

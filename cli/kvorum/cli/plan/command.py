@@ -44,7 +44,7 @@ def command(
     as_json: bool,
     **flags: Any,  # noqa: ANN401  # the assumptions
 ) -> None:
-    """Compare caches for MODEL: offload to host memory, and Kvorum on the GPU hosts or own nodes.
+    """Compare caches for MODEL: the engines' offload, and Kvorum on the GPU hosts or own nodes.
 
     MODEL is a Hugging Face name, a model directory or a config.json. No cluster is needed. Prices
     may be in any one currency.

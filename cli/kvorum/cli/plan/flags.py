@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 import click
 
 from kvorum.autoscaler.cost import CostSettings
-from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.cli.errors import UsageError
 from kvorum.cli.output import FunctionT
 from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE, SIZE, Parsed, duration
@@ -190,6 +189,14 @@ _HOSTS: Final = {
         _SIZE, None, 0, 1 << 50, "Spare memory of a GPU host; by default 64 GiB per GPU."
     ),
     "host_disk": _Flag(_DISKS, "0", 0, 1 << 50, "Spare disk space of a GPU host."),
+    "host_cpus": _Flag(_COUNT, "4", 0.1, 1_024, "CPUs of a host node."),
+    "local_rate": _Flag(
+        _LINK_RATE, None, 1e6, 1e12, "Its stores through shared memory; by default by --host-cpus."
+    ),
+    "remote_rate": _Flag(
+        _LINK_RATE, None, 1e6, 1e12, "Its traffic with other hosts; by default by --host-cpus."
+    ),
+    "cpu_price": _Flag(_HOURLY, 0.1, 0, 1e9, "Of one CPU core for an hour, on any machine."),
 }
 _NODES: Final = {
     "shards": _Flag(_WHOLE, None, 1, limits.SHARDS_MAX, "Of three pods each; by default the best."),
@@ -197,12 +204,9 @@ _NODES: Final = {
         _SIZE, "64Gi", POD_BYTES_MIN, 1 << 50, "Memory limit of a cache pod on its own node."
     ),
     "node_disk": _Flag(_DISKS, "0", 0, 1 << 50, "Disk space that such a pod can have."),
+    "node_cpus": _Flag(_COUNT, "2", 0.1, 1_024, "CPUs of such a pod."),
     "node_price": _Flag(
-        _HOURLY,
-        CostSettings().compute_per_node_hour,
-        0,
-        1e9,
-        "Of such a pod for an hour, without its memory.",
+        _HOURLY, None, 0, 1e9, "Of such a pod for an hour, without memory; by default its CPUs'."
     ),
     "memory_price": _Flag(
         _HOURLY, CostSettings().storage_per_gib_hour, 0, 1e9, "Of 1 GiB of its memory for an hour."
@@ -210,18 +214,21 @@ _NODES: Final = {
     "cross_zone_price": _Flag(_PER_GB, "0.02", 0, 1e9, "Of 1 GB between its zones."),
     "node_rate": _Flag(
         _LINK_RATE,
-        format_rate(SignalSettings().rated_bytes_per_s),
+        None,
         1e6,
         1e12,
-        "Rated traffic of any cache pod; see `kvorum bench`.",
+        "Network traffic of any cache pod, as `kvorum bench` measures it; by default by its CPUs.",
     ),
-    "disk_rate": _Flag(_RATE, "3GB/s", 1e6, 1e12, "Of all disks of a cache pod together."),
+    "disk_rate": _Flag(
+        _RATE, "3GB/s", 1e6, 1e12, "Of all disks of a host or a cache pod together."
+    ),
     "disk_price": _Flag(_HOURLY, 0.0001, 0, 1e9, "Of 1 GiB of disk for an hour."),
     "disk_writes_per_day": _Flag(
         _COUNT, "1", 1e-3, 1e6, "Endurance: how often a day a disk may be overwritten (DWPD)."
     ),
 }
 _FLAGS: Final = _MODEL | _ENGINES | _TRAFFIC | _HOSTS | _NODES
+_ZERO_OR_LARGE: Final = ("host_memory", "host_disk", "node_disk")
 
 
 def flag_of(name: str) -> str:
@@ -232,6 +239,15 @@ def flag_of(name: str) -> str:
 def spelled(name: str, value: object) -> str:
     """Return an assumption's value as its flag takes it."""
     return _FLAGS[name].kind.spell(value) if name in _FLAGS else shlex.quote(str(value))
+
+
+def nearest_valid(name: str, value: float) -> float:
+    """Return the closest value that an assumption's flag accepts."""
+    flag = _FLAGS[name]
+    value = min(max(value, flag.low), flag.high)
+    if name in _ZERO_OR_LARGE and value:
+        return max(round(value), POD_BYTES_MIN)
+    return value
 
 
 def assumption_options(function: FunctionT) -> FunctionT:
@@ -256,7 +272,7 @@ def check_limits(flags: Mapping[str, Any]) -> None:
             raise InvalidArgumentError(
                 f"{option} is {shown(value)}", field=option, limit=limit, hint=flag.kind.hint
             )
-    for name in ("host_memory", "host_disk", "node_disk"):
+    for name in _ZERO_OR_LARGE:
         if 0 < (flags[name] or 0) < POD_BYTES_MIN:  # most likely a number without its unit
             option = flag_of(name)
             raise InvalidArgumentError(

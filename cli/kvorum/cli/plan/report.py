@@ -13,11 +13,11 @@ from kvorum.cli.plan.flags import FROM_LOG, flag_of, format_percent, format_rate
 
 _TITLES: Final = {
     OFFLOAD: "offload",
-    GPU_HOSTS: "GPU hosts",
+    GPU_HOSTS: "host nodes",
     "spread": "own, spread",
     "local": "own, local",
 }
-_HOSTS_VALUES: Final = "deploy/helm/kvorum/values-gpu-hosts.yaml"
+_HOSTS_VALUES: Final = "values-host-nodes.yaml"
 _WIDTH: Final = 100
 
 
@@ -43,6 +43,7 @@ _SIZE_ROWS: Final[_Rows] = {
 _OUTCOME_ROWS: Final[_Rows] = {
     "cached_ratio": ("prompt tokens cached", format_percent),
     "hit_ratio": ("prompt tokens restored", format_percent),
+    "remote_hit_ratio": ("  from another host", format_percent),
     "fetch_bytes_per_s": ("rate of a fetch", format_rate),
     "ttft_s": ("mean TTFT", _time),
     "cross_zone_bytes_per_s": ("between zones", format_rate),
@@ -131,7 +132,8 @@ def _table(result: Mapping[str, Any]) -> str:
 def _installation(result: Mapping[str, Any]) -> tuple[str, str]:
     given = result["assumptions"]
     chosen = next(one for one in result["choices"] if one["choice"] == result["recommended"])
-    title = f"Helm values besides image and {_HOSTS_VALUES}:"
+    paths = ", host.drives.paths" * bool(chosen["disk_bytes"])
+    title = f"Helm values besides image, host.nodeSelector{paths} and {_HOSTS_VALUES}:"
     prices = f"--gpu-price {given['gpu_price']:g}"
     prices += f" --gpu-kv-rate {format_rate(result['gpu_kv_bytes_per_s'])}"
     if chosen["choice"] != GPU_HOSTS:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import bisect
 import math
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Final
 
 import numpy as np
 
 from kvorum.cli.plan.reuse import ReuseCurve, Traffic
+from kvorum.cli.plan.routing import Hits, RoutedCaches
 
 ZONES: Final = 3
 _PREFILL_SHARE_MAX: Final = 0.5
@@ -17,7 +19,7 @@ _PREFILL_SHARE_MAX: Final = 0.5
 _NEW_SHARE_MIN: Final = 0.01
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Workload:
     """Sizes count each byte of KV once, however many ranks hold a copy of it.
 
@@ -78,45 +80,63 @@ class Workload:
         """The share of the reuse that is routed to its engine, which `same_zone` limits."""
         return max(min(self.sticky, (ZONES * self.same_zone - 1) / (ZONES - 1)), 0.0)
 
+    @cached_property
+    def _engine_hits(self) -> Hits:
+        caches = RoutedCaches(self.traffic.lru, self.engines, self.same_engine)
+        return self.hits(caches, self.engine_cache_bytes)
+
     @property
     def engine_hit_ratio(self) -> float:
         """The share of the tokens that the engines' prefix caches have."""
-        return self.routed_hit_ratio(self.engine_cache_bytes, self.same_engine)
+        return self._engine_hits.local
+
+    def fetched_bytes(self, hit: float) -> float:
+        """Return the mean per request. A request that has all of its reuse fetches one state."""
+        return self.kv_bytes(hit, hit / (self.traffic.reuse or 1))
+
+    def stored_bytes_per_s(self, hit_ratio: float) -> float:
+        """Return the KV that all engines compute."""
+        return self.requests_per_s * self.kv_bytes(1 - hit_ratio, 1.0)
+
+    def ttft_s(self, hit: float, fetch_bytes_per_s: float) -> float:
+        """Return the mean time to the first token with these added hits."""
+        prefill_s = self.computed_share(hit) * self.prefill_s
+        return prefill_s + self.fetched_bytes(hit) / fetch_bytes_per_s
+
+    def skips_fetches(self, fetch_bytes_per_s: float) -> bool:
+        """Return whether connectors would rather compute than fetch at this rate."""
+        # A prefill delays every running request, and a fetch only its own.
+        fetch_s = self.fetched_bytes(1.0) / fetch_bytes_per_s
+        return self.break_even and fetch_s > self.running_requests * self.prefill_s
+
+    def _tokens_in(self, size_bytes: float) -> float:
+        # Each request adds its new tokens and one state.
+        new_tokens = self.new_share * self.traffic.prompt_tokens
+        return size_bytes / self.kv_bytes(self.new_share, 1.0) * new_tokens
+
+    def hits(self, caches: RoutedCaches, size_bytes: float) -> Hits:
+        """Return the hits of separate caches of this total size."""
+        return caches.hits(self._tokens_in(size_bytes), self.traffic.prompt_tokens)
 
     def hit_ratio(self, curve: ReuseCurve, size_bytes: float) -> float:
         """Return the hits of one cache that sees every request."""
-        # Each request adds its new tokens and one state.
-        new_tokens = self.new_share * self.traffic.prompt_tokens
-        tokens = size_bytes / self.kv_bytes(self.new_share, 1.0) * new_tokens
+        tokens = self._tokens_in(size_bytes)
         above = bisect.bisect_right(curve.tokens, tokens)
         near = slice(max(above - 1, 0), above + 1)
         return float(np.interp(tokens, curve.tokens[near], curve.hit_ratios[near]))
-
-    def routed_hit_ratio(self, size_bytes: float, same_engine: float) -> float:
-        """Return the hits of caches of this total size, of which each engine has its own."""
-        pooled = self.hit_ratio(self.traffic.lru, size_bytes)
-        return same_engine * pooled + (1 - same_engine) * self._scattered(pooled)
 
     def shared_hit_ratio(self, near: float, far: float) -> float:
         """Return the hits of the engines' caches together with a shared one.
 
         That has the hit ratio `near` in the zone that computed a prefix, and `far` in the others.
         """
-        pooled = self.hit_ratio(self.traffic.lru, self.engine_cache_bytes)
-        scattered, same_engine = self._scattered(pooled), self.same_engine
+        pooled, scattered, _ = self._engine_hits
+        same_engine = self.same_engine
         return (
             same_engine * max(pooled, near)
             + (self.same_zone - same_engine) * max(scattered, near)
             + (1 - self.same_zone) * max(scattered, far)
         )
-
-    def _scattered(self, pooled: float) -> float:
-        """Return the hits that remain of `pooled` if each request goes to a random engine.
-
-        A prefix with k further uses has a pooled hit ratio of k / (k + 1). On n engines, each has
-        to compute it once, which leaves about k / (k + n).
-        """
-        return pooled / (pooled + self.engines * (1 - pooled))
 
     def with_enough_engines(self, cache_bytes_each: float | None) -> Workload:
         """Return the workload on the smallest fleet that has time left for decoding.

@@ -22,7 +22,7 @@ ROUND = shlex.split(
     f"{shlex.quote(UNKNOWN)} --kv-bytes-per-token 128Ki "
     "--prefill-rate 8192 --gpu-price 3 --requests-per-s 1 --reuse 50% --reuse-after 0.1s "
     "--engine-cache 0 --host-memory 0 --same-zone 0.8 --link-rate 4GiB/s --node-rate 1TB/s "
-    "--node-price 0.1 --memory-price 0 --block-tokens 1 --engines 24"
+    "--node-price 0.1 --memory-price 0 --cpu-price 0 --block-tokens 1 --engines 24"
 )
 # Three hosts with spare memory.
 HOSTS = (*ROUND, "--host-memory", "512GiB")
@@ -90,12 +90,13 @@ def test_own_nodes_equal_a_calculation_by_hand(plan):
 
 def test_gpu_hosts_add_the_reuse_that_the_router_misses(plan):
     found = plan(*HOSTS, "--sticky", "70%")
-    # On a random one of 24 engines, 1/25 of the tokens hit instead of half.
-    assert choice(found, "offload")["hit_ratio"] == close_to(0.7 * 0.5 + 0.3 / 25)
+    # A random one of 24 engines is the last one, or with 1/81 one of an earlier use.
+    scattered = 0.5 * (1 + 23 / 81) / 24
+    assert choice(found, "offload")["hit_ratio"] == close_to(0.7 * 0.5 + 0.3 * scattered)
     hosts = choice(found, "gpu_hosts")
     assert (hosts["shards"], hosts["hit_ratio"], hosts["net"]) == close_to((1, 0.5, 730 * 1.5))
     assert found["recommended"] == "gpu_hosts"
-    assert "settings" not in hosts["helm_values"]["node"]
+    assert hosts["remote_hit_ratio"] == close_to(0.3 * 0.5 * (1 - (1 + 2 / 11) / 3))
 
 
 def test_offload_is_recommended_over_a_cluster_that_saves_no_more(plan):
@@ -129,23 +130,60 @@ def test_offload_has_a_sticky_router_even_if_routing_is_random_today(plan):
     flags = (*HOSTS, "--engine-cache", "1TB", "--same-zone", "33%")
     found = plan(*flags)
     assert found["engine_hit_ratio"] == close_to(1 / 25)
-    assert choice(found, "offload")["hit_ratio"] == close_to(0.85 * (0.5 - 1 / 25))
+    assert choice(found, "offload")["hit_ratio"] == pytest.approx(0.85 * 0.5 - 1 / 25, abs=0.005)
 
 
-def test_two_hosts_cannot_run_kvorum(plan):
-    found = plan(*HOSTS, "--engines", "16")
-    assert [one["choice"] for one in found["choices"]] == ["offload", "own_nodes"]
-    assert "at least 3 hosts" in found["obstacles"][0]
+def test_engines_on_one_host_share_its_node(plan):
+    hosts = choice(plan(*HOSTS, "--engines", "8", "--sticky", "0"), "gpu_hosts")
+    assert (hosts["hit_ratio"], hosts["remote_hit_ratio"]) == close_to((0.5, 0))
 
 
 def test_overloaded_hosts_are_not_recommended_and_name_the_rate_that_they_need(plan):
-    found = plan(*HOSTS, "--node-rate", "0.5GB/s")
+    found = plan(*HOSTS, "--node-rate", "0.1GB/s")
     assert choice(found, "gpu_hosts")["overloaded"]
     assert found["recommended"] == "offload"
-    rate, net = re.search(r"of (\S+)\. .* be (\S+)", found["obstacles"][0]).groups()
-    faster = plan(*HOSTS, "--node-rate", rate)
-    assert faster["recommended"] == "gpu_hosts"
-    assert f"{choice(faster, 'gpu_hosts')['net']:+,.0f}" == net
+    assert "0.1GB/s between hosts" in found["verdict"]
+    factor = float(re.search(r"needs (\S+) times", found["obstacles"][0])[1])
+    assert plan(*HOSTS, "--node-rate", f"{100 * factor:.0f}MB/s")["recommended"] == "gpu_hosts"
+
+
+def test_cpus_set_the_rates_and_are_charged(plan):
+    small, large = (plan("--host-cpus", cpus, "--node-cpus", cpus) for cpus in ("1", "2"))
+    for name in ("local_rate", "remote_rate", "node_rate", "node_price"):
+        assert large["assumptions"][name] == close_to(2 * small["assumptions"][name])
+    added = choice(large, "gpu_hosts")["node_cost"] - choice(small, "gpu_hosts")["node_cost"]
+    assert added == close_to(730 * 0.1 * small["hosts"])
+
+
+def test_offload_gets_the_same_disks_at_the_same_price(plan):
+    flags = ("--host-disk", "1PiB", "--disk-price", "1e-7", "--sticky", "1")
+    free, hosts, _ = plan(*LATE, *flags)["choices"]
+    for key in ("hit_ratio", "disk_bytes", "disk_cost"):
+        assert free[key] == close_to(hosts[key]) != 0
+
+
+@pytest.mark.parametrize(("sticky", "pays"), [("94%", True), ("97%", False)])
+def test_the_assumption_in_the_verdict_reverses_it(plan, sticky, pays):
+    flags = (*HOSTS, "--same-zone", "1", "--sticky", sticky)
+    found = plan(*flags)
+    assert (found["pays"], found["decided_by"]["reverses"]) == (pays, True)
+    change = re.search(r"assumption is (\S+)=\S+: at (\S+),", found["verdict"]).groups()
+    assert plan(*flags, *change)["pays"] != pays
+
+
+@pytest.mark.parametrize(
+    ("scaling", "warns"),
+    [
+        (None, True),
+        ({"type": "yarn", "factor": 4.0, "original_max_position_embeddings": 8_192}, False),
+        ({"type": "yarn", "factor": 4.0, "original_max_position_embeddings": 2_048}, True),
+        ({"factor": "many"}, True),
+    ],
+)
+def test_prompts_beyond_the_context_get_a_warning(plan, config, scaling, warns):
+    model = config(max_position_embeddings=8_192, rope_scaling=scaling)
+    warnings = plan("--prompt-tokens", "16k", model=model)["warnings"]
+    assert any("allows 8,192" in warning for warning in warnings) == warns
 
 
 def test_links_must_carry_the_stores(plan):
@@ -168,23 +206,22 @@ def test_shard_count_covers_the_traffic(plan):
 
 def test_shards_flag_fixes_the_size(plan):
     found = plan(*HOSTS, "--shards", "2")
-    assert [one["shards"] for one in found["choices"]] == [0, 2]
-    assert "at least 6 hosts" in found["obstacles"][0]
+    assert [one["shards"] for one in found["choices"]] == [0, 2, 2]
 
 
 def test_disks_keep_what_returns_late(plan):
     assert choice(plan(*LATE), "gpu_hosts")["hit_ratio"] < 0.01
-    hosts = choice(plan(*LATE, "--host-disk", "1PiB"), "gpu_hosts")
+    hosts = choice(plan(*LATE, "--host-disk", "1PiB", "--sticky", "1"), "gpu_hosts")
     assert (hosts["hit_ratio"], hosts["disk_write_share"]) == close_to((0.5, 1))
     # A larger part of the disks would add no hits.
-    assert hosts["helm_values"]["node"]["coldTier"] == {"enabled": True, "size": "128Ti"}
-    assert hosts["helm_values"]["node"]["settings"] == {"cold_daily_max": "12800Ti"}
+    assert hosts["helm_values"]["host"]["drives"] == {"size": "128Ti"}
+    assert hosts["helm_values"]["host"]["settings"] == {"cold_daily_max": "12800Ti"}
 
 
 def test_endurance_limits_the_share_that_reaches_the_disks(plan):
     # Three disks take a quarter of the 0.5 GiB/s that are new.
     per_day = 0.125 * 86_400 / (3 * 256 * 1_024)
-    flags = (*LATE, "--host-disk", "256TiB", "--disk-writes-per-day", str(per_day))
+    flags = (*LATE, "--host-disk", "256TiB", "--disk-writes-per-day", str(per_day), "--sticky", "1")
     hosts = choice(plan(*flags), "gpu_hosts")
     assert hosts["disk_write_share"] == close_to(0.25)
     assert hosts["hit_ratio"] == pytest.approx(0.25 * 0.5, abs=0.01)
@@ -211,9 +248,11 @@ def test_a_fetch_is_limited_by_its_nodes(plan):
 
 
 def test_a_fetch_is_limited_by_its_disks(plan):
-    hosts = choice(plan(*LATE, "--host-disk", "256TiB", "--disk-rate", "1GiB/s"), "gpu_hosts")
-    # Writes and other reads each take 1/6 GiB/s of a disk.
-    assert hosts["fetch_bytes_per_s"] == pytest.approx(5 / 3 * 2 / 3 * GIB, rel=0.03)
+    hosts = choice(
+        plan(*LATE, "--host-disk", "256TiB", "--disk-rate", "1GiB/s", "--sticky", "1"), "gpu_hosts"
+    )
+    # Writes and other reads each take 1/6 GiB/s of a disk. The engine then copies the blocks.
+    assert hosts["fetch_bytes_per_s"] == pytest.approx(1 / (1.5 / GIB + 1 / 3.6e9), rel=0.03)
 
 
 def test_hits_of_the_engines_own_cache_save_nothing(plan):
@@ -369,6 +408,7 @@ def test_weights_must_fit_in_the_gpus(capsys):
     assert "about 141 GB" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.slow
 def test_extreme_flags_give_finite_figures(plan):
     extremes = {
