@@ -91,3 +91,13 @@ def test_faults_of_drives_lose_nothing(scenario, tmp_path):
     measured = run_on_local_cluster(SCENARIOS[scenario], RunPlan(20.0, 1, tmp_path), 1).measured
     assert all(measured[name] for name in CHECKED), measured
     assert not any(measured[name] for name in ("acked_lost", "wrong_bytes", "deletes_undone"))
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("disk_bytes", [0, 1 << 30])
+@pytest.mark.parametrize("scenario", ["host-kill", "host-pause", "host-partition"])
+@pytest.mark.release
+def test_no_deleted_block_returns_from_a_host_node(scenario, disk_bytes, tmp_path):
+    report = run_on_local_cluster(SCENARIOS[scenario], RunPlan(20.0, 1, tmp_path), 1, disk_bytes)
+    assert not [one for one in report.criteria if one.at_least and not one.passed]
+    assert report.measured["wrong_bytes"] == report.measured["deletes_undone"] == 0, report.troubles

@@ -22,7 +22,13 @@ from kvorum.node.auth import credentials
 from kvorum.node.engine.events import BUCKETS
 from kvorum.placement import ClusterFile, ClusterMap, Member
 from kvorum.system.channels import open_channel
-from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
+from kvorum.v1 import (
+    cluster_pb2,
+    cluster_pb2_grpc,
+    common_pb2,
+    replication_pb2,
+    replication_pb2_grpc,
+)
 
 _CALL_S: Final = 5.0
 _OPTIONS: Final = (("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500))
@@ -58,6 +64,21 @@ def _writes(operations: Sequence[Operation]) -> list[Operation]:
 
 def _reads(operations: Sequence[Operation]) -> list[Operation]:
     return [one for one in operations if one.op is Kind.GET]
+
+
+async def has_lease(host: Member) -> bool | None:
+    """Return whether a host node without TLS has a lease; None if it does not respond."""
+    context = common_pb2.RequestContext(protocol_version=limits.PROTOCOL_VERSION)
+    request = cluster_pb2.GetNodeStatusRequest(context=context)
+    async with open_channel(host.address, None, _OPTIONS) as channel:
+        stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(
+            channel
+        )
+        try:
+            status = await stub.GetNodeStatus(request, timeout=_CALL_S)
+        except grpc.aio.AioRpcError:
+            return None
+    return bool(status.counters["lease_ms"])
 
 
 class ReplicaComparer:

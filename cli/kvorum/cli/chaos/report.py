@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -115,6 +115,7 @@ class ChaosReport:
         errors: error counts by type.
         troubles: descriptions of consistency violations.
         load_per_core: the load average per core at the end.
+        minimums: its own minimums.
     """
 
     scenario: str
@@ -124,11 +125,16 @@ class ChaosReport:
     errors: Mapping[str, int]
     troubles: Sequence[str]
     load_per_core: float
+    minimums: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def criteria(self) -> list[Criterion]:
         """All criteria with their measurements."""
-        return evaluate_criteria(self.measured, self.limits)
+        own = [
+            Criterion(name, limit, self.measured.get(name, 0), at_least=True)
+            for name, limit in self.minimums.items()
+        ]
+        return own + evaluate_criteria(self.measured, self.limits)
 
     @property
     def passed(self) -> bool:

@@ -31,6 +31,7 @@ from kvorum.cli.chaos.workloads.eventual import (
     policy_of,
 )
 from kvorum.cli.chaos.workloads.eventual import NAMESPACE as PROMPTS
+from kvorum.cli.chaos.workloads.hosts import HostWorkload
 from kvorum.cli.chaos.workloads.strong import NAMESPACE as STRONG
 from kvorum.cli.chaos.workloads.strong import StrongWorkload
 from kvorum.cli.errors import FileError, UnsupportedError, UsageError
@@ -142,6 +143,8 @@ class ScenarioRun:
         self._writers = ZoneClients(factory, PROMPTS, policy_of(factory), _WRITE_S)
         self._conflicts = ConflictWorkload(self._writers, self._prompts.marker)
         self._burst = BurstWorkload(self._writers, plan.blocks)
+        hosts = [host.name for host in target.hosts]
+        self._hosts = HostWorkload(factory, hosts, self._timeline, self._now_s, plan.seed)
         policy = NamespacePolicy(tier="strong")
         self._watcher = factory.client(STRONG, policy, "", None, CONNECT_S)
         self._monitor = StatusMonitor(self._watcher, self._now_s)
@@ -161,10 +164,12 @@ class ScenarioRun:
                 await self._strong.start(CONNECT_S)
                 await self._prompts.start(CONNECT_S)
                 await self._writers.start(CONNECT_S)
+                await self._hosts.start(CONNECT_S)
                 if await self._restored() is None:
                     raise DeadlineError("the replicas did not converge before the fault")
                 return await self._work()
             finally:
+                await self._hosts.close()
                 await self._writers.close()
                 await self._prompts.close()
                 await self._strong.close()
@@ -201,6 +206,7 @@ class ScenarioRun:
             others = [
                 group.create_task(self._prompts.run(stop, self._plan.total_s)),
                 group.create_task(self._conflicts.run(stop, self._plan.total_s)),
+                group.create_task(self._hosts.run(stop, self._plan.total_s)),
                 group.create_task(self._monitor.watch(stop)),
             ]
             try:
@@ -232,12 +238,14 @@ class ScenarioRun:
         lost = await self._prompts.audit(SETTLE_S) + await self._burst.audit(retry_window)
         conflicts = await self._conflicts.audit(retry_window)
         self._timeline.wrong += conflicts.wrong
+        on_hosts = await self._hosts.audit(RetryWindow(self._now_s, self._now_s() + SETTLE_S))
         return {
+            **on_hosts,
             "blocks_lost": lost + conflicts.lost,
             "blocks_stored": self._prompts.stored + self._burst.stored + conflicts.keys,
             "keys_contested": conflicts.keys,
             "blocks_split": conflicts.split,
-            "deletes_undone": conflicts.returned,
+            "deletes_undone": conflicts.returned + len(self._hosts.returned),
             "values_unsettled": conflicts.unsettled,
             "pipe_fill": self._monitor.fill,
             "pipe_overflows": self._monitor.overflows,
@@ -307,6 +315,8 @@ class ScenarioRun:
         audit = self._strong.auditor.history
         report, lost = await asyncio.to_thread(check_histories, histories, audit)
         timeline, tally = self._timeline, self._strong.tally
+        if self._target.hosts:  # the fault does not affect the members' reads
+            timeline.readings = self._hosts.readings
         errors = Counter({f"strong: {code}": count for code, count in tally.failed.items()})
         before, during = (timeline.hit_ratio(phase) for phase in (Phase.BEFORE, Phase.DURING))
         measured |= {
@@ -334,10 +344,28 @@ class ScenarioRun:
             errors=dict(sorted((errors + timeline.errors).items())),
             troubles=[
                 *tally.defects,
+                *self._hosts.returned.values(),
                 *(f"{one.key}: {one.kind}" for one in report.violations),
             ],
             load_per_core=os.getloadavg()[0] / (os.cpu_count() or 1),
+            minimums=self._host_minimums(),
         )
+
+    def _host_minimums(self) -> dict[str, float]:
+        """Return the criteria which show that the paths of host nodes ran."""
+        target = self._target
+        if not isinstance(target, LocalTargetCluster) or not target.hosts:
+            return {}
+        intact = len(target.hosts)
+        if Capability.CRASHES in self._scenario.needs and not target.cluster.settings.disk_bytes:
+            intact -= 1
+        return {
+            "local_hits": 1,
+            "remote_hits": 1,
+            "deletes_while_away": 1,
+            "hosts_audited": len(target.hosts),
+            "hosts_with_old_blocks": intact,
+        }
 
 
 def check_machine(scenario: Scenario) -> None:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from kvorum.cli.chaos.checks import has_lease
 from kvorum.cli.chaos.faults.partition import Link
 from kvorum.cli.chaos.faults.processes import is_stopped, send
 from kvorum.cli.chaos.target_cluster import Capability, LocalTargetCluster, TargetCluster
@@ -22,6 +23,7 @@ from kvorum.cli.commands.health import passes, wait_for
 from kvorum.cli.errors import UnsupportedError
 from kvorum.client import AsyncAdmin, AsyncClient, NodeStatus
 from kvorum.core.errors import DeadlineError, KvorumError, OutcomeUnknownError
+from kvorum.node.ipc.host_messages import HOST_LEASE_S
 
 SLOW_SHARE: Final = 0.1
 """The share of time that a slow node runs."""
@@ -35,6 +37,7 @@ _MIGRATION_S: Final = 600.0
 _MIGRATION_POLL_S: Final = 1.0
 _HUNG_NOTICE_S: Final = 90.0
 _NOTICE_S: Final = 30.0
+_BEYOND_LEASE_S: Final = HOST_LEASE_S + 5.0
 _POLL_S: Final = 0.1
 
 _HITS: Final = {"hit_ratio_dip": 0.02}
@@ -189,12 +192,15 @@ async def _migrate(admin: AsyncAdmin, add: Iterable[int] = (), remove: Iterable[
 
 async def pause(fault: FaultInjector) -> None:
     """Pause all processes of a zone, leaving their connections open."""
-    names = fault.zone()
+    await _pause(fault, fault.zone(), fault.span_s)
+
+
+async def _pause(fault: FaultInjector, names: Collection[str], seconds: float) -> None:
     fault.begin()
     with fault.down(names):
         try:
             _send(fault, names, signal.SIGSTOP)
-            await fault.hold()
+            await asyncio.sleep(seconds)
             if all(is_stopped(fault.target.pid(name)) for name in names):
                 fault.confirm()
         finally:
@@ -333,6 +339,39 @@ async def bit_flip(fault: FaultInjector) -> None:
         fault.confirm()
 
 
+async def host_kill(fault: FaultInjector) -> None:
+    """Kill a host node, while its blocks are deleted."""
+    host = fault.rng.choice(fault.target.hosts)
+    fault.begin()
+    with fault.down([host.name]):
+        async with fault.target.crashed([host.name]):
+            await fault.hold()
+            if await has_lease(host) is None:
+                fault.confirm()
+
+
+async def host_pause(fault: FaultInjector) -> None:
+    """Pause a host node beyond its lease, while its blocks are deleted."""
+    host = fault.rng.choice(fault.target.hosts)
+    await _pause(fault, [host.name], max(fault.span_s, _BEYOND_LEASE_S))
+
+
+async def host_partition(fault: FaultInjector) -> None:
+    """Cut a host node off from the members beyond its lease, while its blocks are deleted."""
+    host, links = fault.rng.choice(fault.target.hosts), fault.local.links
+    # Its clients and the other hosts still reach it, so only its lease keeps it from serving them.
+    there = _between([host.name], fault.others(()))
+    fault.begin()
+    try:
+        links.cut(there + [link[::-1] for link in there])
+        with fault.down([host.name]):
+            await asyncio.sleep(max(fault.span_s, _BEYOND_LEASE_S))
+            if await has_lease(host) is False:
+                fault.confirm()
+    finally:
+        links.heal()
+
+
 async def leader_of(watcher: AsyncClient, group: str) -> str:
     """Wait for a group to have a leader, and return it.
 
@@ -440,6 +479,9 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         _scenario(all_at_once, {}, Capability.RESTARTS),
         _scenario(power_loss, {}, Capability.DRIVES, Capability.POWER, Capability.RESTARTS),
         _scenario(cluster_restart, {}, Capability.RESTARTS),
+        _scenario(host_kill, _KEPT, Capability.HOSTS, Capability.CRASHES),
+        _scenario(host_pause, _KEPT, Capability.HOSTS, Capability.SIGNALS),
+        _scenario(host_partition, _KEPT, Capability.HOSTS, Capability.LINKS),
     )
 }
 """All scenarios by name, in display order."""

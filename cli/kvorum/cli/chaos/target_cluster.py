@@ -22,6 +22,7 @@ from kvorum.placement import ClusterFile, Member
 
 T = TypeVar("T")
 
+HOSTS: Final = 3
 DISK_BYTES: Final = 512 << 20
 _DRIVE_SPARE_BYTES: Final = 4 << 30
 """Room on a loop drive for the state, and for the space that a cold tier leaves free."""
@@ -48,6 +49,8 @@ class Capability(enum.StrEnum):
     """Keeping each node's state on that device too."""
     CLOCKS = "clocks"
     """Skewing a node's clock."""
+    HOSTS = "hosts"
+    """Adding host nodes."""
 
 
 class TargetCluster:
@@ -72,6 +75,11 @@ class TargetCluster:
     def members(self) -> tuple[Member, ...]:
         """All nodes."""
         return self.map.members
+
+    @property
+    def hosts(self) -> tuple[Member, ...]:
+        """The host nodes that were started for the run."""
+        return ()
 
     def pid(self, name: str) -> int:
         """Return the process of a node."""
@@ -117,12 +125,20 @@ class LocalTargetCluster(TargetCluster):
             if Capability.CLOCKS in self._needs:
                 self._clock = ClockOffset(directory / "clock", create=True)
             stack.enter_context(self.cluster)
+            # Added afterwards, so that the members keep their arenas and disks.
+            for _ in range(HOSTS if Capability.HOSTS in self._needs else 0):
+                self.cluster.add_host()
             super().__init__(ClusterFile.parse(self.cluster.cluster_file.read_text("utf-8")))
             self._stack = stack.pop_all()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._stack.close()
+
+    @property
+    def hosts(self) -> tuple[Member, ...]:
+        """See `TargetCluster`."""
+        return self.cluster.hosts
 
     @property
     def victim(self) -> str:
@@ -162,7 +178,7 @@ class LocalTargetCluster(TargetCluster):
         await asyncio.gather(*(asyncio.to_thread(self.cluster.restart, name) for name in names))
 
     def _addresses(self) -> dict[str, str]:
-        return {member.address: member.name for member in self.cluster.members}
+        return {node.address: node.name for node in (*self.cluster.members, *self.cluster.hosts)}
 
     def _wrapped(self, name: str, command: list[str]) -> list[str]:
         """Wrap a node's command to enable the required faults."""

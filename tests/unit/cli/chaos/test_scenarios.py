@@ -11,7 +11,7 @@ def test_all_scenarios_are_registered_with_a_summary() -> None:
         "zone-kill", "leader-kill", "pause", "partition", "one-way-partition", "flapping",
         "slow-node", "disk-full", "bit-flip", "clock-skew", "rolling-restart", "all-at-once",
         "resize", "address-change", "leader-disk-low", "cluster-restart",
-        "power-loss", "hung-drive",
+        "power-loss", "hung-drive", "host-kill", "host-pause", "host-partition",
     }  # fmt: skip
     assert all(scenario.summary for scenario in SCENARIOS.values())
 

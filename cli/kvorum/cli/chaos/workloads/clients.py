@@ -47,6 +47,8 @@ class ClientFactory:
         zone: str,
         history: Path | None,
         call_s: float,
+        *,
+        host: str = "",
     ) -> AsyncClient:
         """Return a client of one of the run's namespaces; zone and history are optional."""
         return AsyncClient(
@@ -61,6 +63,7 @@ class ClientFactory:
                 history=None if history is None else str(history),
                 call_deadline_s=call_s,
                 report_usage=False,
+                host=host,
             ),
         )
 
