@@ -34,6 +34,7 @@ from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.core.settings import DURATION, SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import NodeConfig
 from kvorum.node.edge.status import EDGE_METRICS
+from kvorum.node.host.status import HOST_METRICS
 from kvorum.node.metrics import autoscaler as autoscaler_metrics
 from kvorum.node.metrics import catalog
 from kvorum.offload import OffloadSettings
@@ -366,6 +367,8 @@ SECTIONS: Final[dict[str, Callable[[], str]]] = {
         f"### {title}\n\n{metrics(listed)}" for title, listed in catalog.SECTIONS.items()
     ),
     "autoscaler metrics": lambda: metrics(autoscaler_metrics.METRICS),
+    "host metrics": lambda: metrics(HOST_METRICS),
+    "shared metrics": lambda: ", ".join(f"`{one.name}`" for one in catalog.SHARED_METRICS) + "\n",
     "edge metrics": lambda: metrics(EDGE_METRICS),
     "client metrics": lambda: metrics(client_metrics.METRICS),
     "exit codes": lambda: table(

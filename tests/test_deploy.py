@@ -10,6 +10,7 @@ import pytest
 from deploy.grafana import generate
 from kvorum.client import metrics
 from kvorum.node.edge.status import EDGE_METRICS
+from kvorum.node.host.status import HOST_METRICS
 from kvorum.node.metrics import autoscaler, catalog
 
 ROOT = Path(__file__).parents[1]
@@ -31,11 +32,19 @@ def test_every_alert_has_a_test_and_a_runbook():
     assert re.findall(r"runbooks\.md#(\w+)", ALERTS) == [name.lower() for name in names]
 
 
-@pytest.mark.parametrize("path", ["deploy/prometheus/alerts.yml", "docs/guides/runbooks.md"])
+@pytest.mark.parametrize(
+    "path", ["deploy/prometheus/alerts.yml", "docs/guides/runbooks.md", "deploy/grafana/hosts.json"]
+)
 def test_only_existing_metrics_are_named(path):
     known = {
         metric.name
-        for metric in (*catalog.METRICS, *autoscaler.METRICS, *metrics.METRICS, *EDGE_METRICS)
+        for metric in (
+            *catalog.METRICS,
+            *autoscaler.METRICS,
+            *metrics.METRICS,
+            *EDGE_METRICS,
+            *HOST_METRICS,
+        )
     }
     named = re.findall(r"\b(kvorum_\w+?)(?:_bucket|_count)?\b", (ROOT / path).read_text())
     assert named

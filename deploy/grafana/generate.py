@@ -28,6 +28,10 @@ AUTOSCALER_STALE_S: Final = 300
 
 NODES: Final = 'cluster=~"$cluster"'
 CLIENTS: Final = 'job=~"$job"'
+MEMBERS: Final = 'member!=""'
+HOSTS: Final = 'member="", host=~"$host"'
+"""With `MEMBERS`, it separates the series of the metrics that both kinds of node export."""
+HOSTS_SHOWN: Final = 10
 
 Panel = timeseries.Panel | stat.Panel | heatmap.Panel
 Steps = Sequence[tuple[float | None, str]]
@@ -167,7 +171,7 @@ def infrastructure() -> dashboard.Dashboard:
     """Return the dashboard of machines, replication and consensus."""
     gpu = "DCGM_FI_DEV_FB_USED / (DCGM_FI_DEV_FB_USED + DCGM_FI_DEV_FB_FREE)"
     down = series("members", 'state="down"')
-    disks = f"1 - {series('filesystem_free_bytes')} / {series('filesystem_size_bytes')}"
+    disks = f"1 - {series('filesystem_free_bytes', MEMBERS)} / {series('filesystem_size_bytes')}"
     leaderless = f"max by (cluster, group) ({series('raft_has_leader')}) == bool 0"
     rows: dict[str, Sequence[Panel]] = {
         "Health": [
@@ -189,7 +193,7 @@ def infrastructure() -> dashboard.Dashboard:
             graph(
                 "CPU",
                 "percentunit",
-                {"{{member}} {{process}}": rate("cpu_seconds_total", "member, process")},
+                {"{{member}} {{process}}": rate("cpu_seconds_total", "member, process", MEMBERS)},
                 note="Of one core, which is about all that a process can use.",
             ),
             graph("Memory", "bytes", {"{{member}}": series("resident_memory_bytes")}),
@@ -210,7 +214,7 @@ def infrastructure() -> dashboard.Dashboard:
             graph(
                 "Requests",
                 "reqps",
-                {"{{member}}": rate("request_duration_seconds_count", "member")},
+                {"{{member}}": rate("request_duration_seconds_count", "member", MEMBERS)},
             ),
             graph(
                 "Refused requests and blocks",
@@ -344,18 +348,18 @@ def cost() -> list[Panel]:
 def disk() -> list[Panel]:
     """Return the panels of the cold tier."""
     used = total("disk_used_bytes", "member", 'tier="cold"')
-    fill = f"{used} / ({total('cold_capacity_bytes', 'member')} > 0)"
+    fill = f"{used} / ({total('cold_capacity_bytes', 'member', MEMBERS)} > 0)"
     return [
         graph("Cold tier fill", "percentunit", {"{{member}}": fill}, note="Full is normal."),
         graph(
             "Disk traffic",
             "Bps",
-            {"{{member}} {{direction}}": rate("cold_io_bytes_total", "member, direction")},
+            {"{{member}} {{direction}}": rate("cold_io_bytes_total", "member, direction", MEMBERS)},
         ),
         graph(
             "Blocks not on disk",
             "short",
-            {"{{member}}": series("cold_unwritten_blocks")},
+            {"{{member}}": series("cold_unwritten_blocks", MEMBERS)},
             note="It grows while stores outpace the drives or cold_daily_max. A crash loses these.",
         ),
         graph(
@@ -364,7 +368,12 @@ def disk() -> list[Panel]:
             {"into {{target}}": rate("cold_read_blocks_total", "target")},
             note="Buffers take peers' reads, and those for which the arena has no room.",
         ),
-        graph("Failed drives", "none", {"{{member}}": series("cold_failed_drives")}, at_most(1)),
+        graph(
+            "Failed drives",
+            "none",
+            {"{{member}}": series("cold_failed_drives", MEMBERS)},
+            at_most(1),
+        ),
         graph("Nodes at their write budget", "none", {"nodes": total("cold_over_budget")}),
     ]
 
@@ -552,10 +561,99 @@ def service() -> dashboard.Dashboard:
     return board("service", rows, job_variable(), operation)
 
 
+def highest_hosts(title: str, unit: str, expression: str) -> timeseries.Panel:
+    """Return a graph that stays readable with hundreds of hosts."""
+    note = f"The {HOSTS_SHOWN} highest hosts at each time. The variable Host selects others."
+    panel = graph(title, unit, {"{{host}}": f"topk({HOSTS_SHOWN}, {expression})"}, note=note)
+    return panel.legend(common.VizLegendOptions().show_legend(False))
+
+
+def hosts() -> dashboard.Dashboard:
+    """Return the dashboard of the host nodes and their directory."""
+
+    def summed(name: str, by: str = "") -> str:
+        return rate(name, by, HOSTS) if name.endswith("_total") else total(name, by, HOSTS)
+
+    def share(result: str, by: str = "") -> str:
+        results = ("local_hit", "remote_hit", "missed")
+        looked_up = " + ".join(summed(f"host_{one}_blocks_total", by) for one in results)
+        return f"{summed(f'host_{result}_blocks_total', by)} / ({looked_up} > 0)"
+
+    states = f"sum by (state) (max by (cluster, state) ({series('hosts')}))"
+    fill = f"{series('directory_locations')} / ({series('directory_capacity_locations')} > 0)"
+    no_lease = f"sum({series('host_lease_seconds', HOSTS)} == bool 0)"
+    memory = {
+        "used": summed("host_arena_used_bytes"),
+        "pinned": summed("host_arena_pinned_bytes"),
+        "size": summed("host_arena_size_bytes"),
+    }
+    payload = {
+        "to engines": summed("restored_bytes_total"),
+        "between hosts": summed("host_received_bytes_total"),
+    }
+    failures = {
+        "stale locations": summed("host_stale_locations_total"),
+        "failed copies": summed("host_failed_copies_total"),
+    }
+    rows: dict[str, Sequence[Panel]] = {
+        "Summary": [
+            number("Hosts ready", "none", summed("host_ready")),
+            number("Hosts without a lease", "none", no_lease, at_most(1)),
+            number("Local hits", "percentunit", share("local_hit")),
+            number("Remote hits", "percentunit", share("remote_hit")),
+        ],
+        "Hits": [
+            graph(
+                "Hits, of looked-up blocks",
+                "percentunit",
+                {"local": share("local_hit"), "remote": share("remote_hit")},
+            ),
+            graph("Payload", "Bps", payload),
+            graph("Lost remote hits", "ops", failures),
+        ],
+        "Memory and disks": [
+            graph("Arenas", "bytes", memory),
+            graph(
+                "Disks",
+                "bytes",
+                {"used": summed("disk_used_bytes"), "size": summed("cold_capacity_bytes")},
+            ),
+            graph(
+                "Disk traffic", "Bps", {"{{direction}}": summed("cold_io_bytes_total", "direction")}
+            ),
+            graph(
+                "Drives by condition",
+                "none",
+                {
+                    "{{condition}}": summed("cold_drive_condition", "condition"),
+                    "failed": summed("cold_failed_drives"),
+                },
+            ),
+            highest_hosts("Blocks not on disk", "short", summed("cold_unwritten_blocks", "host")),
+            highest_hosts("Erasure lag", "s", summed("cold_erase_lag_seconds", "host")),
+        ],
+        "Highest hosts": [
+            highest_hosts("Misses", "percentunit", share("missed", "host")),
+            highest_hosts("Sent to other hosts", "Bps", summed("host_sent_bytes_total", "host")),
+            highest_hosts("CPU cores", "none", summed("cpu_seconds_total", "host")),
+        ],
+        "Members": [
+            graph("Hosts", "none", {"{{state}}": states}, note="Lost ones count for ten minutes."),
+            graph("Directory fill", "percentunit", {"{{member}}": fill}, at_most(0.9)),
+            graph(
+                "Dropped locations",
+                "ops",
+                {"{{member}}": rate("directory_dropped_locations_total", "member")},
+            ),
+        ],
+    }
+    return board("hosts", rows, cluster_variable(), variable("host", "Host", "kvorum_host_ready"))
+
+
 def render() -> dict[Path, str]:
     """Return the text of each dashboard file."""
     rendered = {}
-    for build in (infrastructure, cache, service):
+    for build in (infrastructure, cache, service, hosts):
         value = json.loads(JSONEncoder().encode(build().build()))
         for identity, panel in enumerate(value["panels"], 1):
             panel["id"] = identity

@@ -231,6 +231,28 @@ tests:
         eval_time: 32m
         exp_samples: [{value: 1}]
 
+  - name: KvorumDriveOutOfUse names a host node, whose full drive is no alert
+    interval: 1m
+    input_series:
+      - series: kvorum_cold_drive_condition{host="gpu-1", directory="/a", condition="hung"}
+        values: 1x20
+      - series: kvorum_filesystem_free_bytes{host="gpu-1", directory="cold_dir"}
+        values: 1x20
+      - series: kvorum_filesystem_size_bytes{host="gpu-1", directory="cold_dir"}
+        values: 100x20
+    promql_expr_test:
+      - expr: count(ALERTS)
+        eval_time: 15m
+        exp_samples: [{value: 1}]
+    alert_rule_test:
+      - alertname: KvorumDriveOutOfUse
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, host: gpu-1, directory: /a}
+            exp_annotations:
+              summary: The drive /a of gpu-1 is out of use.
+              runbook_url: docs/guides/runbooks.md#kvorumdriveoutofuse
+
   - name: KvorumDiskAlmostFull beside a full cold tier
     interval: 1m
     input_series:
@@ -554,3 +576,56 @@ tests:
       - expr: count by (namespace) (ALERTS{alertname="KvorumBackupOverdue", alertstate="firing"})
         eval_time: 28h
         exp_samples: [{labels: '{namespace="failing"}', value: 1}, {labels: '{namespace="never"}', value: 1}]
+
+  - name: KvorumHostWithoutLease
+    interval: 1m
+    input_series:
+      - series: kvorum_host_lease_seconds{host="cut-off"}
+        values: 9x10 0x60
+      - series: kvorum_host_lease_seconds{host="left"}
+        values: 9x10 0 stale
+      - series: kvorum_host_lease_seconds{host="started"}
+        values: 0 9x70
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumHostWithoutLease"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(last_over_time(ALERTS{alertname="KvorumHostWithoutLease", alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples: [{value: 1}]
+
+  - name: KvorumHostNotReady
+    interval: 1m
+    input_series:
+      - series: kvorum_host_ready{host="stuck"}
+        values: 1x10 0x60
+      - series: kvorum_host_lease_seconds{host="stuck"}
+        values: 9x70
+      - series: kvorum_host_ready{host="cut-off"}
+        values: 0x70
+      - series: kvorum_host_lease_seconds{host="cut-off"}
+        values: 0x70
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumHostNotReady"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(last_over_time(ALERTS{alertname="KvorumHostNotReady", alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples: [{value: 1}]
+
+  - name: KvorumDirectoryFull
+    interval: 1m
+    input_series:
+      - series: kvorum_directory_dropped_locations_total{shard="0", member="a"}
+        values: 0x10 0+100x60
+      - series: kvorum_directory_dropped_locations_total{shard="0", member="b"}
+        values: 0x10 0+100x60
+      - series: kvorum_directory_dropped_locations_total{shard="1", member="c"}
+        values: 500x70
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumDirectoryFull"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(last_over_time(ALERTS{alertname="KvorumDirectoryFull", alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples: [{value: 1}]

@@ -28,6 +28,7 @@ from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.node.config import NodeConfig
 from kvorum.node.edge.status import EDGE_METRICS
+from kvorum.node.host.status import HOST_METRICS
 from kvorum.node.metrics import autoscaler as autoscaler_metrics
 from kvorum.node.metrics import catalog
 from kvorum.placement.cluster_file_schema import ClusterDocument
@@ -173,6 +174,7 @@ def describe_metrics():
     """Return the type and labels of each metric. The connectors export those of the client."""
     sources = {
         "node": catalog.METRICS,
+        "host": (*HOST_METRICS, *catalog.SHARED_METRICS),
         "edge": EDGE_METRICS,
         "autoscaler": autoscaler_metrics.METRICS,
         "client": client_metrics.METRICS,

@@ -186,6 +186,7 @@ class Node:
             self._admission.stats,
             self._heartbeats.round_trips,
             config.state_folder,
+            hosts=self._control.hosts,
         )
         self._migration = MigrationHost(
             MigrationContext(
@@ -230,7 +231,8 @@ class Node:
     def _add_routes(self) -> None:
         name, policies = self._map_store.member.name, self._groups.view.policies
         self._routes |= http_routes(self.health.checks, self.health.fresh_checks)
-        self._routes |= StatusPage(name, self._map_store, self._channels, policies).routes
+        page = StatusPage(name, self._map_store, self._channels, policies, self._monitor)
+        self._routes |= page.routes
 
     def _create_workers(
         self, skew_estimator: ClockSkewEstimator, read_peer_token: Callable[[], str] | None

@@ -35,7 +35,7 @@ def test_selftest_passes_repeatedly_with_a_workers_credentials_and_cleans_up(her
     before = here("namespace", "list", "--json").value
     for _ in range(2):
         done = here("selftest", "--json")
-        assert done.value == {"nodes": 3, "shards": {"eventual": [0], "strong": [0]}}
+        assert done.value == {"nodes": 3, "shards": {"eventual": [0], "strong": [0]}, "host": None}
         assert done.code == ExitCode.OK
     assert here("namespace", "list", "--json").value == before
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import urllib.request
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import trustme
@@ -39,7 +39,7 @@ class Observed:
             **{f"KVORUM_TLS_{kind}": str(self.directory / name) for kind, name in files.items()},
         }
 
-    def client(self, namespace: str, **policy: object) -> Client:
+    def client(self, namespace: str, host: str = "", **policy: object) -> Client:
         pem = self.directory / "node.pem"
         client = Client(
             self.cluster.endpoints,
@@ -49,7 +49,7 @@ class Observed:
             token=TOKEN,
             tls=Tls.from_files(ca=self.directory / "ca.pem", cert=pem, key=pem),
             policy=NamespacePolicy(**policy),
-            settings=NO_HEDGING,
+            settings=replace(NO_HEDGING, host=host),
         )
         client.connect(TIMEOUT_S)
         return client
@@ -60,7 +60,9 @@ class Observed:
 
 
 @contextlib.contextmanager
-def observed_cluster(directory: Path, disk_bytes: int = 0, **node_flags: str) -> Iterator[Observed]:
+def observed_cluster(
+    directory: Path, disk_bytes: int = 0, hosts: int = 0, **node_flags: str
+) -> Iterator[Observed]:
     authority, pem = trustme.CA(), directory / "node.pem"
     issued = authority.issue_cert("127.0.0.1", *(f"kvorum-{zone}-0" for zone in "abc"))
     issued.private_key_and_cert_chain_pem.write_to_path(pem)
@@ -75,6 +77,7 @@ def observed_cluster(directory: Path, disk_bytes: int = 0, **node_flags: str) ->
     settings = LocalSettings(
         memory_bytes=16 << 20,
         disk_bytes=disk_bytes,
+        hosts=hosts,
         drain_s=1,
         directory=directory,
         tenants={"acme": TOKEN},

@@ -21,6 +21,7 @@ import pytest
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import ClientMetrics, Tier
 from kvorum.client.metrics import PROMPT_TOKENS
+from kvorum.core.host_status import host_status, host_totals
 from kvorum.node.config import NodeConfig
 from kvorum.node.http import Access, AccessPolicy, HttpServer, Response, Route
 from kvorum.node.reporting.status_page import STATIC_ROUTES, summary
@@ -120,8 +121,8 @@ def prometheus(observed, worker):
             process.kill()
 
 
-def dashboard_queries():
-    for path in sorted(DEPLOY.glob("grafana/*.json")):
+def dashboard_queries(*names):
+    for path in (DEPLOY / f"grafana/{name}.json" for name in names):
         for panel in json.loads(path.read_text())["panels"]:
             for target in panel.get("targets", ()):
                 if "kvorum_" in target["expr"] and not SCALING.search(target["expr"]):
@@ -194,6 +195,9 @@ async def test_a_browser_shows_hostile_names_as_text(tmp_path):
     value["nodes"][0] |= {"name": hostile, "zone": hostile}
     value["nodes"][1] |= {"address": hostile}
     value |= {"edges": [value["nodes"][1]], "offloaded": 0.5}
+    counters = {"cold_drives": 1, f"cold_drive:hung:{hostile}": 1}
+    hosts = [{"name": hostile, **host_status(hostile, counters)}]
+    value |= {"hosts": hosts, "host_total": host_totals(hosts), "directory_fill": 0}
 
     async def data(_):
         return Response.json(value)
@@ -208,14 +212,14 @@ async def test_a_browser_shows_hostile_names_as_text(tmp_path):
         serving.cancel()
         await asyncio.wait([serving])
         server.close()
-    assert page.count(html.escape(hostile, quote=False)) == 9  # the eight places, and the title
+    assert page.count(html.escape(hostile, quote=False)) == 12  # the eleven places, and the title
     assert (page.count("<img "), page.count("<script")) == (1, 1)
 
 
 def test_every_dashboard_query_has_data_and_a_killed_zone_fires_its_alert(observed, worker):
     with prometheus(observed, worker) as query:
         eventually(lambda: query("count(up == 1) == 4"), "all are scraped", deadline_s=WAIT_S)
-        for expression in dashboard_queries():
+        for expression in dashboard_queries("cache", "infrastructure", "service"):
             eventually(lambda expression=expression: query(expression), expression)
         assert query('ALERTS{alertname="KvorumZoneDown"}') == []
         observed.cluster.kill_zone("c")

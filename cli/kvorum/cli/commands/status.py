@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import click
 
 from kvorum.cli.commands.edges import edge_reports, edge_table
+from kvorum.cli.commands.status_hosts import host_reports, host_tables, shown_hosts
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import (
     Connection,
@@ -30,9 +31,11 @@ from kvorum.cli.output import (
 from kvorum.cli.parameters import GIB_PRICE, duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.client.admin.edges import EdgeInfo
+from kvorum.client.admin.hosts import HostInfo
 from kvorum.core.conditions import active_conditions
 from kvorum.core.disk_status import disk_status, drive_faults, erasure_status
 from kvorum.core.errors import UnauthenticatedError
+from kvorum.core.host_status import host_totals
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.core.zone_prices import GB, ZonePrices
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
@@ -47,6 +50,8 @@ _STYLES: Final = {
     "ok": "green",
     "draining": "yellow",
     "degraded": "yellow",
+    "not serving": "yellow",
+    "drive fault": "yellow",
     "down": "bold red",
 }
 _LEFT: Final = frozenset(
@@ -74,6 +79,7 @@ def report(
     nodes: Sequence[NodeStatus],
     gib_price: float | None = None,
     edges: Sequence[EdgeInfo] = (),
+    hosts: Sequence[HostInfo] = (),
 ) -> dict[str, Any]:
     """Return the JSON report, with sizes in bytes and times in seconds.
 
@@ -83,6 +89,11 @@ def report(
     shards = sorted({node.info.shard for node in nodes})
     idle = idle_shards(topology, nodes)
     latencies = node_latencies({node.info.name: node for node in nodes})
+    of_hosts = host_reports(hosts)
+    total, host_total = _sums(nodes), host_totals(of_hosts)
+    total["lookup_hits"] += host_total["local_hit_blocks"] + host_total["remote_hit_blocks"]
+    total["lookup_misses"] += host_total["missed_blocks"]
+    total["hit_ratio"] = ratio(total["lookup_hits"], total["lookup_misses"])
     return {
         "cluster": topology.cluster,
         "health": health(nodes, idle).value,
@@ -110,8 +121,10 @@ def report(
         "edges": edge_reports(edges),
         "groups": _groups(ordered),
         "namespaces": _namespaces(nodes, gib_price),
-        "total": _sums(nodes),
-        "cost": _cost([*nodes, *(edge.status for edge in edges)], gib_price),
+        "hosts": of_hosts,
+        "host_total": host_total,
+        "total": total,
+        "cost": _cost([*nodes, *(edge.status for edge in edges)], host_total, gib_price),
     }
 
 
@@ -126,12 +139,16 @@ def cluster_prices(nodes: Iterable[NodeStatus]) -> ZonePrices | None:
     return next((node.prices for node in nodes if node.prices is not None), None)
 
 
-def _cost(nodes: Sequence[NodeStatus], gib_price: float | None) -> dict[str, Any] | None:
+def _cost(
+    nodes: Sequence[NodeStatus], host_total: dict[str, int], gib_price: float | None
+) -> dict[str, Any] | None:
     """Compare the GPU time saved with the traffic between zones, since the nodes started."""
     if (prices := cluster_prices(nodes)) is None:
         return None
-    crossed = sum(cross_zone_bytes(node.counters) for node in nodes)
-    restored = sum(restored_bytes(node.counters) for node in nodes)
+    crossed = host_total["cross_zone_bytes"] + sum(
+        cross_zone_bytes(node.counters) for node in nodes
+    )
+    restored = host_total["restored_bytes"] + sum(restored_bytes(node.counters) for node in nodes)
     byte_price = prices.cross_zone_price / GB if gib_price is None else gib_price / _GIB
     return {
         "restored_bytes": restored,
@@ -313,14 +330,15 @@ def _namespaces(nodes: Iterable[NodeStatus], gib_price: float | None) -> list[di
 
 def headline(report: dict[str, Any]) -> str:
     """Return the summary line, without the health."""
-    total = report["total"]
+    total, hosts = report["total"], report["host_total"]
+    serving = f"{hosts['serving']} of {hosts['hosts']} hosts serving, " if hosts["hosts"] else ""
     slow = ", ".join(node["name"] for node in report["nodes"] if node["slow"])
     return (
         f"cluster {report['cluster']}, epoch {report['epoch']}: "
         f"{total['nodes_up']} of {total['nodes']} nodes up in "
         f"{format_count(len(report['zones']), 'zone')} and "
-        f"{format_count(len(report['shards']), 'shard')}, hit ratio {_percent(total['hit_ratio'])}"
-        + (f", slow: {slow}" if slow else "")
+        f"{format_count(len(report['shards']), 'shard')}, {serving}"
+        f"hit ratio {_percent(total['hit_ratio'])}" + (f", slow: {slow}" if slow else "")
     )
 
 
@@ -384,7 +402,8 @@ def tables(report: dict[str, Any]) -> list[Table]:
         problems,
         nodes,
         disks,
-        *_disk_notes(report["nodes"]),
+        *host_tables(report["hosts"]),
+        *_disk_notes([*report["nodes"], *shown_hosts(report["hosts"])]),
         edges,
         zones,
         shards,
@@ -567,14 +586,14 @@ def command(
     connection: Connection,
     as_json: bool,
 ) -> int:
-    """Show zones, shards, health, fill, hit ratio, latency and replication lag."""
+    """Show zones, shards, hosts, health, fill, hit ratio, latency and replication lag."""
     with connection.observer() as client:
 
         def fetch_report() -> dict[str, Any]:
             topology, nodes = client.topology(), client.status()
             check_admitted(nodes)
             edges = run_admin(connection, lambda a: a.edges.list()) if topology.edges else []
-            return report(topology, nodes, gib_price, edges)
+            return report(topology, nodes, gib_price, edges, _hosts(connection, nodes))
 
         if watch:
             _watch(fetch_report, interval_s, as_json)
@@ -591,6 +610,13 @@ def command(
             print(plain(value))
         healthy = value["health"] == Health.OK
         return ExitCode.FAILURE if check and not healthy else ExitCode.OK
+
+
+def _hosts(connection: Connection, nodes: Sequence[NodeStatus]) -> list[HostInfo]:
+    """Return the host nodes, if a member of the first shard, which lists them, has had any."""
+    if any(node.info.shard == 0 and "hosts_serving" in node.counters for node in nodes):
+        return run_admin(connection, lambda admin: admin.hosts())
+    return []
 
 
 def check_admitted(nodes: Sequence[NodeStatus]) -> None:

@@ -16,12 +16,14 @@ from click.core import ParameterSource
 from kvorum.cli.commands.data import selftest
 from kvorum.cli.doctor import host, tls_rate, vllm_check
 from kvorum.cli.doctor.host import Finding, finding
+from kvorum.cli.doctor.host_nodes import check_hosts, shared_memory
 from kvorum.cli.doctor.nodes import check_node, keeps_one_copy, reach
 from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.errors import CommandError, ExitCode, UsageError
 from kvorum.cli.options import Connection, common_options, connection_options, run_admin
 from kvorum.cli.output import print_result
 from kvorum.client import ClientSettings, Tls
+from kvorum.client.admin.hosts import HostInfo, list_hosts
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.options import call_metadata
 from kvorum.client.stats import ClientStats
@@ -78,7 +80,7 @@ def command(
     Run it with the worker's environment. It checks DNS, both ports of every node, certificates,
     the token, versions, clocks, the zone, the C module and the limits on descriptors and memory.
     It measures the host's TLS rate. If nothing fails, it ends with `kvorum selftest`. Exits with 1
-    if a check fails.
+    if a check fails. With host nodes, it says whether this machine shares memory with its own.
 
     With --vllm it then starts vLLM twice, in a temporary namespace. It compares the logprobs of
     restored prompts with those of vLLM's own cache, tries a burst and a longest prompt, and
@@ -158,7 +160,7 @@ def _check_host(connection: Connection) -> list[Finding]:
     found += host.limits(nodes)
     found.append(tls_rate.check())
     if not _has_failed(found):
-        found.append(_selftest(connection))
+        found += _selftest(connection)
     return found
 
 
@@ -175,12 +177,13 @@ async def _check_cluster(connection: Connection, tls: Tls | None, found: list[Fi
     found += seeds
     if all(one.status == "fail" for one in seeds):
         return 0
+    hosts: list[HostInfo] = []
     health = HealthTracker(ClientSettings(), ClientStats())
     rpc = RpcClient(ChannelPool(tls, 1), health, call_metadata(connection.token), lambda _: None)
 
     async def check(member: Member, *, is_edge: bool) -> list[Finding]:
         async with slots:
-            return [one async for one in check_node(rpc, member, timeout_s, is_edge=is_edge)]
+            return [one async for one in check_node(rpc, member, timeout_s, is_member=not is_edge)]
 
     try:
         discovery = MapDiscovery(connection.endpoints, rpc, timeout_s, loopback_only=tls is None)
@@ -192,6 +195,9 @@ async def _check_cluster(connection: Connection, tls: Tls | None, found: list[Fi
         nodes = (*cluster_map.members, *edges)
         for of_node in await asyncio.gather(*(check(one, is_edge=one in edges) for one in nodes)):
             found += of_node
+        with contextlib.suppress(KvorumError):  # `check_node` has reported it
+            hosts = await list_hosts(rpc, discovery, timeout_s)
+        found += await check_hosts(rpc, hosts, timeout_s)
         has_one_copy = await keeps_one_copy(rpc, cluster_map.shard_members(0), timeout_s)
     except KvorumError as error:
         remedy = (
@@ -201,7 +207,12 @@ async def _check_cluster(connection: Connection, tls: Tls | None, found: list[Fi
         return 0
     finally:
         await rpc.pool.close()
-    found.append(_zone(connection.zone, cluster_map, has_one_copy=has_one_copy))
+    if hosts and not connection.zone:
+        found.append(Finding("zone", "ok", "not needed: engines use their host's node"))
+    elif connection.zone in {one.zone for one in hosts}:
+        found.append(Finding("zone", "ok", f"{connection.zone} has host nodes"))
+    else:
+        found.append(_zone(connection.zone, cluster_map, has_one_copy=has_one_copy))
     return len(nodes)
 
 
@@ -218,13 +229,14 @@ def _zone(zone: str | None, cluster_map: ClusterMap, *, has_one_copy: bool) -> F
     )
 
 
-def _selftest(connection: Connection) -> Finding:
+def _selftest(connection: Connection) -> list[Finding]:
     try:
-        run_admin(connection, lambda admin: selftest.run(admin, connection, 0.0))
+        verified = run_admin(connection, lambda admin: selftest.run(admin, connection, 0.0))
     except (KvorumError, CommandError) as error:
         remedy = error.hint or "see the problems in `kvorum status`"
-        return Finding("selftest", "fail", error.message, remedy)
-    return Finding("selftest", "ok", "stored and fetched on every shard and both tiers")
+        return [Finding("selftest", "fail", error.message, remedy)]
+    passed = Finding("selftest", "ok", "stored and fetched on every shard and both tiers")
+    return [passed] if verified.host is None else [passed, shared_memory(verified.host)]
 
 
 def _lines(found: Sequence[Finding]) -> Iterator[str]:

@@ -70,7 +70,7 @@ def _connect(host: str, port: int, tls: Tls | None, timeout_s: float) -> None:
 
 
 async def check_node(
-    rpc: RpcClient, member: Member, timeout_s: float, *, is_edge: bool = False
+    rpc: RpcClient, member: Member, timeout_s: float, *, is_member: bool = True
 ) -> AsyncIterator[Finding]:
     """Check a node's ports, the token, its version, clock and readiness, until one is unusable."""
     tls, link, name = rpc.pool.tls, rpc.link(member), member.name
@@ -95,7 +95,7 @@ async def check_node(
             is_fatal=False,
         )
         with contextlib.suppress(ProtocolVersionError):  # 0.1.0 has no health checks
-            for found in () if is_edge else await _health(rpc, member, timeout_s):
+            for found in await _health(rpc, member, timeout_s) if is_member else ():
                 yield found
     except (UnauthenticatedError, PermissionDeniedError) as error:
         yield Finding("token", "fail", error.message, _REJECTED)

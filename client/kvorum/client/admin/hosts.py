@@ -11,6 +11,7 @@ from kvorum.client.cluster.attempts import successes
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import ProtocolVersionError
+from kvorum.core.host_status import NO_RESPONSE
 from kvorum.placement import Member
 from kvorum.v1 import host_pb2
 
@@ -68,7 +69,7 @@ def _info(state: host_pb2.HostState) -> HostInfo:
         name=report.host.name,
         zone=report.host.zone,
         address=report.host.address,
-        problem=report.problem if state.is_up else "the host does not respond",
+        problem=report.problem if state.is_up else NO_RESPONSE,
         silent_s=state.silent_ms / 1000,
         version=report.version,
         http_url=report.http_url,

@@ -190,7 +190,10 @@ class NonVotingNode(abc.ABC):
     async def _serve(
         self, child: DataProcessHandle, ready: Callable[[str, str], None] | None
     ) -> None:
-        status, services = await self._assemble(StatusSources(self._node, child, self._resources))
+        sources = StatusSources(
+            self._node, child, self._resources, self._control.view, self._certificates
+        )
+        status, services = await self._assemble(sources)
         self._routes |= http_routes(status.checks, status.fresh_checks)
         self._routes["/metrics"] = Route(status.metrics, Access.METRICS)
         server = self._server(child, status, services)

@@ -15,6 +15,7 @@ from kvorum.node.data_launcher import DataProcessHandle
 from kvorum.node.edge.control import ControlLink
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.edge.follower import EdgeContext
+from kvorum.node.groups.control_view import ControlView
 from kvorum.node.health.checks import DATA_SILENCE_S_MAX, Checks
 from kvorum.node.health.resources import Resources
 from kvorum.node.http import Request, Response
@@ -22,6 +23,7 @@ from kvorum.node.reporting.endpoint import scrape
 from kvorum.node.reporting.load import LoadMeter
 from kvorum.node.rpc.interceptor import Context
 from kvorum.node.service.cluster import resident_bytes
+from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.system.exposition import Metric, families
 from kvorum.v1 import cluster_pb2, load_pb2
 from kvorum.v1.zone_traffic import restored_bytes, traffic_of
@@ -85,6 +87,8 @@ class StatusSources(NamedTuple):
     node: EdgeContext
     child: DataProcessHandle
     resources: Resources
+    view: ControlView
+    certificates: NodeCertificates | None
 
 
 class BaseStatus(abc.ABC):
@@ -94,7 +98,7 @@ class BaseStatus(abc.ABC):
     catalog: ClassVar[Sequence[Metric[cluster_pb2.GetNodeStatusResponse]]]
 
     def __init__(self, sources: StatusSources) -> None:
-        self._node, self._child, self._resources = sources
+        self._node, self._child, self._resources, self._view, self._certificates = sources
         self._driver = sources.child.driver
 
     @abc.abstractmethod
@@ -181,9 +185,11 @@ class BaseStatus(abc.ABC):
 
     async def metrics(self, _: Request) -> Response:
         """Serve /metrics."""
+        return await scrape(families(self.catalog, await self._status(), self._labels()))
+
+    def _labels(self) -> dict[str, str]:
         own = self._node.lifecycle.identity.member
-        labels = {"cluster": self._node.cluster.map.cluster, self.kind: own.name, "zone": own.zone}
-        return await scrape(families(self.catalog, await self._status(), labels))
+        return {"cluster": self._node.cluster.map.cluster, self.kind: own.name, "zone": own.zone}
 
 
 class EdgeStatus(BaseStatus):

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.disk_status import is_disk_counter
+from kvorum.core.host_status import COUNTS, SIZES
 from kvorum.node.edge.status import BaseStatus, StatusSources, status_metric
 from kvorum.node.host.changes import ChangeFollower
+from kvorum.node.http import Request, Response
+from kvorum.node.ipc.messages import GetTimings
+from kvorum.node.metrics.catalog import SHARED_METRICS, Snapshot
+from kvorum.node.reporting.endpoint import block_tokens_of, cold_disk_bytes, scrape
+from kvorum.node.service.cluster import namespace_status
+from kvorum.system.exposition import families
 from kvorum.v1 import cluster_pb2, host_pb2
+from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 
 _REPORT_S: Final = 1.0
 """How long the counters of a report are reused."""
 _PROBLEM_CHARS_MAX: Final = 1_024
-_REPORTED_FIELDS: Final = ("arena_bytes", "used_bytes", "pinned_bytes", "blocks")
-_REPORTED: Final = (
-    *("local_hit_blocks", "remote_hit_blocks", "missed_blocks"),
-    *("received_bytes", "sent_bytes", "single_pins"),
-)
+_REPORTED: Final = (*COUNTS, "single_pins")
 _metric: Final = partial(status_metric, "kvorum_host_")
 
 HOST_METRICS: Final = (
@@ -74,13 +80,37 @@ class HostStatus(BaseStatus):
             self._report.http_url = status.http_url
             counters = self._report.counters
             counters.clear()
-            counters.update({name: getattr(status, name) for name in _REPORTED_FIELDS})
+            counters.update({name: getattr(status, name) for name in SIZES})
             for name, count in status.counters.items():
                 if name in _REPORTED or is_disk_counter(name):
                     counters[name] = count
         report = host_pb2.HostReport(problem="; ".join(self.not_serving())[:_PROBLEM_CHARS_MAX])
         report.MergeFrom(self._report)
         return report
+
+    async def metrics(self, _: Request) -> Response:
+        """Serve /metrics, with those of a member's that apply."""
+        status, engine = await self._status(), await self._driver.status()
+        admission, uses = self._node.admission, engine.namespaces
+        status.counters.update(
+            index_bytes=engine.index_bytes,
+            refused_calls=admission.calls.refused,
+            refused_gets=admission.gets.refused,
+            refused_puts=admission.puts.refused,
+        )
+        status.namespaces.extend(namespace_status(use, None, 0) for use in uses)
+        snapshot = Snapshot(
+            status=status,
+            timings=await self._driver.apply(GetTimings()),
+            calls=copy.deepcopy(admission.stats),
+            control_cpu_s=time.process_time(),
+            block_tokens=block_tokens_of(self._view),
+            cold_bytes={(use.id.tenant, use.id.name): use.disk_bytes for use in uses},
+            disk_bytes=cold_disk_bytes(status.counters),
+            expiry_s={} if self._certificates is None else self._certificates.expiry_s(),
+        )
+        own = families(self.catalog, status, self._labels())
+        return await scrape(chain(own, families(SHARED_METRICS, snapshot, self._labels())))
 
     async def refresh(self) -> None:
         """See `BaseStatus`."""
@@ -101,6 +131,9 @@ class HostStatus(BaseStatus):
         remote_hits = status.counters.get("remote_hit_blocks", 0)
         return {
             **self._other_counters(),
+            **{name: int(holds) for name, holds in self._resources.conditions.items()},
+            "restored_bytes": restored_bytes(status.counters),
+            "cross_zone_bytes": cross_zone_bytes(status.counters),
             "lease_ms": round(self._changes.lease_s * 1000),
             "local_hit_blocks": status.lookup_hits - remote_hits,
             "remote_hit_blocks": remote_hits,

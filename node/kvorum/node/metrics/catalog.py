@@ -5,6 +5,7 @@ The help texts are also the reference documentation: `make docs` copies them.
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -26,7 +27,7 @@ _Kind: TypeAlias = Literal["counter", "gauge"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The state of a node at one scrape.
+    """The state of a node at one scrape. The fields with defaults are those of members only.
 
     Attributes:
         status: as an operator gets it, with the activity.
@@ -44,12 +45,12 @@ class Snapshot:
     timings: DataTimings
     calls: CallStats
     control_cpu_s: float
-    delays: Histogram
-    members: Mapping[tuple[str, ...], int]
+    delays: Histogram = dataclasses.field(default_factory=Histogram)
+    members: Mapping[tuple[str, ...], int] = dataclasses.field(default_factory=dict)
     block_tokens: Mapping[str, int]
     cold_bytes: Mapping[tuple[str, ...], int]
-    epoch: int
-    slots: int
+    epoch: int = 0
+    slots: int = 0
     disk_bytes: Mapping[str, tuple[int, int]]
     expiry_s: Mapping[str, float]
 
@@ -623,6 +624,27 @@ _COST: Final = (
     ),
 )
 
+_DIRECTORY: Final = (
+    _counters(
+        "hosts",
+        "Host nodes as this member sees them; a lost one counts for ten minutes.",
+        "state",
+        serving="hosts_serving",
+        down="hosts_down",
+    ),
+    _counter("directory_locations", "Locations of the hosts' blocks.", "directory_locations"),
+    _counter(
+        "directory_capacity_locations",
+        "The most that fit in directory_max; 0 until a host registers.",
+        "directory_capacity",
+    ),
+    _counter(
+        "directory_dropped_locations_total",
+        "Locations that were dropped for lack of room.",
+        "directory_dropped",
+    ),
+)
+
 _RAFT: Final = (
     _per_group("is_leader", "1 if this replica leads.", lambda one: one.role == "leader"),
     _per_group("has_leader", "1 if it knows a leader.", lambda one: bool(one.leader)),
@@ -642,6 +664,17 @@ SECTIONS: Final[Mapping[str, Sequence[Metric[Snapshot]]]] = {
     "Cache": _CACHE,
     "Replication and migration": _REPLICATION,
     "Cost": _COST,
+    "Directory of host nodes": _DIRECTORY,
     "Consensus": _RAFT,
 }
 METRICS: Final = tuple(metric for section in SECTIONS.values() for metric in section)
+
+_ALSO_OF_HOSTS: Final = (
+    *("uptime_", "condition", "tls_", "cpu_", "index_", "filesystem_", "disk_", "cold_"),
+    *("request_", "refused_", "missed_", "removed_", "corrupt_", "namespace_"),
+    *("zone_traffic_", "restored_"),
+)
+SHARED_METRICS: Final = tuple(
+    metric for metric in METRICS if metric.name.removeprefix("kvorum_").startswith(_ALSO_OF_HOSTS)
+)
+"""Those that host nodes export too, so that the same alerts and sums cover them."""

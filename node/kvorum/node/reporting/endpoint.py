@@ -15,6 +15,7 @@ from kvorum.consensus.machines.control.namespaces import fingerprint_of
 from kvorum.core.histogram import Histogram
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.config import NodeConfig
+from kvorum.node.groups.control_view import ControlView
 from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.http import Access, Request, Response, Route
 from kvorum.node.ipc.messages import GetTimings
@@ -106,14 +107,11 @@ class MetricsEndpoint:
             control_cpu_s=time.process_time(),
             delays=Histogram.merged([self._monitor.delays]),
             members=self._members(),
-            block_tokens={
-                f"{name.tenant}/{name.name}": fingerprint_of(entry.fingerprint).block_tokens
-                for name, entry in node.groups.view.namespaces.items()
-            },
+            block_tokens=block_tokens_of(node.groups.view),
             cold_bytes={(use.id.tenant, use.id.name): use.disk_bytes for use in uses},
             epoch=cluster_map.epoch,
             slots=cluster_map.slots.counts().get(status.shard, 0),
-            disk_bytes=disk_bytes | _cold_disk_bytes(status.counters),
+            disk_bytes=disk_bytes | cold_disk_bytes(status.counters),
             expiry_s=self._expiry_s(),
         )
 
@@ -149,7 +147,15 @@ class MetricsEndpoint:
         return {"state_dir": (usage.used + usage.free, usage.free)}
 
 
-def _cold_disk_bytes(counters: Mapping[str, int]) -> dict[str, tuple[int, int]]:
+def block_tokens_of(view: ControlView) -> dict[str, int]:
+    """Return `Snapshot.block_tokens`."""
+    return {
+        f"{name.tenant}/{name.name}": fingerprint_of(entry.fingerprint).block_tokens
+        for name, entry in view.namespaces.items()
+    }
+
+
+def cold_disk_bytes(counters: Mapping[str, int]) -> dict[str, tuple[int, int]]:
     """Return the size and free space that the drives' own threads have measured."""
     found = {}
     for number in range(counters.get("cold_drives", 0)):

@@ -14,12 +14,14 @@ from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.histogram import Histogram
+from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import Groups
 from kvorum.node.ipc.messages import GetTimings, Ping
 from kvorum.node.metrics.latency import WINDOW_S, LatencyWindow
 from kvorum.node.metrics.requests import CallStats
+from kvorum.node.reporting.hosts import HostActivity
 from kvorum.v1 import cluster_pb2, shard_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -49,9 +51,11 @@ class Monitor:
         calls: the counts of gRPC calls.
         round_trips: recent heartbeat round trips, by member.
         state_dir: the node's state directory.
+        hosts: the host nodes that report to it.
 
     Attributes:
         delays: how late timed probes through both event loops completed.
+        host_samples: the hosts' lookups. Every member has them, so they are not in `activity`.
     """
 
     def __init__(
@@ -61,8 +65,12 @@ class Monitor:
         calls: CallStats,
         round_trips: Mapping[str, LatencyWindow],
         state_dir: Path,
+        *,
+        hosts: HostRegistry,
     ) -> None:
         self.delays = Histogram()
+        self.hosts = HostActivity(hosts)
+        self.host_samples: deque[cluster_pb2.TrafficSample] = deque(maxlen=SAMPLES_MAX)
         self._driver = driver
         self._groups = groups
         self._calls = calls
@@ -118,6 +126,7 @@ class Monitor:
             # The margin keeps a timer that fires early from repeating a boundary.
             end_s = (int(now_s + 0.5) // SAMPLE_S + 1) * SAMPLE_S
             await asyncio.sleep(end_s - now_s)
+            self.host_samples.append(self.hosts.sample(end_s))
             try:
                 totals = await self._totals()
             except KvorumError as error:

@@ -19,13 +19,14 @@ from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.http.routes import Access, Request, Response, Route
-from kvorum.node.reporting.monitor import SAMPLE_S, SAMPLES_MAX
+from kvorum.node.reporting.monitor import SAMPLE_S, SAMPLES_MAX, Monitor
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_POLICY, SHARE_POLICY, decode_edges, decode_share
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 
 _Status: TypeAlias = cluster_pb2.GetNodeStatusResponse
+_Sample: TypeAlias = cluster_pb2.TrafficSample
 
 STATUS_CALLS_MAX: Final = 128
 """Members whose status the page requests at once."""
@@ -60,12 +61,14 @@ class StatusPage:
         map_store: ClusterMapStore,
         channels: PeerChannels,
         policies: Mapping[str, bytes],
+        monitor: Monitor,
     ) -> None:
         self.routes = {**STATIC_ROUTES, "/status.json": Route(self._serve, Access.ADMIN)}
         self._name = name
         self._map_store = map_store
         self._channels = channels
         self._policies = policies
+        self._monitor = monitor
         self._lock = asyncio.Lock()
         self._cached: tuple[float, Response] | None = None
 
@@ -77,7 +80,8 @@ class StatusPage:
                 of_members, of_edges = await asyncio.gather(
                     self._gather(cluster_map.members), self._gather(edges)
                 )
-                value = summary(cluster_map, of_members)
+                value = summary(cluster_map, of_members, self._monitor.host_samples)
+                value |= self._monitor.hosts.summary()
                 value["edges"] = [_node(one, of_edges.get(one.name), None) for one in edges]
                 value["offloaded"] = decode_share(self._policy(SHARE_POLICY))
                 value["autoscaler"] = _autoscaler(self._policy(STATE_POLICY))
@@ -109,7 +113,9 @@ class StatusPage:
         return found
 
 
-def summary(cluster_map: ClusterMap, statuses: Mapping[str, _Status]) -> dict[str, Any]:
+def summary(
+    cluster_map: ClusterMap, statuses: Mapping[str, _Status], host_samples: Iterable[_Sample] = ()
+) -> dict[str, Any]:
     """Return what the page displays. A member without a status is down."""
     latencies, slots = node_latencies(statuses), cluster_map.slots.counts()
     leaders = _leaders(statuses)
@@ -131,7 +137,7 @@ def summary(cluster_map: ClusterMap, statuses: Mapping[str, _Status]) -> dict[st
         "leaders": leaders,
         "nodes": nodes,
         "namespaces": _namespaces(statuses.values()),
-        "samples": _samples(statuses.values()),
+        "samples": _samples(host_samples, *(one.activity.samples for one in statuses.values())),
         "moves": [
             {name: getattr(one, name) for name in ("source", "target", "slots", "step", "since_s")}
             for one in informed.activity.moves
@@ -208,11 +214,11 @@ def _namespaces(statuses: Iterable[_Status]) -> list[dict[str, Any]]:
     ]
 
 
-def _samples(statuses: Iterable[_Status]) -> list[dict[str, Any]]:
+def _samples(*sources: Iterable[_Sample]) -> list[dict[str, Any]]:
     """Merge the nodes' samples: counts add up, and the latencies are the slowest node's."""
     by_time = defaultdict(list)
-    for status in statuses:
-        for sample in status.activity.samples:
+    for samples in sources:
+        for sample in samples:
             by_time[sample.unix_s].append(sample)
     return [
         {

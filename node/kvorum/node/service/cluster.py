@@ -178,7 +178,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             | self._refusal_and_queue_counters(peers, counters.get("refill_unsent_blocks", 0))
             | counters,
             peers=[_peer_status(peer) for peer in peers],
-            namespaces=[_namespace_status(use, tenant, sent_bytes[use.id]) for use in shown],
+            namespaces=[namespace_status(use, tenant, sent_bytes[use.id]) for use in shown],
             hot_slots=dict(status.hot_slots),
             http_url=lifecycle.http_url,
             prices=cluster_pb2.ZonePrices(**asdict(self._node.prices.current)),
@@ -290,7 +290,7 @@ def _peer_status(peer: PeerReport) -> cluster_pb2.PeerStatus:
     )
 
 
-def _namespace_status(
+def namespace_status(
     use: NamespaceUsage, tenant: str | None, cross_zone_bytes: int
 ) -> cluster_pb2.NamespaceStatus:
     """Return a namespace's usage. Operators see all tenants, so the name gets a prefix."""

@@ -25,7 +25,9 @@ from kvorum.client import (
     PeerLag,
     Topology,
 )
+from kvorum.client.admin.hosts import HostInfo
 from kvorum.core.errors import UnauthenticatedError, UnavailableError
+from kvorum.core.host_status import NO_RESPONSE
 
 GIB = 1 << 30
 
@@ -243,3 +245,29 @@ def test_a_node_that_is_down_does_not_count_as_erased():
     nodes = [node("a", 0), dead("b", 0)]
     shown = [one["unerased"] for one in report(topology(nodes), nodes)["nodes"]]
     assert shown == ["", "unknown: no response"]
+
+
+def test_hundreds_of_hosts_take_a_few_rows_with_the_faulty_ones_first() -> None:
+    counters = {
+        "arena_bytes": GIB,
+        "local_hit_blocks": 6,
+        "remote_hit_blocks": 2,
+        "missed_blocks": 2,
+    }
+    hosts = [HostInfo(f"gpu-{n}", "a", "h:1", "", 1.0, "1", "", counters) for n in range(500)]
+    hosts[300] = replace(hosts[300], problem=NO_RESPONSE)
+    hosts[400] = replace(
+        hosts[400], counters=counters | {"cold_drives": 2, "cold_drive:hung:/a": 1}
+    )
+    nodes = [node(zone, 0, lookup_hits=0, lookup_misses=0) for zone in "abc"]
+    value = report(topology(nodes), nodes, hosts=hosts)
+    text = plain(value)
+    assert "499 of 500 hosts serving, hit ratio 80.0%, health ok" in text
+    assert len(value["hosts"]) == 500
+    (rows,) = (table.rows for table in tables(value) if table.title == "Host nodes")
+    assert [row[:2] for row in rows[:2]] == [("gpu-400", "drive fault"), ("gpu-300", "down")]
+    assert rows[12][0] == "488 more in --json"
+    assert rows[13][:4] == ("all hosts", "499/500 serve", "60.0%", "20.0%")
+    assert ["gpu-400", "/a", "does not respond"] in [
+        line.split(None, 2) for line in text.splitlines()
+    ]

@@ -2,8 +2,10 @@
 
 import pytest
 
+from kvorum.node.cluster.hosts import HostRegistry
+from kvorum.node.reporting.hosts import HostActivity
 from kvorum.node.reporting.status_page import summary
-from kvorum.v1 import cluster_pb2
+from kvorum.v1 import cluster_pb2, host_pb2
 from tests.integration.node.rig import local_file
 
 
@@ -31,3 +33,15 @@ def test_node_with_a_fault_is_not_shown_as_up(counters, state):
 
 def test_replication_to_a_node_that_is_down_is_no_fault_of_the_others():
     assert states({"replication_stopped_peers": 1}, {}) == ["up", "up", "down"]
+
+
+def test_samples_have_the_hosts_new_lookups_across_a_restart():
+    registry, samples = HostRegistry(1 << 20), []
+    activity = HostActivity(registry)
+    for unix_s, (incarnation, hits) in enumerate([(1, 900), (1, 910), (2, 0), (2, 3)]):
+        host = host_pb2.Host(name="gpu-1", incarnation=incarnation)
+        counters = {"local_hit_blocks": hits, "remote_hit_blocks": hits}
+        registry.register(host_pb2.HostReport(host=host, counters=counters))
+        samples.append(activity.sample(unix_s))
+    merged = summary(local_file(3).map, {}, samples)["samples"]
+    assert [sample["lookup_hits"] for sample in merged] == [0, 20, 0, 6]

@@ -68,6 +68,10 @@ _CAUSES: Final = {
 }
 """The meaning of each cause, and what to do about it."""
 
+_ON_HOSTS: Final = (
+    "No host node that serves has this block. Only this machine's was asked why, so another may "
+    "have evicted it, restarted or left."
+)
 _HIT: Final = (
     "Every full block is cached. If a worker still misses, check its fingerprint, cache salt and "
     "lookup budget, and look for a slow node in `kvorum status`."
@@ -146,6 +150,8 @@ def _meaning(found: Explanation) -> str:
     meaning, _ = _CAUSES.get(found.cause, ("", ""))
     if found.is_certain:
         return meaning
+    if found.slot is None:  # the blocks of host nodes have no slot
+        return _ON_HOSTS
     if found.cause == "NEVER_STORED":
         return f"{meaning} A node that is down may, and the strong tier keeps none of a removal."
     return f"{meaning} No record of it remains, so it may also never have been stored."

@@ -6,8 +6,9 @@ import contextlib
 import itertools
 import secrets
 import signal
+from collections.abc import AsyncIterator
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -18,7 +19,7 @@ from kvorum.cli.files.block_format import BLOCK_TOKENS, FINGERPRINT
 from kvorum.cli.options import Connection, common_options, connection_options, run_admin
 from kvorum.cli.output import format_count, print_result
 from kvorum.cli.parameters import duration
-from kvorum.client import AsyncAdmin, AsyncClient, ClientSettings, NamespacePolicy, Tier
+from kvorum.client import AsyncAdmin, AsyncClient, ClientSettings, Locality, NamespacePolicy, Tier
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.tokens import token_array
@@ -27,6 +28,21 @@ _BLOCK_BYTES: Final = 64 << 10
 _WAIT_S_MAX: Final = 3_600.0
 _TTL_S: Final = 600.0
 """Removes the blocks of a run that was killed."""
+
+
+class HostRoute(NamedTuple):
+    """The host node that this machine uses, and the transport of a fetch from it."""
+
+    name: str
+    transport: str
+
+
+class Verified(NamedTuple):
+    """The number of members, the shards of each tier, and the host node if any serves."""
+
+    nodes: int
+    shards: dict[str, list[int]]
+    host: HostRoute | None
 
 
 @click.command("selftest")
@@ -43,37 +59,74 @@ _TTL_S: Final = 600.0
 def command(*, wait_s: float, connection: Connection, as_json: bool) -> None:
     """Store a block on every shard and both tiers, read it back and compare it.
 
-    Needs only a worker's credentials. Uses two temporary namespaces, named selftest-*, and deletes
-    them. Fails if a node does not become ready.
+    Needs only a worker's credentials. Uses temporary namespaces, named selftest-*, and deletes
+    them. Fails if a member does not become ready. With host nodes, it also checks the one that this
+    machine uses.
     """
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
     try:
-        nodes, shards = run_admin(connection, lambda admin: run(admin, connection, wait_s))
+        nodes, shards, host = run_admin(connection, lambda admin: run(admin, connection, wait_s))
     finally:
         signal.signal(signal.SIGTERM, before)
     lines = [
         f"{format_count(nodes, 'node')} ready",
         *(f"{tier} tier: verified {format_count(len(shards[tier]), 'shard')}" for tier in Tier),
+        *([f"host node {host.name}: verified over {host.transport}"] if host else []),
         "selftest passed",
     ]
-    print_result(as_json, {"nodes": nodes, "shards": shards}, "\n".join(lines))
+    value = {"nodes": nodes, "shards": shards, "host": host._asdict() if host else None}
+    print_result(as_json, value, "\n".join(lines))
 
 
-async def run(
-    admin: AsyncAdmin, connection: Connection, wait_s: float
-) -> tuple[int, dict[str, list[int]]]:
-    """Return the number of nodes, and the shards that were verified on each tier."""
+async def run(admin: AsyncAdmin, connection: Connection, wait_s: float) -> Verified:
+    """Run the test, and raise if it fails."""
     nodes = await wait_for(admin, (), ["ready"], wait_s)
     if unready := [" ".join(describe(one, ["ready"]).split()) for one in nodes if one.not_ready]:
         raise CommandError(
             f"{len(unready)} of {len(nodes)} nodes not ready after {wait_s:g} s: "
             + "; ".join(unready)
         )
-    return len(nodes), {tier: await _check_tier(admin, connection, tier) for tier in Tier}
+    shards = {tier.value: await _check_tier(admin, connection, tier) for tier in Tier}
+    has_hosts = any(not host.problem for host in await admin.hosts())
+    return Verified(len(nodes), shards, await _check_host(admin, connection) if has_hosts else None)
 
 
 async def _check_tier(admin: AsyncAdmin, connection: Connection, tier: Tier) -> list[int]:
-    name, timeout_s = f"selftest-{tier}-{secrets.token_hex(4)}", connection.timeout_s
+    policy = NamespacePolicy(tier=tier, ttl_s=_TTL_S)
+    async with _temporary_namespace(admin, connection, policy) as (client, meta):
+        prompts = _prompts(meta)
+        for shard, tokens in prompts.items():
+            await _verify(client, tokens, connection.timeout_s, f"{tier} tier, shard {shard}")
+    return sorted(prompts)
+
+
+async def _check_host(admin: AsyncAdmin, connection: Connection) -> HostRoute:
+    policy = NamespacePolicy(locality=Locality.HOST, ttl_s=_TTL_S)
+    async with _temporary_namespace(admin, connection, policy) as (client, meta):
+        if meta.home is None:
+            raise CommandError(
+                "the cluster has host nodes, but this machine reaches none",
+                hint="open their ports, and check that their certificates cover their addresses",
+            )
+        name = meta.home.name
+        await _verify(client, [0] * BLOCK_TOKENS, connection.timeout_s, f"host node {name}")
+        fetched = client.stats.fetched_bytes_by_transport
+        return HostRoute(name, max(fetched, key=lambda transport: fetched[transport]))
+
+
+async def _verify(client: AsyncClient, tokens: list[int], timeout_s: float, place: str) -> None:
+    data = secrets.token_bytes(_BLOCK_BYTES)
+    try:
+        await retried(partial(_round_trip, client, tokens, data, timeout_s), timeout_s)
+    except KvorumError as error:
+        raise CommandError(f"{place}: {error}") from error
+
+
+@contextlib.asynccontextmanager
+async def _temporary_namespace(
+    admin: AsyncAdmin, connection: Connection, policy: NamespacePolicy
+) -> AsyncIterator[tuple[AsyncClient, ClusterMetadata]]:
+    name, timeout_s = f"selftest-{policy.tier}-{secrets.token_hex(4)}", connection.timeout_s
     client = AsyncClient(
         connection.endpoints,
         namespace=name,
@@ -81,24 +134,17 @@ async def _check_tier(admin: AsyncAdmin, connection: Connection, tier: Tier) -> 
         zone=connection.zone,
         token=connection.token,
         tls=connection.tls(),
-        policy=NamespacePolicy(tier=tier, ttl_s=_TTL_S),
+        policy=policy,
         settings=ClientSettings(call_deadline_s=timeout_s, report_usage=False),
     )
     try:
         async with client:
-            prompts = _prompts(await retried(lambda _: _connect(client, timeout_s), timeout_s))
-            for shard, tokens in prompts.items():
-                data = secrets.token_bytes(_BLOCK_BYTES)
-                try:
-                    await retried(partial(_round_trip, client, tokens, data, timeout_s), timeout_s)
-                except KvorumError as error:
-                    raise CommandError(f"{tier} tier, shard {shard}: {error}") from error
+            yield client, await retried(lambda _: _connect(client, timeout_s), timeout_s)
     except BaseException:
         with contextlib.suppress(KvorumError):  # report the first error
             await admin.delete(name)
         raise
     await retried(lambda _: admin.delete(name), timeout_s)
-    return sorted(prompts)
 
 
 async def _connect(client: AsyncClient, timeout_s: float) -> ClusterMetadata:

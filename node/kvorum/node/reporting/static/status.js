@@ -8,7 +8,7 @@ const GAP_S = 7.5; // samples further apart are not joined
 const LEVEL_TONES = { 1: "good", 2: "info", 3: "warn" };
 const TONES = {
   up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn", "drive suspended": "warn",
-  "not replicating": "warn", down: "bad",
+  "not replicating": "warn", "not serving": "warn", "drive fault": "warn", down: "bad",
 };
 
 function el(tag, className, ...children) {
@@ -27,6 +27,8 @@ function svg(tag, attributes, ...children) {
 
 const show = (id, ...children) => document.getElementById(id).replaceChildren(...children);
 const badge = (text, tone) => el("span", `badge ${tone}`, text);
+const fact = (name, value) => el("span", "", `${name} `, el("b", "", value));
+const portion = (part, whole) => percent(whole ? part / whole : null);
 const sum = (items, key) => items.reduce((total, item) => total + (item[key] ?? 0), 0);
 const ratio = (part, rest) => (part + rest ? part / (part + rest) : null);
 const hitRatio = (item) => ratio(item.lookup_hits, item.lookup_misses);
@@ -106,7 +108,6 @@ function nodeCard(node, leaders) {
   }
   const fill = el("span", "");
   fill.style.width = `${(100 * node.used_bytes) / node.arena_bytes}%`;
-  const fact = (name, value) => el("span", "", `${name} `, el("b", "", value));
   card.title = `${node.address}, version ${node.version}, up for ${duration(node.uptime_s)}`;
   card.append(
     el("div", "bar", fill),
@@ -136,16 +137,18 @@ function verdict({ shards, nodes, leaders }) {
   return badge(states.map((s) => `${troubled.filter((node) => node.state === s).length} ${s}`).join(", "), "warn");
 }
 
-function totals({ nodes, samples }) {
+function totals({ nodes, samples, host_total: hosts }) {
   const recent = samples.slice(-RECENT_SAMPLES);
-  const [used, arena] = [sum(nodes, "used_bytes"), sum(nodes, "arena_bytes")];
+  const [used, arena] = ["used_bytes", "arena_bytes"].map((key) => sum([...nodes, hosts ?? {}], key));
+  const hasHosts = Boolean(hosts?.hosts);
   const up = nodes.filter((node) => node.state !== "down").length;
   return [
     ["Nodes responding", `${up} of ${nodes.length}`],
+    ...(hasHosts ? [["Hosts serving", `${hosts.serving} of ${hosts.hosts}`]] : []),
     [`Memory used, of ${size(arena)}`, size(used)],
     ["Hit ratio, last minute", percent(ratio(sum(recent, "lookup_hits"), sum(recent, "lookup_misses")))],
-    ["Requests per second", recent.length ? count(sum(recent, "requests_per_s") / recent.length) : "–"],
-    ["Highest p99, last minute", duration(Math.max(0, ...recent.map((sample) => sample.p99_s)) || null)],
+    [hasHosts ? "Members' data requests/s" : "Requests per second", recent.length ? count(sum(recent, "requests_per_s") / recent.length) : "–"],
+    [`${hasHosts ? "Members'" : "Highest"} p99, last minute`, duration(Math.max(0, ...recent.map((sample) => sample.p99_s)) || null)],
   ].map(([name, value]) => el("div", "card", el("span", "muted", name), el("strong", "", value)));
 }
 
@@ -166,7 +169,6 @@ function moveRows(moves) {
 
 function autoscaler(state) {
   const isStale = state.age_s > 4 * state.interval_s + 15;
-  const fact = (name, value) => el("span", "", `${name} `, el("b", "", value));
   const decisions = state.decisions.toReversed().map((one) => [
     new Date(1000 * one.unix_s).toLocaleString("en-GB"), String(one.level), one.action.replaceAll("_", " "), one.reason,
   ]);
@@ -183,18 +185,52 @@ function autoscaler(state) {
   ];
 }
 
+const driveNotes = (disk) => disk.conditions.map((one) => el("div", "", `${one.directory} ${one.text}`));
+
 function disks(nodes) {
   const rows = nodes.map(({ name, disk }) => [
     name, badge(disk.state, disk.failed_drives ? "bad" : disk.state === "ok" ? "good" : "warn"), count(disk.drives),
     size(disk.size_bytes), percent(disk.size_bytes ? disk.used_bytes / disk.size_bytes : null), count(disk.blocks),
-    count(disk.unwritten_blocks), size(disk.read_bytes), size(disk.written_bytes),
+    count(disk.unwritten_blocks), size(disk.read_bytes), size(disk.written_bytes), el("div", "", ...driveNotes(disk)),
   ]);
-  const heads = ["node", "state", "drives", "size", "fill", "blocks", "unwritten", "read", "written"];
+  const heads = ["node", "state", "drives", "size", "fill", "blocks", "unwritten", "read", "written", "notes"];
   return [
     el("h2", "", "Disks ", el("small", "", "read and written since each node started")),
     el("div", "scroll", table(heads, rows, "")),
-    ...nodes.flatMap(({ name, disk }) => disk.conditions.map((one) => el("p", "", `${name}: ${one.directory} ${one.text}.`))),
   ];
+}
+
+function hitShares(host) {
+  const lookedUp = host.local_hit_blocks + host.remote_hit_blocks + host.missed_blocks;
+  return [portion(host.local_hit_blocks, lookedUp), portion(host.remote_hit_blocks, lookedUp)];
+}
+
+const usage = (used, total) => (total ? `${portion(used, total)} of ${size(total)}` : "–");
+
+function hostTotals({ host_total: total, directory_fill: directoryFill }) {
+  const [local, remote] = hitShares(total);
+  return [
+    fact("local hits", local), fact("remote hits", remote), fact("memory", usage(total.used_bytes, total.arena_bytes)),
+    fact("disk", usage(total.disk_used_bytes, total.disk_size_bytes)), fact("copied between hosts", size(total.received_bytes)),
+    fact("directory fill", percent(directoryFill)),
+  ];
+}
+
+function hostRow(host) {
+  const head = [host.name, badge(host.state, TONES[host.state]), ...hitShares(host)];
+  if (host.state === "down") return [...head, "–", "–", host.problem];
+  const { disk } = host;
+  const notes = [host.problem, disk && disk.state !== "ok" && `disk: ${disk.state}`].filter(Boolean).map((text) => el("div", "", text));
+  return [
+    ...head, usage(host.used_bytes, host.arena_bytes), usage(disk?.used_bytes, disk?.size_bytes),
+    el("div", "", ...notes, ...(disk ? driveNotes(disk) : [])),
+  ];
+}
+
+// Hosts come and go, so one that is down is no fault of the cluster.
+function hostVerdict(hosts = []) {
+  const faulty = hosts.filter((host) => !["up", "down"].includes(host.state)).length;
+  return faulty ? badge(`${faulty} ${faulty === 1 ? "host needs" : "hosts need"} attention`, "warn") : "";
 }
 
 function edgeNodes({ edges, offloaded }) {
@@ -211,13 +247,18 @@ function edgeNodes({ edges, offloaded }) {
 function render(data) {
   document.title = `Kvorum ${data.cluster}`;
   show("cluster", data.cluster);
-  show("verdict", verdict(data));
+  show("verdict", verdict(data), " ", hostVerdict(data.hosts));
   show("source", `epoch ${data.epoch} · from ${data.served_by} at ${new Date().toLocaleTimeString("en-GB")}`);
   show("totals", ...totals(data));
   show("hit-chart", chart(data.samples, [hitRatio], (share) => `${Math.round(100 * share)} %`, 1));
   show("latency-chart", chart(data.samples, [(s) => s.p50_s || null, (s) => s.p99_s || null], duration));
   document.getElementById("autoscaler").hidden = !data.autoscaler;
   if (data.autoscaler) show("autoscaler", ...autoscaler(data.autoscaler));
+  document.getElementById("hosts").hidden = !data.hosts?.length;
+  if (data.hosts?.length) {
+    show("host-totals", ...hostTotals(data));
+    show("host-rows", table(["host", "state", "local hits", "remote hits", "memory", "disk", "notes"], data.hosts.map(hostRow), ""));
+  }
   show("nodes", nodeGrid(data));
   const withDisks = data.nodes.filter((node) => node.disk);
   document.getElementById("disks").hidden = !withDisks.length;

@@ -1,0 +1,81 @@
+"""The host nodes in `kvorum status`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from kvorum.cli.output import Table, format_size
+from kvorum.client.admin.hosts import HostInfo
+from kvorum.core.host_status import by_urgency, host_status, host_totals
+
+ROWS_MAX: Final = 12
+_COLUMNS: Final = (
+    *("host", "state", "local hits", "remote hits", "fill", "arena", "disk fill", "disk", "blocks"),
+)
+
+
+def host_reports(hosts: Iterable[HostInfo]) -> list[dict[str, Any]]:
+    """Return the hosts as the JSON report has them."""
+    return [
+        {
+            "name": host.name,
+            "zone": host.zone,
+            "address": host.address,
+            "version": host.version,
+            "http_url": host.http_url or None,
+            "silent_s": host.silent_s,
+            **host_status(host.problem, host.counters),
+        }
+        for host in hosts
+    ]
+
+
+def shown_hosts(hosts: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the hosts that get a row of their own."""
+    return by_urgency(hosts)[:ROWS_MAX]
+
+
+def host_tables(hosts: Sequence[dict[str, Any]]) -> tuple[Table, Table]:
+    """Return the table of the hosts, and that of their problems."""
+    shown, others = shown_hosts(hosts), by_urgency(hosts)[ROWS_MAX:]
+    rows = [_row(host["name"], host["state"], [host]) for host in shown]
+    for name, group in ((f"{len(others)} more in --json", others), ("all hosts", hosts)):
+        if group:
+            serving = sum(not host["problem"] for host in group)
+            rows.append(_row(name, f"{serving}/{len(group)} serve", group))
+    problems: list[tuple[str, ...]] = [
+        (text, host["name"]) for host in shown if (text := _problem(host))
+    ]
+    heads = ("trouble", "host")
+    return (
+        Table("Host nodes", _COLUMNS, rows, ("host", "state")),
+        Table("Problems of host nodes", heads, problems, heads),
+    )
+
+
+def _problem(host: dict[str, Any]) -> str:
+    if host["problem"]:
+        return str(host["problem"])
+    disk = host["disk"]
+    return f"disk: {disk['state']}" if disk and disk["state"] != "ok" else ""
+
+
+def _row(name: str, state: str, hosts: Sequence[dict[str, Any]]) -> tuple[str, ...]:
+    sums = host_totals(hosts)
+    looked_up = sums["local_hit_blocks"] + sums["remote_hit_blocks"] + sums["missed_blocks"]
+    return (
+        name,
+        state,
+        _share(sums["local_hit_blocks"], looked_up),
+        _share(sums["remote_hit_blocks"], looked_up),
+        _share(sums["used_bytes"], sums["arena_bytes"]),
+        format_size(sums["arena_bytes"]) if sums["serving"] else "-",
+        _share(sums["disk_used_bytes"], sums["disk_size_bytes"]),
+        format_size(sums["disk_size_bytes"]) if sums["disk_size_bytes"] else "-",
+        str(sums["blocks"]) if sums["serving"] else "-",
+    )
+
+
+def _share(part: int, whole: int) -> str:
+    return f"{part / whole:.1%}" if whole else "-"

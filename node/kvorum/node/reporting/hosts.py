@@ -1,0 +1,53 @@
+"""The host nodes on the status page, from the reports that they send to every member."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvorum.core.host_status import NO_RESPONSE, by_urgency, host_status, host_totals
+from kvorum.node.cluster.hosts import HostEntry, HostRegistry
+from kvorum.v1 import cluster_pb2
+
+
+class HostActivity:
+    """Describes the hosts of a registry, and their lookups from one sample to the next."""
+
+    def __init__(self, registry: HostRegistry) -> None:
+        self._registry = registry
+        self._counted: dict[HostEntry, tuple[int, int]] = {}
+
+    def sample(self, unix_s: int) -> cluster_pb2.TrafficSample:
+        """Return the lookups since the last call. Those of a new entry may be of any age."""
+        sample, before = cluster_pb2.TrafficSample(unix_s=unix_s), self._counted
+        self._counted = {entry: _lookups(entry) for entry in self._registry.hosts.values()}
+        for entry, (hits, misses) in self._counted.items():
+            hits_before, misses_before = before.get(entry, (hits, misses))
+            sample.lookup_hits += max(hits - hits_before, 0)
+            sample.lookup_misses += max(misses - misses_before, 0)
+        return sample
+
+    def summary(self) -> dict[str, Any]:
+        """Return the hosts' part of status.json."""
+        hosts = [
+            {
+                "name": name,
+                "zone": entry.report.host.zone,
+                **host_status(
+                    entry.report.problem if entry.is_up else NO_RESPONSE,
+                    dict(entry.report.counters),
+                ),
+            }
+            for name, entry in sorted(self._registry.hosts.items())
+        ]
+        directory = self._registry.directory
+        return {
+            "hosts": by_urgency(hosts),
+            "host_total": host_totals(hosts),
+            "directory_fill": directory.entries / directory.entries_max,
+        }
+
+
+def _lookups(entry: HostEntry) -> tuple[int, int]:
+    counters = entry.report.counters
+    hits = counters.get("local_hit_blocks", 0) + counters.get("remote_hit_blocks", 0)
+    return hits, counters.get("missed_blocks", 0)
