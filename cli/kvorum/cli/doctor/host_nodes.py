@@ -9,9 +9,9 @@ from typing import Final
 from kvorum.cli.commands.data.selftest import HostRoute
 from kvorum.cli.doctor.host import Finding, finding
 from kvorum.cli.doctor.nodes import check_node
-from kvorum.client import Transport
 from kvorum.client.admin.hosts import HostInfo
 from kvorum.client.cluster.home import SOCKET_DIRECTORY
+from kvorum.client.options import Transport
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.disk_status import drive_faults
 from kvorum.placement import Member

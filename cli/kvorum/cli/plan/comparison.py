@@ -19,9 +19,10 @@ _GAIN_SHARE_MIN: Final = 0.02
 _SHARES: Final = ("sticky", "reuse")
 _VARIED: Final = (
     *_SHARES,
-    *("reuse_after", "prefill_rate", "gpu_price", "link_rate", "host_memory", "host_cpus"),
-    *("cpu_price", "memory_price"),
+    *("reuse_after", "prefill_rate", "link_rate", "host_memory", "host_cpus"),
+    *("gpu_price", "cpu_price", "memory_price"),
 )
+"""Those that users know least come first, and are named if several reverse the verdict."""
 _OF_DISKS: Final = ("disk_rate", "disk_price", "disk_writes_per_day")
 _IF_GIVEN: Final = ("node_rate", "local_rate", "remote_rate", "node_price")
 """Otherwise they follow from the CPUs."""
@@ -77,12 +78,12 @@ def deciding(inputs: Inputs, base: Comparison) -> Variation:
         outcomes = {
             change: compare(*inputs.vary(*change), own) for change in _changes(inputs, factor)
         }
-        ranked = sorted(outcomes.items(), key=lambda item: item[1].gain, reverse=not base.pays)
-        for change, outcome in ranked:
+        for change, outcome in outcomes.items():
             # Own nodes of another size may still pay.
             if outcome.pays != base.pays and compare(*inputs.vary(*change)).pays != base.pays:
                 return Variation(*change, reverses=True)
-    return Variation(*ranked[0][0], reverses=False)
+    ranked = sorted(outcomes, key=lambda change: outcomes[change].gain, reverse=not base.pays)
+    return Variation(*ranked[0], reverses=False)
 
 
 def _changes(inputs: Inputs, factor: float) -> Iterator[tuple[str, float]]:

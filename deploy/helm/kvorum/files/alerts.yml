@@ -36,7 +36,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.member }} refuses clients or is about to: {{ $labels.condition }}."
+          summary: "{{ or $labels.member $labels.host }} refuses clients or is about to: {{ $labels.condition }}."
           runbook_url: docs/guides/runbooks.md#kvorumnodeatlimit
 
       - alert: KvorumZoneDown
@@ -108,7 +108,7 @@ groups:
           or increase(kvorum_cold_disk_errors_total[10m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "A disk of {{ $labels.member }} failed."
+          summary: "A disk of {{ or $labels.member $labels.host }} failed."
           runbook_url: docs/guides/runbooks.md#kvorumdiskfailed
 
       - alert: KvorumDriveOutOfUse
@@ -116,7 +116,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The drive {{ $labels.directory }} of {{ $labels.member }} is out of use."
+          summary: "The drive {{ $labels.directory }} of {{ or $labels.member $labels.host }} is out of use."
           runbook_url: docs/guides/runbooks.md#kvorumdriveoutofuse
 
       # A full cold tier is normal, and its space on the file system of state_dir counts as free.
@@ -149,20 +149,20 @@ groups:
 
       - alert: KvorumRequestsRefused
         expr: |
-          sum by (cluster, member, limit) (rate(kvorum_refused_requests_total[5m]))
-          / on (cluster, member) group_left
-          sum by (cluster, member) (rate(kvorum_request_duration_seconds_count[5m])) > 0.01
+          sum by (cluster, member, host, limit) (rate(kvorum_refused_requests_total[5m]))
+          / on (cluster, member, host) group_left
+          sum by (cluster, member, host) (rate(kvorum_request_duration_seconds_count[5m])) > 0.01
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} refuses requests at its {{ $labels.limit }} limit."
+          summary: "{{ or $labels.member $labels.host }} refuses requests at its {{ $labels.limit }} limit."
           runbook_url: docs/guides/runbooks.md#kvorumrequestsrefused
 
       - alert: KvorumCorruptBlocks
         expr: increase(kvorum_corrupt_blocks_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} found corrupt blocks on the {{ $labels.tier }} tier."
+          summary: "{{ or $labels.member $labels.host }} found corrupt blocks on the {{ $labels.tier }} tier."
           runbook_url: docs/guides/runbooks.md#kvorumcorruptblocks
 
       - alert: KvorumCertificateExpiring
@@ -170,7 +170,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.kind }} of {{ $labels.member }} expires in {{ $value | humanizeDuration }}."
+          summary: "The {{ $labels.kind }} of {{ or $labels.member $labels.host }} expires in {{ $value | humanizeDuration }}."
           runbook_url: docs/guides/runbooks.md#kvorumcertificateexpiring
 
       - alert: KvorumMigrationStalled
@@ -264,7 +264,7 @@ groups:
           summary: "More shards would add little to the performance of {{ $labels.cluster }} for their cost."
           runbook_url: docs/guides/runbooks.md#kvorummarginalperformancelow
 
-      # Edge nodes are included. Costs below 0.1 per hour, such as those of heartbeats, are ignored.
+      # Host and edge nodes are included. Costs below 0.1 per hour, such as those of heartbeats, are ignored.
       - alert: KvorumLosingMoney
         expr: |
           (
@@ -297,3 +297,28 @@ groups:
         annotations:
           summary: "{{ $labels.namespace }}/{{ $labels.cronjob }} has not succeeded for {{ $value | humanizeDuration }}."
           runbook_url: docs/guides/runbooks.md#kvorumbackupoverdue
+
+      # A host that leaves is normal. It is no longer scraped, so it fires none of these.
+      - alert: KvorumHostWithoutLease
+        expr: kvorum_host_lease_seconds == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The host node {{ $labels.host }} has no lease, and serves nothing."
+          runbook_url: docs/guides/runbooks.md#kvorumhostwithoutlease
+
+      - alert: KvorumHostNotReady
+        expr: kvorum_host_ready == 0 and kvorum_host_lease_seconds > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The host node {{ $labels.host }} is not ready."
+          runbook_url: docs/guides/runbooks.md#kvorumhostnotready
+
+      - alert: KvorumDirectoryFull
+        expr: max by (cluster, shard) (rate(kvorum_directory_dropped_locations_total[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The directory of shard {{ $labels.shard }} of {{ $labels.cluster }} drops locations."
+          runbook_url: docs/guides/runbooks.md#kvorumdirectoryfull
