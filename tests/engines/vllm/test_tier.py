@@ -143,6 +143,29 @@ class TestRequests:
         assert engine.generate_all([prompt])[0].cached_tokens == 480
         assert not any(engine.billed() - before)
 
+    @pytest.mark.parametrize("new_tokens", [0, 100])
+    def test_a_hit_in_the_host_cache_runs_before_its_lookup_ends_and_is_still_saved(
+        self, engine, monkeypatch, new_tokens
+    ):
+        prompt, gate = tokens(500 + new_tokens, f"slow lookup {new_tokens}"), threading.Event()
+        engine.generate(prompt[:500])
+        assert engine.llm.reset_prefix_cache()
+        if new_tokens:
+            monkeypatch.setattr(scheduler, "_LONGER_HIT_WAIT_S", 0.0)
+        intercept(monkeypatch, "prefix", lambda *_: gate.wait(120), KeyedStore)
+        before = metric("kvorum_client_unsaved_tokens_total")
+        (result,) = engine.llm.generate({"prompt_token_ids": prompt}, sampling(6), use_tqdm=False)
+        assert result.num_cached_tokens == 480
+        assert any(running.offered for running in engine.scheduler._jobs)
+        gate.set()
+        engine.settle()
+        assert metric("kvorum_client_unsaved_tokens_total") == before
+        assert not engine.scheduler._ended
+        assert not engine.scheduler._admitted
+        restored = engine.generate(prompt)
+        assert restored.cached_tokens == len(prompt) // 32 * 32
+        assert restored.token_ids == list(result.outputs[0].token_ids)
+
     def test_a_batch_moves_its_common_prefix_once(self, engine, monkeypatch):
         prompts = [tokens(512, "batch") + tokens(10, f"batch {at}") for at in range(8)]
         stored, fetched = [], []

@@ -62,7 +62,7 @@ class HomeFinder:
             if candidate == current or await self._probe(candidate, map_digest):
                 home = candidate
                 break
-        if home is not None and _exists(own.get(home, "")):
+        if home in own and (self._name or _exists(own[home])):
             self._own = home
         is_expected = bool(self._own or self._name) or self.expects_node
         self.is_waiting = home is None or (is_expected and home != self._own)

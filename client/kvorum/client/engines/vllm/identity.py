@@ -23,13 +23,14 @@ import vllm.envs
 from vllm.logger import init_logger
 from vllm.platforms import current_platform
 
-from kvorum.client import Fingerprint, KeyExtras, MediaHash
+from kvorum.client import Fingerprint, KeyExtras, MediaHash, environment
 from kvorum.client.engines.connector.keyed import keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import weights
 from kvorum.client.engines.vllm.messages import Formats, PageFormat, Session
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.weights import digest
+from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
 
@@ -166,7 +167,10 @@ def session_of(
     ):
         fingerprint = earlier
     hosts = {ranks: page.host for ranks, page in formats.items()}
-    return Session(fingerprint, secrets.token_hex(8), replicas, hosts)
+    home = None
+    if set(hosts.values()) != {socket.gethostname()}:
+        home = settings.host or environment.preferred_host() or boot_id()
+    return Session(fingerprint, secrets.token_hex(8), replicas, hosts, home)
 
 
 def tier_fingerprint(

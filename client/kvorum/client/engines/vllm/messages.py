@@ -78,12 +78,17 @@ class Handshake(KVConnectorWorkerMetadata):  # type: ignore[misc]  # vLLM is unt
 
 
 class Session(NamedTuple):
-    """What every worker needs to open its client. See `PageFormat` for the last two fields."""
+    """What every worker needs to open its client. See `PageFormat` for `replicas` and `hosts`.
+
+    Attributes:
+        home: the host node of all ranks, if they span hosts. A block needs its parts on one node.
+    """
 
     fingerprint: Fingerprint
     writer: str
     replicas: int
     hosts: Mapping[tuple[int, int], str]
+    home: str | None = None
 
 
 class Load(NamedTuple):

@@ -193,11 +193,7 @@ class Planner(ABC, Generic[Found]):
     def forget(self, request_id: str) -> None:
         """Drop the state of a request that will start no further transfer."""
         if (state := self._states.pop(request_id, None)) is not None:
-            self._count_unloaded(state)
-            if not self._count_unverified(state):
-                self._count_unsaved(state.complete_tokens - state.saved_tokens)
-            if state.pending is not None:
-                state.pending.cancel()
+            self._release_state(state)
         self.provenance.foreign.requests.discard(request_id)
 
     def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
@@ -265,6 +261,14 @@ class Planner(ABC, Generic[Found]):
             state.params, state.error = self._parse(given["kvorum"])
         self._start_lookup(state)
         return state
+
+    def _release_state(self, state: RequestState[Found]) -> None:
+        """Count what a finished request has not loaded or saved, and cancel its lookup."""
+        self._count_unloaded(state)
+        if not self._count_unverified(state):
+            self._count_unsaved(state.complete_tokens - state.saved_tokens)
+        if state.pending is not None:
+            state.pending.cancel()
 
     def _prepare_match(self, request: Any, local_tokens: int) -> RequestState[Found] | None:
         """Return the state of a request without pages; None if vLLM must ask again."""
@@ -358,6 +362,11 @@ class Planner(ABC, Generic[Found]):
         is_pending = self._poll(state) is None and state.pending is not None
         state.unloaded = Unloaded.LOOKUP_LATE if is_pending else Unloaded.NOT_REQUESTED
         return is_pending and may_wait
+
+    def _expects_lookup(self, state: RequestState[Found]) -> bool:
+        """Return whether a request's first lookup is running, and not yet overdue."""
+        is_pending = self._poll(state) is None and state.pending is not None
+        return is_pending and time.monotonic() < state.pending_since_s + _LOOKUP_WAIT_S_MAX
 
     def _wait_briefly(self, state: RequestState[Found], task: futures.Future[Any]) -> bool:
         """Wait for a task of a new lookup; return whether to wait on in a later step."""

@@ -33,7 +33,13 @@ from kvorum.client.engines.vllm.messages import (
     Transfers,
 )
 from kvorum.client.engines.vllm.planner import Checks, Planner
-from kvorum.client.engines.vllm.request_state import Lookup, Phase, RequestState, SavePhase
+from kvorum.client.engines.vllm.request_state import (
+    LoadPhase,
+    Lookup,
+    Phase,
+    RequestState,
+    SavePhase,
+)
 from kvorum.client.engines.vllm.requests import BlockKeys
 from kvorum.client.engines.vllm.worker import finish_saves
 from kvorum.client.prompts.chains import ChainOps
@@ -121,7 +127,12 @@ class Scheduler(Planner[Hit]):
         """Record that a request has `pages`, and plan the load of its `external_tokens`."""
         state = self._allocated(request, external_tokens)
         self._loads.pop(request.request_id, None)
-        if not external_tokens or state.lookup is None:
+        if state.lookup is None:
+            return
+        if not external_tokens:
+            if state.load in (LoadPhase.DECLINED, LoadPhase.GIVEN_UP):
+                # Otherwise each later turn would find the same slow hit on another host.
+                state.saved_tokens = min(state.saved_tokens, self._at_home(state.lookup.found))
             return
         state.hit_tokens = state.local_tokens + external_tokens
         first_page = state.local_tokens // self._page_tokens
@@ -230,6 +241,14 @@ class Scheduler(Planner[Hit]):
     def _extent(self, found: Hit, usable_tokens: int) -> tuple[int, int]:
         end = min(usable_tokens, found.tokens - self.drops_last_page * self._page_tokens)
         return end, end
+
+    def _at_home(self, hit: Hit) -> int:
+        """Return the leading tokens of a hit that no other host node has to provide."""
+        meta = self.client.core.operations.meta
+        if meta is None or meta.home is None:
+            return hit.tokens
+        remote = (block.index for block in hit.blocks if meta.home.name not in block.nodes)
+        return next(remote, len(hit.blocks)) * self._block_tokens
 
     def _whole_blocks(self, tokens: int) -> int:
         return tokens - tokens % self._block_tokens

@@ -103,6 +103,7 @@ class Worker:
         self._load_numbers = itertools.count()
         self._loader = ThreadPoolExecutor(self._threads, "kvorum-load")
         self._saver = ThreadPoolExecutor(self._threads, "kvorum-save")
+        settings = replace(settings, host=session.home or settings.host)
         self._open = functools.partial(settings.open_client, part=part, writer=session.writer)
         self._fingerprint = fingerprint
         self._client: Future[Client] = self._saver.submit(self._open, fingerprint)

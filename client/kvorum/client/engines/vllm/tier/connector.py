@@ -77,7 +77,7 @@ class KvorumTier(SecondaryTierManager):  # type: ignore[misc]  # vLLM is untyped
         return releases.tier_request_context(OffloadPolicy.REQUEST_LEVEL)
 
     def lookup(self, key: bytes, req_context: Any) -> Any:
-        """Answer from the request's lookup, which has ended."""
+        """Answer from the request's lookup; a miss if that has not ended."""
         is_hit = self.scheduler and self.scheduler.has(key, req_context)
         return LookupResult.HIT if is_hit else LookupResult.MISS
 

@@ -35,6 +35,12 @@ class HostKeys:
         key, context = self._key(request, group, end), ReqContext(request.request_id)
         return key is not None and self._primary.lookup(key, context) is not LookupResult.MISS
 
+    def cached_end(self, request: Any, start: int, end_max: int) -> int:
+        """Return up to which token the host cache can continue a request from `start`."""
+        return self._rows.reach(
+            start, end_max, lambda row: self.is_cached(request, row.group, self._rows.end_of(row))
+        )
+
     def _key(self, request: Any, group: int, end: int) -> bytes | None:
         index = end // self._hash_tokens - 1
         if index >= len(request.block_hashes):

@@ -14,7 +14,7 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -160,6 +160,21 @@ class RowStore:
     def needs(self, row: Row, end: int) -> bool:
         """Return whether a hit of `end` tokens needs a row."""
         return row.number in self._numbers(row.group, 0, end)
+
+    def reach(self, start: int, end_max: int, has: Callable[[Row], bool]) -> int:
+        """Return the end of the longest hit from the token `start` on whose rows `has` accepts."""
+        sparse = [index for index, group in self.groups.items() if group.is_sparse]
+        for index in self.groups.keys() - sparse:
+            group = self.groups[index]
+            for number in self._numbers(index, start, end_max):
+                if not has(Row(index, number)):
+                    end_max = (number - group.extra_rows) * group.tokens
+                    break
+        for end in range(end_max // self._step * self._step, start, -self._step):
+            rows = (Row(at, number) for at in sparse for number in self._numbers(at, start, end))
+            if all(map(has, rows)):
+                return end
+        return start
 
     def longest_hit(self, rows: int) -> int:
         """Return the tokens of the longest hit that needs at most `rows` rows."""

@@ -42,15 +42,23 @@ _WINDOW_BYTES: Final = 32 << 20
 """The part of a load that one thread fetches."""
 _HELD_SHARE_MAX: Final = 0.5
 """Share of the host cache that saves keep even if loads wait for room."""
+_LONGER_HIT_WAIT_S: Final = 0.025
+"""Least wait for a longer hit than the host cache's. A healthy cluster responds within it."""
 
 
 @dataclass(slots=True)
 class _Job:
-    """A job of vLLM. `rows` are those that Kvorum moves, with their key and slot in the cache."""
+    """A job of vLLM.
+
+    Attributes:
+        rows: those that Kvorum moves, with their key and slot in the cache.
+        offered: the rows of a save, while it is unknown which of them the cluster lacks.
+    """
 
     job: Any
     state: RequestState[StoredRows] | None
     rows: dict[Row, tuple[bytes, int]] = field(default_factory=dict)
+    offered: dict[Row, tuple[bytes, int]] = field(default_factory=dict)
     tasks: list[futures.Future[list[Row]]] = field(default_factory=list)
     queued_s: float = field(default_factory=time.monotonic)
     started_s: float = 0.0
@@ -102,6 +110,8 @@ class TierScheduler(Planner[StoredRows]):
         """For each request in its prefill: where vLLM is still to keep a window or state."""
         self._admitted: dict[str, RequestState[StoredRows]] = {}
         """The requests whose whole prompt is to be saved."""
+        self._ended: list[RequestState[StoredRows]] = []
+        """Finished requests whose saves wait for their lookup."""
         self._held_rows = 0
         self._saved_slots: dict[int, tuple[bytes, float]] = {}
         """For each slot that was saved: vLLM's key of it, and when the save ended."""
@@ -113,7 +123,9 @@ class TierScheduler(Planner[StoredRows]):
         state.hit_tokens = 0
         if not self._needs_lookup(state, request.num_tokens - 1):
             return True
-        if self._is_waiting(state):
+        if self._prefers_host_cache(state):
+            state.unloaded = Unloaded.LOOKUP_LATE
+        elif self._is_waiting(state):
             return False
         end = self._choose_hit(state) if may_load else 0
         if end <= local_tokens:
@@ -283,7 +295,21 @@ class TierScheduler(Planner[StoredRows]):
             running.rows = {}
             return
         self._start_audit(running, state)
-        offered, running.rows = running.rows, {}
+        running.offered, running.rows = running.rows, {}
+        self._start_saves()
+
+    def _start_saves(self, *, may_wait: bool = True) -> None:
+        """Decide on the offered rows, in order, once their request's lookup has ended."""
+        may_wait = may_wait and not self._host.wanted_rows
+        for running in self._jobs:
+            state = running.state
+            if state is None or not running.offered:
+                continue
+            if not (may_wait and self._expects_lookup(state)):
+                self._start_save(running, state)
+
+    def _start_save(self, running: _Job, state: RequestState[StoredRows]) -> None:
+        offered, running.offered = running.offered, {}
         lookup = self._poll(state)
         if not (self.may_save and state.params.save and (lookup or state.pending)):
             return
@@ -321,9 +347,13 @@ class TierScheduler(Planner[StoredRows]):
 
     def take_results(self) -> Iterator[Any]:
         """Yield the results of the jobs that have ended."""
+        self._start_saves()
+        ended, self._ended = self._ended, []
+        for state in ended:
+            self._release_state(state)
         jobs, self._jobs = self._jobs, []
         for running in jobs:
-            if not all(task.done() for task in running.all_tasks):
+            if running.offered or not all(task.done() for task in running.all_tasks):
                 self._jobs.append(running)
                 continue
             moved = [row for task in running.tasks for row in task.result()]
@@ -338,6 +368,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def drain(self) -> None:
         """Wait for the jobs that have started, and for a few more saves."""
+        self._start_saves(may_wait=False)
         self._drop_saves()
         self._jobs += [_Job(job, None) for job in self._unallocated]
         self._unallocated = []
@@ -348,7 +379,6 @@ class TierScheduler(Planner[StoredRows]):
         super().forget(request_id)
         self._loaded.pop(request_id, None)
         self._boundaries.pop(request_id, None)
-        self._admitted.pop(request_id, None)
         self._host.release(request_id, time.monotonic())
 
     def connect(self, fingerprint: Fingerprint) -> None:
@@ -361,9 +391,12 @@ class TierScheduler(Planner[StoredRows]):
         super().suspend(reason)
         self._loaded.clear()
         self._saved_slots.clear()
+        for running in self._jobs:
+            running.offered = {}
 
     def close(self) -> None:
         """Drop queued loads, finish the saves and close the client."""
+        self._start_saves(may_wait=False)
         for running in self._jobs:
             running.has_failed |= running.job.is_promotion
         self._loader.shutdown()
@@ -372,6 +405,14 @@ class TierScheduler(Planner[StoredRows]):
         self._host.memory.release()
         super().close()
 
+    def _release_state(self, state: RequestState[StoredRows]) -> None:
+        waiting = {running.job.req_context.req_id for running in self._jobs if running.offered}
+        if state.request.request_id in waiting:
+            self._ended.append(state)
+            return
+        self._admitted.pop(state.request.request_id, None)
+        super()._release_state(state)
+
     def _find(
         self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None
     ) -> StoredRows:
@@ -379,6 +420,26 @@ class TierScheduler(Planner[StoredRows]):
 
     def _extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
         return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
+
+    def _prefers_host_cache(self, state: RequestState[StoredRows]) -> bool:
+        """Return whether to use a hit in the host cache, although the lookup has not ended.
+
+        The request waits no longer than it takes to compute what the cluster could add.
+        """
+        request = state.request
+        # The boundaries of pins depend on the lookup.
+        if self._poll(state) or state.pending is None or state.params.pins:
+            return False
+        if not self.may_use_host_cache(request.request_id):
+            return False
+        end_max = self._rows.hit_end(request.num_tokens - 1)
+        end = self._host_keys.cached_end(request, state.local_tokens, end_max)
+        if end >= end_max:
+            return end > 0
+        prefill_s = self.break_even.prefill_s(end_max - end)
+        if not end or prefill_s is None:
+            return False
+        return time.monotonic() > state.pending_since_s + max(_LONGER_HIT_WAIT_S, prefill_s)
 
     def _choose_hit(self, state: RequestState[StoredRows]) -> int:
         """Return the end of the tokens to load."""
