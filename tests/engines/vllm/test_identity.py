@@ -1,5 +1,6 @@
 """Which releases of vLLM start, and what the fingerprint depends on."""
 
+import dataclasses
 import hashlib
 import json
 import shutil
@@ -15,6 +16,7 @@ from vllm.v1.core.block_pool import BlockPool
 
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import identity, releases, weights
+from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.models import save_model
@@ -146,6 +148,18 @@ class TestFingerprint:
 
         assert compute() == engine.client.fingerprint
         return compute
+
+    def test_ranks_on_other_machines_use_the_schedulers_host_node(self, engine):
+        config, settings = (
+            engine.core.vllm_config,
+            ConnectorSettings.parse({"endpoints": "127.0.0.1:1"}),
+        )
+        layers = config.compilation_config.static_forward_context
+        tensors = {name: layer.kv_cache for name, layer in layers.items()}
+        page = identity.page_format(config, engine.core.scheduler.kv_cache_config, tensors, 1 << 17)
+        for host, home in ((page.host, None), ("elsewhere", boot_id())):
+            formats = {(0, 0): page, (1, 0): dataclasses.replace(page, host=host)}
+            assert identity.session_of(config, 128, formats, settings, None).home == home
 
     def test_it_has_the_fp8_variant_and_scales(self, engine, cluster, fingerprint, monkeypatch):
         layer = next(
