@@ -1,9 +1,11 @@
 """Simulates clusters of up to 510 nodes in virtual time.
 
     python -m bench.scale [--nodes 6,15,...] [--zone-nodes N] [--seed N] [--json] [--plot FILE]
+    python -m bench.scale --hosts 500 [--json]
 
 It runs the real placement, engines, replication and clients, with CPU costs measured by
 `bench.scale.calibrate`. See docs/testing/benchmarks.md for the method. Runs are deterministic.
+With --hosts, it measures instead what that many host nodes cost a real member.
 """
 
 from __future__ import annotations
@@ -18,9 +20,11 @@ from pathlib import Path
 from typing import Any
 
 from bench.scale.costs import Costs
+from bench.scale.hosts import member_loads
 from bench.scale.model import Row, check, row
 from bench.scale.zone import outage
 from kvorum.cli.output import Table
+from kvorum.placement.directory import HOSTS_MAX
 
 
 def simulate(sizes: Sequence[int], zone_nodes: int, seed: int) -> dict[str, Any]:
@@ -64,11 +68,19 @@ def main() -> None:
     parser.add_argument(
         "--zone-nodes", type=int, default=48, help="cluster size for the zone outage; 0 skips it"
     )
+    parser.add_argument("--hosts", type=int, help="number of host nodes, at least 2")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--plot", type=Path, help="write a plot to this .svg or .png file")
     given = parser.parse_args()
     gc.set_threshold(200_000)  # by default, collections take much of a large cluster's run
+    if given.hosts is not None:
+        if not 2 <= given.hosts <= HOSTS_MAX:  # a holder and a reader
+            parser.error(f"--hosts must be from 2 to {HOSTS_MAX}")
+        loads = member_loads(given.hosts, seed=given.seed)
+        as_json = json.dumps({"hosts": loads}, default=asdict)
+        print(as_json if given.json else table("Load on one member", loads))
+        return
     found = simulate([int(size) for size in given.nodes.split(",")], given.zone_nodes, given.seed)
     if given.plot is not None:
         from bench.scale.plots import draw  # noqa: PLC0415  # matplotlib is an extra

@@ -74,7 +74,7 @@ class Rig:
         self._watcher = watcher
         controls = [cluster.process(member.name).pid or 0 for member in cluster.members]
         self._controls = controls
-        self._data = [child for pid in controls for child in _children(pid)]
+        self._data = [child for pid in controls for child in children(pid)]
 
     def run(self, kind: str, seconds: float) -> Run:
         """Run one kind of operation on all workers, then wait for replication."""
@@ -122,7 +122,7 @@ class Rig:
         self.idle_s = (sum(self._used()) - before) / (time.monotonic() - start)
 
     def _used(self) -> tuple[float, float]:
-        return sum(map(_cpu_s, self._data)), sum(map(_cpu_s, self._controls))
+        return sum(map(cpu_s, self._data)), sum(map(cpu_s, self._controls))
 
 
 @contextmanager
@@ -183,11 +183,13 @@ def _line(worker: subprocess.Popen[str]) -> str:
     return line
 
 
-def _cpu_s(pid: int) -> float:
+def cpu_s(pid: int) -> float:
+    """Return the CPU time that a process has used."""
     fields = (_PROC / str(pid) / "stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS
 
 
-def _children(pid: int) -> list[int]:
+def children(pid: int) -> list[int]:
+    """Return the ids of a process's children."""
     tasks = (_PROC / str(pid) / "task").iterdir()
     return [int(child) for task in tasks for child in (task / "children").read_text().split()]

@@ -20,7 +20,7 @@ import logging
 import os
 import resource
 from collections.abc import Coroutine, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvorum.system.malloc import SWITCH, TRIM_BYTES, set_option, tune
 
@@ -32,16 +32,17 @@ _DESCRIPTORS: Final = 1 << 20
 COLUMN_BYTES: Final = 256 << 10
 """The data process's mmap threshold."""
 
+_T = TypeVar("_T")
 
-def run(main: Coroutine[Any, Any, None]) -> None:
+
+def run(main: Coroutine[Any, Any, _T]) -> _T:
     """Like `asyncio.run`, but on uvloop if it is installed, and with more file descriptors."""
     raise_descriptor_limit()
     try:
         import uvloop  # noqa: PLC0415  # not available on every platform
     except ImportError:
-        asyncio.run(main)
-    else:
-        uvloop.run(main)
+        return asyncio.run(main)
+    return uvloop.run(main)
 
 
 def freeze_gc() -> None:

@@ -7,6 +7,7 @@ import dataclasses
 import pytest
 
 from bench.scale.costs import Cost, Costs, Measured
+from bench.scale.hosts import member_loads
 from bench.scale.model import check, moved, row
 from bench.scale.zone import outage
 
@@ -66,3 +67,11 @@ def test_hit_ratio_recovers_after_a_zone_outage() -> None:
     assert dead.found >= 0.8
     assert found.lag > 0  # stores during the outage are queued for the zone
     assert dataclasses.asdict(found)["nodes"] == 6
+
+
+def test_a_real_member_finds_the_blocks_of_simulated_hosts():
+    larger, smaller = member_loads(30, shards=(2, 1), seconds=3.0)
+    assert (larger.members, smaller.members) == (6, 3)
+    assert (larger.directory_mib, smaller.directory_mib) == (150, 300)
+    assert larger.found == smaller.found == 1.0
+    assert smaller.cores > 0

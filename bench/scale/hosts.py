@@ -1,0 +1,268 @@
+"""Measures what host nodes and their engines cost a member.
+
+One real member, over mutual TLS, receives the requests that it would get as one of a cluster's.
+The hosts are simulated: each has its own connections, and sends the messages of a host node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+import tempfile
+import time
+from collections.abc import Coroutine, Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+import numpy as np
+
+from bench.scale.rig import children, cpu_s
+from bench.scale.work import FINGERPRINT, NAMESPACE
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.cli.bench.certificates import Certificates
+from kvorum.client import AsyncClient
+from kvorum.core.errors import OverloadedError
+from kvorum.node import runtime
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.config import NodeConfig
+from kvorum.node.host.publisher import PAUSE_S_MIN
+from kvorum.placement import ClusterFile
+from kvorum.placement.directory import ENTRY_BYTES
+from kvorum.system.tls_files import TlsFiles
+from kvorum.v1 import group_pb2, group_pb2_grpc, host_pb2
+
+ZONES: Final = 3
+LOOKUPS_PER_S: Final = 10
+"""Requests of one host whose prompt is not all local."""
+LOOKUP_BLOCKS: Final = 128
+REMOTE_SHARE: Final = 0.15
+"""Share of those lookups that another host can serve."""
+BLOCKS_PER_S: Final = 500
+"""What one host stores, and evicts: 64,000 tokens per second."""
+HOST_BLOCKS: Final = 1 << 20
+"""16 TiB in the blocks of an 8B model."""
+ENGINES_PER_HOST: Final = 2
+
+_LISTED_BLOCKS: Final = 4_096
+"""What a simulated host lists. The directory is sized to be as full as with `HOST_BLOCKS`."""
+_ENGINES_MAX: Final = 100
+_REPORTED_COUNTERS: Final = 16
+_CALL_S: Final = 10.0
+_ID_BYTES: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class MemberLoad:
+    """The load on one member, in a cluster of `members`.
+
+    Attributes:
+        cores: CPU time per second of both its processes. Its requests can use about one core.
+        engine_cores: what the engines' usage reports add on shard 0, scaled from 100 engines.
+        served: share of the offered lookups that it answered.
+        found: share of the lookups for listed blocks that named their host.
+        directory_mib: computed for `HOST_BLOCKS` on every host.
+    """
+
+    hosts: int
+    members: int
+    cores: float
+    engine_cores: float
+    served: float
+    found: float
+    lookup_p50_ms: float
+    lookup_p99_ms: float
+    directory_mib: int
+
+
+@dataclass(slots=True)
+class _Lookups:
+    latencies_s: list[float] = field(default_factory=list)
+    found: list[bool] = field(default_factory=list)
+
+
+class _Host:
+    """One simulated host's requests to the member."""
+
+    def __init__(self, number: int, file: ClusterFile, channels: PeerChannels, seed: int) -> None:
+        self._random = random.Random(f"{seed}/{number}")
+        self.host = host_pb2.Host(
+            name=f"host-{number}", zone="a", address=f"127.0.0.1:{number + 1}", incarnation=1
+        )
+        self._member = file.map.members[0]
+        self._channels = channels
+        self._peer = channels.peer(self._member)
+        self._context = request_context(file.digest())
+        self.ids = b""  # the listed blocks, oldest first
+        self._cursor = host_pb2.ChangeCursor()
+        self.lookups = _Lookups()
+
+    async def join(self) -> None:
+        """Register, and list the first blocks."""
+        await self._poll()
+        await self._replace(_LISTED_BLOCKS)
+
+    async def poll(self) -> NoReturn:
+        """Follow the member's changes."""
+        while True:
+            await self._poll()
+
+    async def follow(self) -> None:
+        """Follow the control state."""
+        stub = group_pb2_grpc.GroupServiceStub(self._channels.open(self._member))
+        request = group_pb2.FollowRequest(context=self._context)
+        async for _ in stub.Follow(request, metadata=self._channels.metadata):
+            pass
+
+    async def publish(self, blocks_per_s: float) -> NoReturn:
+        """Replace the oldest blocks, as often as the member allows."""
+        sent_s, pause_s = time.monotonic(), self._random.random()
+        while True:
+            await asyncio.sleep(max(pause_s, PAUSE_S_MIN))
+            count = round((time.monotonic() - sent_s) * blocks_per_s)
+            sent_s = time.monotonic()
+            with contextlib.suppress(OverloadedError):
+                pause_s = await self._replace(min(count, _LISTED_BLOCKS))
+
+    async def look_up(self, holder: _Host, per_s: float, blocks: int) -> NoReturn:
+        """Look prompts up at random times, one after the other."""
+        due_s = time.monotonic()
+        while True:
+            due_s += self._random.expovariate(per_s)
+            await asyncio.sleep(due_s - time.monotonic())
+            is_remote, size = self._random.random() < REMOTE_SHARE, blocks * _ID_BYTES
+            ids = holder.ids[-size:] if is_remote else self._random.randbytes(size)
+            request = host_pb2.LocateRequest(context=self._context, host=self.host, ids=ids)
+            sent_s = time.monotonic()
+            response = await self._peer.call(self._peer.directory.Locate, request, _CALL_S)
+            self.lookups.latencies_s.append(time.monotonic() - sent_s)
+            if is_remote:
+                self.lookups.found.append(holder.host in response.hosts)
+
+    async def _poll(self) -> None:
+        counters = {f"reported_counter_{at}": 1 << 40 for at in range(_REPORTED_COUNTERS)}
+        request = host_pb2.PollChangesRequest(
+            context=self._context,
+            report=host_pb2.HostReport(host=self.host, counters=counters),
+            cursor=self._cursor,
+            complete_ms=self._cursor.time_ms,
+            may_wait=True,
+        )
+        response = await self._peer.call(self._peer.directory.PollChanges, request, _CALL_S)
+        self._cursor = response.cursor
+
+    async def _replace(self, count: int) -> float:
+        added = self._random.randbytes(count * _ID_BYTES)
+        request = host_pb2.PublishRequest(
+            context=self._context,
+            host=self.host,
+            listing=1,
+            is_first=not self.ids,
+            is_complete=True,
+            added=added,
+            removed=self.ids[: len(added)],
+        )
+        response = await self._peer.call(self._peer.directory.Publish, request, _CALL_S)
+        self.ids = self.ids[len(added) :] + added
+        return response.pause_ms / 1000
+
+
+class _Rig:
+    """The member, and the means to connect to it."""
+
+    def __init__(self, cluster: LocalCluster, certificates: Certificates, seconds: float) -> None:
+        self._file = ClusterFile.parse(cluster.cluster_file.read_text())
+        self._endpoints = cluster.endpoints
+        self._certificates = certificates
+        self._seconds = seconds
+        pid = cluster.process(cluster.members[0].name).pid or 0
+        self._pids = [pid, *children(pid)]
+
+    async def run(self, count: int, shards: Sequence[int], seed: int) -> list[MemberLoad]:
+        """Return the load of `count` hosts, for each number of shards."""
+        engine_cores = await self._engine_cores(-(-count * ENGINES_PER_HOST // ZONES))
+        tls, hosts = TlsFiles(self._certificates.paths), []
+        async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+            tasks: list[asyncio.Task[Any]] = []
+            for number in range(count):
+                channels = PeerChannels(NodeConfig(name="bench"), self._file.peer_token, tls)
+                stack.push_async_callback(channels.close)
+                host = _Host(number, self._file, channels, seed)
+                hosts.append(host)
+                await host.join()
+                tasks.append(group.create_task(host.poll()))
+                if number % ZONES == 0:  # a host follows one member of shard 0
+                    tasks.append(group.create_task(host.follow()))
+            rows = [await self._load(hosts, one, engine_cores) for one in shards]
+            for task in tasks:
+                task.cancel()
+        return rows
+
+    async def _load(self, hosts: list[_Host], shards: int, engine_cores: float) -> MemberLoad:
+        lookups, work = _Lookups(), []
+        per_s = LOOKUPS_PER_S / (ZONES * shards)
+        for number, host in enumerate(hosts):
+            host.lookups = lookups
+            work.append(host.publish(BLOCKS_PER_S / shards))
+            work.append(host.look_up(hosts[number - 1], per_s, max(LOOKUP_BLOCKS // shards, 1)))
+        cores = await self._cores(work)
+        p50_s, p99_s = np.percentile(lookups.latencies_s, (50, 99))
+        return MemberLoad(
+            hosts=len(hosts),
+            members=ZONES * shards,
+            cores=cores,
+            engine_cores=engine_cores,
+            served=len(lookups.latencies_s) / (len(hosts) * per_s * self._seconds),
+            found=sum(lookups.found) / max(len(lookups.found), 1),
+            lookup_p50_ms=1000 * float(p50_s),
+            lookup_p99_ms=1000 * float(p99_s),
+            directory_mib=len(hosts) * HOST_BLOCKS * ENTRY_BYTES // shards >> 20,
+        )
+
+    async def _engine_cores(self, engines: int) -> float:
+        """Return the load of real clients that follow the cluster and report their hits."""
+
+        async def report_hits(client: AsyncClient) -> None:
+            for tokens in itertools.count(1):
+                client.operations.usage.record((), 0, tokens * FINGERPRINT.block_tokens)
+                await asyncio.sleep(ENGINES_PER_HOST / LOOKUPS_PER_S)
+
+        idle_cores, clients = await self._cores([]), []
+        async with contextlib.AsyncExitStack() as stack:
+            for _ in range(min(engines, _ENGINES_MAX)):
+                client = AsyncClient(
+                    self._endpoints,
+                    namespace=NAMESPACE,
+                    fingerprint=FINGERPRINT,
+                    tls=self._certificates.tls,
+                )
+                clients.append(await stack.enter_async_context(client))
+                await client.connect(timeout_s=_CALL_S)
+            cores = await self._cores(map(report_hits, clients))
+        return max(cores - idle_cores, 0.0) * engines / len(clients)
+
+    async def _cores(self, work: Iterable[Coroutine[Any, Any, Any]]) -> float:
+        """Return the member's CPU time per second while `work` runs."""
+        started_s, before_s = time.monotonic(), sum(map(cpu_s, self._pids))
+        async with asyncio.TaskGroup() as group:
+            tasks = list(map(group.create_task, work))
+            await asyncio.sleep(self._seconds)
+            cores = (sum(map(cpu_s, self._pids)) - before_s) / (time.monotonic() - started_s)
+            for task in tasks:
+                task.cancel()
+        return cores
+
+
+def member_loads(
+    hosts: int, shards: Sequence[int] = (8, 4, 2, 1), seconds: float = 30.0, seed: int = 1
+) -> list[MemberLoad]:
+    """Return a member's load for each number of shards, each measured for `seconds`."""
+    with tempfile.TemporaryDirectory() as folder:
+        certificates = Certificates(Path(folder))
+        directory_bytes = hosts * _LISTED_BLOCKS * ENTRY_BYTES * 9 // 8
+        flags = certificates.flags | {"directory-max": str(directory_bytes)}
+        settings = LocalSettings(zones=1, memory_bytes=64 << 20, node_flags=flags, drain_s=0.0)
+        with LocalCluster(settings) as cluster:
+            return runtime.run(_Rig(cluster, certificates, seconds).run(hosts, shards, seed))
