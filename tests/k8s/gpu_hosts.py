@@ -138,10 +138,16 @@ class GpuHosts(Scenario):
         check(machines == {one.name for one in CPU_HOSTS}, f"the members are on {machines}")
         self.traffic.pause()
         release.kvorum("namespace", "update", "k8s-eventual", "--locality=host", "--tenant=default")
-        self.traffic.resume_after_restore()
         pod = traffic.ClientPod(self._cluster, _ENGINE, engine, host, has_socket=True)
         stored = pod.send("store moved")
         check(stored == complete(host), f"a restarted engine stored {stored}")
+        # Until its next refresh, the worker would store on the members, which hosts do not read.
+        log = release.worker(traffic.NAME).logs[-1]
+        warning = f"no shared memory with host node {host.name}"
+        self._cluster.until(
+            "the worker reports its missing mount", lambda: warning in log.read_text()
+        )
+        self.traffic.resume_after_restore()
 
     def _lose_host(self, name: str, replacement: Host | None) -> None:
         """Power off a pod's host, wait until Kubernetes has noticed, and follow the runbook."""
