@@ -14,6 +14,7 @@ from collections.abc import Callable
 import compressed_tensors
 import vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector
 import vllm.entrypoints.cli.serve
+import vllm.logger
 import vllm.model_executor.layers.quantization.online.fp8
 import vllm.model_executor.models.gemma3
 import vllm.model_executor.models.llama
@@ -23,6 +24,7 @@ import vllm.v1.engine.async_llm
 import vllm.v1.kv_offload.tiering.spec
 import vllm.v1.worker.cpu_worker
 from vllm.config import VllmConfig
+from vllm.config.logging import LoggingConfig
 from vllm.model_executor.models import registry
 from vllm.platforms.cpu import CpuPlatform
 
@@ -46,5 +48,7 @@ registry._run_in_subprocess = _run_here  # noqa: SLF001  # it would import every
 # vLLM's search for kernels fails on a module that LMCache imports, so it runs before that, once.
 CpuPlatform.register_triton_kernel_overrides()
 CpuPlatform.register_triton_kernel_overrides = staticmethod(lambda: None)
+# This takes a second with so many loggers, and a server skips it if its settings are the same.
+vllm.logger.configure_logging(LoggingConfig())
 del compressed_tensors, kvorum, vllm
 gc.freeze()  # vLLM collects several times during a start, which would copy all these pages

@@ -9,6 +9,7 @@ import secrets
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -82,9 +83,11 @@ class Fleet:
             engine.close(wait=False)
 
     def restart_engine(self, number: int) -> None:
-        """Stop an engine with SIGTERM, and start its successor."""
-        self._engines[number].close()
-        self._engines[number] = self._stack.enter_context(self._new_engine(number))
+        """Stop an engine with SIGTERM while its successor starts."""
+        with ThreadPoolExecutor(1) as thread:
+            stopping = thread.submit(self._engines[number].close)
+            self._engines[number] = self._stack.enter_context(self._new_engine(number))
+        stopping.result()
         self._engines[number].complete([1], 2)  # a first request is slow
 
     def kill_host(self, host: int) -> None:
@@ -202,7 +205,7 @@ class Lmcache(Fleet):
             *(f"--shm-name={pool}", "--no-l1-use-lazy"),
             f"--max-workers={ENGINE_HOSTS.count(host)}",
             *(f"--coordinator-url={coordinator_url}", f"--coordinator-advertise-ip={LOOPBACK}"),
-            *("--coordinator-heartbeat-interval=1", "--p2p-lookup-timeout=2"),
+            *("--coordinator-heartbeat-interval=1", "--p2p-lookup-timeout=5"),
             f"--p2p-advertise-url={LOOPBACK}:{free_ports(1)[0]}",
         ]
         return ForkedLmcache(disk, HOST_MEMORY_BYTES / (1 << 30), flags)
@@ -275,12 +278,12 @@ class KvorumHosts(_KvorumFleet):
         """Require that shared memory carried the engines' payload, and sockets that of peers."""
         for name, counters in self._counters(self._cluster.hosts).items():
             shared = counters["bulk_shared_bytes_in"] + counters["bulk_shared_bytes_out"]
-            sent, to_peers = counters["bulk_bytes_out"], counters["sent_bytes"]
-            unshared = counters["bulk_bytes_in"] + sent - to_peers
+            to_peers = counters["bulk_call_bytes_out"]
+            unshared = counters["bulk_bytes_in"] + counters["bulk_bytes_out"] - to_peers
             if unshared >= _SOCKET_SHARE_MAX * (shared + unshared):
                 return f"{name}'s engines used shared memory for {shared} of {shared + unshared} B"
-            if sent < (1 - _SOCKET_SHARE_MAX) * to_peers:
-                return f"{name} sent {to_peers} B to other hosts, but {sent} B through sockets"
+            if counters["sent_bytes"] and not to_peers:
+                return f"{name} sent blocks to other hosts, but none through its bulk port"
         return ""
 
     def _start_cache(self) -> list[int]:

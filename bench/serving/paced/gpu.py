@@ -96,8 +96,10 @@ def _page_digests(tokens: NDArray[np.int32]) -> Words:
 def install(counts_path: Path, tokens_per_s: float) -> None:
     """Replace vLLM's model runner in this process and in those that it forks."""
     import torch  # noqa: PLC0415  # only the forked processes have it loaded
+    from vllm import _custom_ops  # noqa: PLC0415  # likewise
     from vllm.v1.worker import cpu_worker  # noqa: PLC0415  # likewise
 
+    _custom_ops._supports_onednn = False  # noqa: SLF001  # packing unused weights delays the start
     counts = map_counts(counts_path)
 
     class PacedRunner(cpu_worker.CPUModelRunner):

@@ -10,6 +10,8 @@ from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+import psutil
+
 from bench.serving import models, report, traffic
 from bench.serving.forked import saved_model
 from bench.serving.paced import workloads
@@ -20,8 +22,10 @@ from kvorum.cli.engine.process import EngineError
 
 COLUMNS: Final = ("hit_ratio", *report.FIGURES, "wrong", "network_bytes_per_computed")
 FIGURES: Final = (*COLUMNS, "checked_pages", "computed_tokens", "network_bytes")
-_SETTLE_S: Final = 1.0
-"""Stores continue after the last response. Their bytes and CPU time count for this long."""
+_QUIET_S: Final = 0.5
+_QUIET_BYTES: Final = 4 << 20
+"""Less than a page."""
+_SETTLE_S_MAX: Final = 10.0
 _STALL_S: Final = 90.0
 
 
@@ -81,11 +85,27 @@ def _send(
 
     with network.sampling(), _watchdog(fleet):
         run = traffic.send(fleet.router, requests, lose_host if loses_host else None)
-        time.sleep(_SETTLE_S)
+        _wait_for_stores(network)
     totals = fleet.totals() - before
     if not run.answered or not totals["computed_tokens"]:
         raise EngineError(f"no request ran on a simulated GPU: {run.errors[:1]}")
     return run, totals + Counter(network_bytes=network.total_bytes)
+
+
+def _wait_for_stores(network: NetworkMeter) -> None:
+    """Wait until the network and the disk are quiet, so that stores count in their own workload."""
+
+    def moved_bytes() -> int:
+        network.sample()
+        disks = psutil.disk_io_counters()
+        return network.total_bytes + (disks.write_bytes if disks else 0)
+
+    deadline_s = time.monotonic() + _SETTLE_S_MAX
+    while time.monotonic() < deadline_s:
+        before = moved_bytes()
+        time.sleep(_QUIET_S)
+        if moved_bytes() - before < _QUIET_BYTES:
+            return
 
 
 @contextlib.contextmanager

@@ -39,6 +39,8 @@ def conversations(workload: str, count: int) -> Conversations:
     """Return a workload's requests, which share no prefix with another's."""
     if workload == "no_reuse":
         return traffic.conversations(2 * count, 1, workload, AGENTS)
+    if workload in ("rollout", "host_lost"):
+        count = max(count // 2, 1)  # to shorten the run: these are not about capacity
     shape = AGENTS._replace(sticky=1 / AGENTS.engines) if workload == "random" else AGENTS
     return traffic.conversations(count, TURNS, workload, shape)
 
