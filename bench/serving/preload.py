@@ -7,6 +7,7 @@ which spins while it waits. Every system gets the same.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 from collections.abc import Callable
@@ -52,3 +53,4 @@ CpuPlatform.register_triton_kernel_overrides = staticmethod(lambda: None)
 vllm.logger.configure_logging(LoggingConfig())
 del compressed_tensors, kvorum, vllm
 gc.freeze()  # vLLM collects several times during a start, which would copy all these pages
+atexit.register(gc.unfreeze)  # or Triton reports its objects as leaked
