@@ -148,7 +148,7 @@ function totals({ nodes, samples, host_total: hosts }) {
     [`Memory used, of ${size(arena)}`, size(used)],
     ["Hit ratio, last minute", percent(ratio(sum(recent, "lookup_hits"), sum(recent, "lookup_misses")))],
     [hasHosts ? "Members' data requests/s" : "Requests per second", recent.length ? count(sum(recent, "requests_per_s") / recent.length) : "–"],
-    [`${hasHosts ? "Members'" : "Highest"} p99, last minute`, duration(Math.max(0, ...recent.map((sample) => sample.p99_s)) || null)],
+    [hasHosts ? "Members' highest p99" : "Highest p99, last minute", duration(Math.max(0, ...recent.map((sample) => sample.p99_s)) || null)],
   ].map(([name, value]) => el("div", "card", el("span", "muted", name), el("strong", "", value)));
 }
 
