@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from kvorum.client import NamespacePolicy
+from kvorum.client import MissReason, NamespacePolicy
 from kvorum.core.errors import QuotaError
 from kvorum.core.keys import KnownKeys
 from tests.integration.edge.test_edges import TOKENS
@@ -107,6 +107,20 @@ def test_a_host_stops_serving_without_most_members_and_keeps_its_blocks(fleet):
         for member in members:
             fleet.cluster.resume(member.name)
         eventually(lambda: holders(client, prompt) == ["host-0"] * 4, deadline_s=60)
+
+
+def test_a_holder_that_hangs_during_a_copy_is_a_timeout_and_not_blamed_on_the_home(tmp_path):
+    prompt = prompt_of(4, 1)
+    with new_fleet(tmp_path, zones=1, hosts=2) as fleet, fleet.engines(0, 1) as (holder, reader):
+        store(holder, prompt)
+        wait_found(reader, prompt)
+        hit = reader.lookup(prompt.tokens, budget_s=30)
+        fleet.cluster.pause("host-0")
+        assert reader.fetch(hit, deadline_s=0.8).reason is MissReason.TIMEOUT
+        eventually(lambda: fleet.counter(1, "failed_copies"))
+        assert home_of(reader) == "host-1"
+        fleet.cluster.resume("host-0")
+        eventually(lambda: is_restored(reader, prompt))
 
 
 def test_a_host_that_missed_more_deletes_than_the_logs_hold_discards_that_namespace(tmp_path):

@@ -20,7 +20,7 @@ from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
 from kvorum.core import limits
 from kvorum.core.block_states import STATE_BYTES
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain
 from kvorum.core.miss_reason import MissReason
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
@@ -117,11 +117,11 @@ class HomeCopies:
                 : min(max(bisect_right(totals, _COPY_BYTES), 1), limits.BATCH_ITEMS_MAX)
             ]
             self._requested = window[-1] + 1
-            if await self._copy([blocks[at] for at in window]):
+            if await self._copy([blocks[at] for at in window], outcome):
                 return True
         return False
 
-    async def _copy(self, blocks: list[LocatedBlock]) -> bool:
+    async def _copy(self, blocks: list[LocatedBlock], outcome: FetchOutcome) -> bool:
         meta, timeout_s = self._meta, self._call.deadline - time.monotonic()
         if meta.home is None or timeout_s <= 0 or not self._rpc.health.allows(meta.home.name):
             return False
@@ -134,7 +134,10 @@ class HomeCopies:
         )
         try:
             method = self._rpc.link(meta.home).cache.Touch
-            response = await self._rpc.unary(meta.home, method, request, timeout_s)
-        except KvorumError:
+            # A slow holder is no reason to avoid the home.
+            response = await self._rpc.unary_untracked(meta.home.name, method, request, timeout_s)
+        except KvorumError as error:
+            if isinstance(error, DeadlineError):
+                outcome.reason = MissReason.TIMEOUT
             return False
         return not all(response.misses)

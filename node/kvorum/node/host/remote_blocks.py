@@ -231,13 +231,15 @@ class RemoteBlocks:
             self.counters["received_bytes"] += size_bytes
 
         is_accepted = True
-        with contextlib.suppress(KvorumError), self._peers.use(host) as peer:
-            request = edge_pb2.FillRequest(
-                context=peer.context, blocks=blocks_message(record, keys)
-            )
-            is_accepted = await peer.filler.fill(request, on_block)
-        if not is_accepted or not absent.keys().isdisjoint(keys):
-            self.counters["failed_copies"] += 1
+        try:
+            with contextlib.suppress(KvorumError), self._peers.use(host) as peer:
+                request = edge_pb2.FillRequest(
+                    context=peer.context, blocks=blocks_message(record, keys)
+                )
+                is_accepted = await peer.filler.fill(request, on_block)
+        finally:  # the client's deadline cancels it
+            if not is_accepted or not absent.keys().isdisjoint(keys):
+                self.counters["failed_copies"] += 1
         return is_accepted
 
 
