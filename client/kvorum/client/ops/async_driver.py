@@ -295,6 +295,8 @@ class AsyncDriver:
         copies = HomeCopies(self.rpc, meta, call)
         while outcome.reason is not None and await copies.copy_next(outcome):
             outcome = await self._fetch_from(meta, call, outcome)
+        if outcome.reason is not None and copies.is_late:
+            outcome.reason = MissReason.TIMEOUT
         return outcome
 
     async def _fetch_from(

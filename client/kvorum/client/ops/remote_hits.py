@@ -95,9 +95,14 @@ def _parse(
 
 
 class HomeCopies:
-    """Has the home copy the blocks that one fetch did not find there, each at most once."""
+    """Has the home copy the blocks that one fetch did not find there, each at most once.
+
+    Attributes:
+        is_late: whether the last copy ran out of time.
+    """
 
     def __init__(self, rpc: RpcClient, meta: ClusterMetadata, call: FetchCall) -> None:
+        self.is_late = False
         self._rpc = rpc
         self._meta = meta
         self._call = call
@@ -117,11 +122,11 @@ class HomeCopies:
                 : min(max(bisect_right(totals, _COPY_BYTES), 1), limits.BATCH_ITEMS_MAX)
             ]
             self._requested = window[-1] + 1
-            if await self._copy([blocks[at] for at in window], outcome):
+            if await self._copy([blocks[at] for at in window]):
                 return True
         return False
 
-    async def _copy(self, blocks: list[LocatedBlock], outcome: FetchOutcome) -> bool:
+    async def _copy(self, blocks: list[LocatedBlock]) -> bool:
         meta, timeout_s = self._meta, self._call.deadline - time.monotonic()
         if meta.home is None or timeout_s <= 0 or not self._rpc.health.allows(meta.home.name):
             return False
@@ -137,7 +142,7 @@ class HomeCopies:
             # A slow holder is no reason to avoid the home.
             response = await self._rpc.unary_untracked(meta.home.name, method, request, timeout_s)
         except KvorumError as error:
-            if isinstance(error, DeadlineError):
-                outcome.reason = MissReason.TIMEOUT
+            self.is_late = isinstance(error, DeadlineError)
             return False
+        self.is_late = common_pb2.MISS_REASON_TIMEOUT in response.misses
         return not all(response.misses)

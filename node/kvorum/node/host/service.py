@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from operator import attrgetter
+from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.block_states import STATE
@@ -19,6 +20,9 @@ from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.rpc.proto_conversion import check_lease
 from kvorum.node.service.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
+
+_TIMER_SLACK_S: Final = 0.005
+"""An event loop rounds its timers, so one may fire this early."""
 
 
 class HostBlocks(EventualBlocks):
@@ -71,6 +75,17 @@ class HostBlocks(EventualBlocks):
         search = self._remote.find_each(record, [request.blocks[at].key for at in absent], 0)
         for run in await _in_time(search, context):
             response.stats[absent[run.first]].CopyFrom(run.stats[0])
+        return response
+
+    async def Touch(
+        self, request: cache_pb2.TouchRequest, context: Context
+    ) -> cache_pb2.TouchResponse:
+        """Report the blocks whose copy has run out of time as such."""
+        reserve_s = (1 - COPY_SHARE) * remaining_s() + _TIMER_SLACK_S
+        response = await super().Touch(request, context)
+        if request.copy and remaining_s() <= reserve_s:
+            late = common_pb2.MISS_REASON_TIMEOUT
+            response.misses[:] = [late if miss else miss for miss in response.misses]
         return response
 
     async def Pin(self, request: cache_pb2.PinRequest, context: Context) -> cache_pb2.PinResponse:
