@@ -14,6 +14,9 @@ BYTES_PER_S_MIN: Final = 100 << 20
 """Slowest transfer that the time limits allow for."""
 _REPORT_STEPS: Final = 3
 """Steps until the scheduler sees the end of even the fastest load. They may be long."""
+_COMPUTE_FACTOR: Final = 4
+"""How much longer than its prefill a load may run. Ending it wastes the bytes in flight, and the
+prefill then delays the other requests too."""
 _COMPUTE_SAMPLES: Final = 16
 
 
@@ -30,7 +33,8 @@ class LoadQueue:
     """The loads that are queued or running. Reads no clock.
 
     The *lag* is the time spent on loads, less the time to compute the tokens that they delivered.
-    It also falls while no load is slow.
+    Time in which the engine computes other tokens does not count, because it could not have
+    computed these too. The lag also falls while no load is slow.
 
     Args:
         base_s: the time that any load may take, and the lag that is always accepted.
@@ -45,6 +49,7 @@ class LoadQueue:
         self._s_per_token = 0.0
         self._lag_s = 0.0
         self._stepped_s = 0.0
+        self._busy_s = 0.0
 
     def observe_compute(self, tokens: int, seconds: float) -> None:
         """Record the tokens of all requests that the engine computed during one prefill."""
@@ -55,7 +60,9 @@ class LoadQueue:
     def add(self, key: Hashable, tokens: int, size_bytes: int, now_s: float) -> float:
         """Queue a load, and return its time limit from now on."""
         earlier = [load for load in self._loads.values() if not load.is_given_up]
-        compute_s = self._s_per_token * (tokens + sum(load.tokens for load in earlier))
+        compute_s = self._s_per_token * (
+            _COMPUTE_FACTOR * tokens + sum(load.tokens for load in earlier)
+        )
         allowed_bytes = size_bytes
         if not self._can_compare:
             allowed_bytes += sum(load.size_bytes for load in earlier)
@@ -75,10 +82,15 @@ class LoadQueue:
             return False
         return self._lag_s > self._base_s + self._s_per_token * tokens
 
-    def step(self, now_s: float) -> list[Hashable]:
-        """Advance by one step. Return, once each, the loads to give up unless they have started."""
+    def step(self, now_s: float, tokens: int = 0) -> list[Hashable]:
+        """Begin a step that computes `tokens`.
+
+        Returns, once each, the loads to give up unless they have started.
+        """
         elapsed_s = now_s - self._stepped_s
+        spare_s = max(0.0, elapsed_s - self._busy_s)
         self._stepped_s = now_s
+        self._busy_s = self._s_per_token * tokens
         slow = {key: load for key, load in self._loads.items() if load.steps > _REPORT_STEPS}
         for load in self._loads.values():
             load.steps += 1
@@ -87,7 +99,7 @@ class LoadQueue:
             return []
         # The limit lets hits return soon after a long outage.
         longest = max(load.tokens for load in slow.values())
-        self._lag_s = min(self._lag_s + elapsed_s, 2 * (self._base_s + self._s_per_token * longest))
+        self._lag_s = min(self._lag_s + spare_s, 2 * (self._base_s + self._s_per_token * longest))
         given_up = []
         for key, load in slow.items():
             is_late = now_s > load.deadline_s or self.is_too_slow_for(load.tokens)

@@ -160,7 +160,8 @@ class Scheduler(Planner[Hit]):
             if save := self._plan_save(state, output):
                 saves.append(save)
         loads, self._new_loads = self._new_loads, []
-        given_up = [*self._aborted_loads, *map(str, self._load_queue.step(time.monotonic()))]
+        late = self._load_queue.step(time.monotonic(), output.total_num_scheduled_tokens)
+        given_up = [*self._aborted_loads, *map(str, late)]
         self._aborted_loads = []
         adapters = self.provenance.adapters.unconfirmed
         return Transfers(self._session, loads, saves, dropped, given_up, adapters)

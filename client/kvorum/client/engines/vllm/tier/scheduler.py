@@ -241,7 +241,7 @@ class TierScheduler(Planner[StoredRows]):
         jobs, self._unallocated = self._unallocated, []
         for job in jobs:
             self.load(job)
-        self._give_up_loads()
+        self._give_up_loads(output.total_num_scheduled_tokens)
         self._host.end_step()
         if self._host.wanted_rows or self.is_paused():
             self._drop_saves()
@@ -463,8 +463,8 @@ class TierScheduler(Planner[StoredRows]):
                 self._audit.compare, found, self._views(running, rows)
             )
 
-    def _give_up_loads(self) -> None:
-        late = set(self._load_queue.step(time.monotonic()))
+    def _give_up_loads(self, step_tokens: int) -> None:
+        late = set(self._load_queue.step(time.monotonic(), step_tokens))
         for running in self._jobs if late else ():
             if running.job.job_id in late and not running.started_s:
                 running.is_given_up = True
