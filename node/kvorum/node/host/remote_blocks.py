@@ -86,12 +86,16 @@ class RemoteBlocks:
             for start in range(first - first % size, end, size):
                 source = _Source(host, keys[start : start + size])
                 self._remember(record, keys[max(start, first) : min(start + size, end)], source)
-            yield FoundRun(host.name, first, stats)
-            # This host may have the continuation, which the missing blocks made unreachable.
             await self._announce(record, keys)
-            if own := _leading(await self.describe_own(record, keys[end:][:_BATCH], lease_ms)):
-                yield FoundRun(self._own.name, end, own)
-            first = end + len(own)
+            # This host may have some of these blocks and their continuation, after a gap. A copy
+            # does not replace them, so the client must read this host's version.
+            own = await self.describe_own(record, keys[first:][:_BATCH], lease_ms)
+            own = own[: len(stats)] + _leading(own[len(stats) :])
+            for is_absent, group in groupby(enumerate(own), lambda item: bool(item[1].miss)):
+                positions = [at for at, _ in group]
+                holder, known = (host, stats) if is_absent else (self._own, own)
+                yield FoundRun(holder.name, first + positions[0], [known[at] for at in positions])
+            first += len(own)
             lacking.clear()
 
     async def find_each(
