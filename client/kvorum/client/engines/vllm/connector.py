@@ -104,6 +104,7 @@ class KvorumConnector(RouteConnector[Scheduler]):
         draft = config.speculative_config
         scheduler.shares_pages = config.cache_config.enable_prefix_caching
         scheduler.drops_last_page = draft is not None and draft.use_eagle()
+        scheduler.steps_alone = config.parallel_config.data_parallel_size == 1
         return scheduler, f"route=direct block_tokens={block_tokens}"
 
     def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
@@ -186,6 +187,8 @@ class KvorumConnector(RouteConnector[Scheduler]):
         if worker:
             worker.give_up_loads(transfers.given_up)
             worker.drop_saves(transfers.dropped)
+            if transfers.is_idle:
+                worker.wait_for_result()
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Return at once: a request is scheduled only after its whole load."""

@@ -104,7 +104,8 @@ class Load(NamedTuple):
 class Save(NamedTuple):
     """Store `pages` as the blocks of `tokens` from `first_block` on.
 
-    For an audit, compare them instead with the one block of `stored`.
+    For an audit, compare them instead with the one block of `stored`. `previous_id` is the
+    request's save before this one, if that has not ended.
     """
 
     save_id: int
@@ -114,6 +115,7 @@ class Save(NamedTuple):
     pages: list[int]
     timeout_s: float
     stored: Hit | None = None
+    previous_id: int = -1
 
 
 @dataclass
@@ -129,6 +131,8 @@ class Transfers(KVConnectorMetadata):  # type: ignore[misc]  # vLLM is untyped h
     """The requests whose loads to cancel, likewise."""
     adapters: list[tuple[int, str]] = field(default_factory=list)
     """Ids and identities of adapters. A worker that then holds others saves no adapter's KV."""
+    is_idle: bool = False
+    """Whether the engine has nothing to do until a transfer ends or a request arrives."""
 
 
 class LoadResult(NamedTuple):

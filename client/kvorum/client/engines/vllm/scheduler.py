@@ -76,6 +76,7 @@ class Scheduler(Planner[Hit]):
     Attributes:
         shares_pages: whether vLLM's prefix cache gives loaded pages to other requests.
         drops_last_page: whether a page has a draft model's KV of the token after it.
+        steps_alone: False if other data-parallel engines may wait for this one's steps.
     """
 
     def __init__(  # noqa: PLR0913  # keyword-only
@@ -92,6 +93,7 @@ class Scheduler(Planner[Hit]):
         super().__init__(settings, settings.open_client(session.fingerprint), checks)
         self.shares_pages = True
         self.drops_last_page = False
+        self.steps_alone = True
         self._session = session
         self._pool = pool
         self._page_tokens = page_tokens
@@ -164,7 +166,11 @@ class Scheduler(Planner[Hit]):
         given_up = [*self._aborted_loads, *map(str, late)]
         self._aborted_loads = []
         adapters = self.provenance.adapters.unconfirmed
-        return Transfers(self._session, loads, saves, dropped, given_up, adapters)
+        is_idle = self.steps_alone and not any(
+            state.phase is Phase.RUNNING or (state.pending and not state.pending.done())
+            for state in self._states.values()
+        )
+        return Transfers(self._session, loads, saves, dropped, given_up, adapters, is_idle)
 
     def apply(self, results: Results) -> None:
         """Account for the transfers that workers have ended."""
@@ -304,7 +310,9 @@ class Scheduler(Planner[Hit]):
         state.saved_tokens = tokens
         if first == end:
             return None
-        save = self._hold(state, lookup, table, range(first, end))
+        earlier = (at for at, one in self._saves.items() if one.state is state and not one.is_audit)
+        previous_id = max(earlier, default=-1)
+        save = self._hold(state, lookup, table, range(first, end))._replace(previous_id=previous_id)
         self._mark_saved(self._saves[save.save_id].pages, float("inf"))
         return save
 

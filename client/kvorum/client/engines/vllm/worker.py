@@ -15,7 +15,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -39,11 +39,14 @@ from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.routes import SHARED_MEMORY
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from kvorum.core import limits
+from kvorum.core.keys import blocks_per_segment
 
 _LOG: Final = init_logger("vllm.kvorum")
 
 _WINDOW_BYTES_MAX: Final = 64 << 20
 """Larger windows are no faster, and leave threads idle on short prompts."""
+_IDLE_WAIT_S: Final = 0.005
+"""Also the longest delay of a request that arrives meanwhile."""
 _WORKERS: Final[weakref.WeakValueDictionary[str, Worker]] = weakref.WeakValueDictionary()
 """The workers of this process, by their session's writer."""
 
@@ -115,6 +118,8 @@ class Worker:
         self._queued_loads: dict[str, _RunningLoad] = {}
         self._loaded: deque[tuple[LoadResult, list[int]]] = deque()
         self._saved: deque[SaveResult] = deque()
+        self._unreported_loads = 0
+        self._ended = threading.Event()
         _WORKERS[session.writer] = self
 
     def use(self, fingerprint: Fingerprint) -> None:
@@ -132,6 +137,7 @@ class Worker:
         running = _RunningLoad(number, load, after, len(load.pages), len(firsts))
         with self._lock:
             self._queued_loads[load.request_id] = running
+        self._unreported_loads += 1
         for first in firsts:
             self._loader.submit(self._run_window, running, first)
 
@@ -169,10 +175,20 @@ class Worker:
         wait(self._saves.copy().values())
         return self._last_save_id
 
+    def wait_for_result(self) -> None:
+        """Wait briefly for a transfer to end.
+
+        vLLM would take an empty step every millisecond, and so keep the GIL from the transfers.
+        """
+        self._ended.clear()
+        if (self._saves or self._unreported_loads) and not (self._loaded or self._saved):
+            self._ended.wait(_IDLE_WAIT_S)
+
     def take_results(self) -> tuple[Results, set[int]]:
         """Return the transfers that ended since the last call, and the pages that did not load."""
         loads = [self._loaded.popleft() for _ in range(len(self._loaded))]
         saves = [self._saved.popleft() for _ in range(len(self._saved))]
+        self._unreported_loads -= len(loads)
         failed = {page for _, pages in loads for page in pages}
         return Results([result for result, _ in loads], saves), failed
 
@@ -230,6 +246,7 @@ class Worker:
                 seconds = time.monotonic() - running.queued_s
                 result = LoadResult(load.request_id, running.valid, seconds)
                 self._loaded.append((result, load.pages[running.valid :]))
+                self._ended.set()
 
     def _fetch(self, running: _RunningLoad, first: int, buffer: StagingBuffer) -> int:
         """Fetch the window from block `first`; return the bytes of its leading intact blocks."""
@@ -255,8 +272,8 @@ class Worker:
         distances = None
         try:
             if save.stored is None:
-                firsts = range(0, len(save.pages) // self._block_pages, self._window)
-                is_stored = all(self._store(save, first, after, deadline) for first in firsts)
+                windows = self._save_windows(save, deadline)
+                is_stored = all(self._store(save, one, after, deadline) for one in windows)
             else:
                 distances = self._compare(save.pages, save.stored, after)
                 is_stored = distances is not None
@@ -264,6 +281,21 @@ class Worker:
             _LOG.exception("Kvorum save failed")
         seconds = (time.monotonic() - started_s) / self._threads
         self._saved.append(SaveResult(save.save_id, is_stored, seconds, distances or ()))
+        self._ended.set()
+
+    def _save_windows(self, save: Save, deadline: float) -> Iterator[range]:
+        """Yield the blocks of a save, a window at a time.
+
+        A full node first evicts a block whose predecessor in the segment is absent. So those that
+        continue a segment of the previous save go last, once that has ended.
+        """
+        blocks, head = range(len(save.pages) // self._block_pages), 0
+        if previous := self._saves.get(save.previous_id):
+            head = -save.first_block % blocks_per_segment(self._block_tokens)
+        yield from _windows(blocks[head:], self._window)
+        if previous and head:
+            wait([previous], _remaining_s(deadline))
+            yield from _windows(blocks[:head], self._window)
 
     def _compare(self, pages: list[int], stored: Hit, after: Any) -> list[float] | None:
         """Return each layer's distance from a stored block; None if that cannot be fetched."""
@@ -275,13 +307,13 @@ class Worker:
         theirs.add(buffer.blocks[0], self._spans)
         return ours.distances(theirs)
 
-    def _store(self, save: Save, first: int, after: Any, deadline: float) -> bool:
-        """Store the window from block `first` of a save; return whether all of it was accepted."""
+    def _store(self, save: Save, window: range, after: Any, deadline: float) -> bool:
+        """Store one window of a save; return whether all of it was accepted."""
         if not _remaining_s(deadline):
             _LOG.warning("Kvorum save dropped: its time limit has passed")
             return False
-        pages = save.pages[first * self._block_pages : (first + self._window) * self._block_pages]
-        blocks, first_block = len(pages) // self._block_pages, save.first_block + first
+        pages = save.pages[window.start * self._block_pages : window.stop * self._block_pages]
+        blocks, first_block = len(window), save.first_block + window.start
         buffer = self._buffer()
         buffer.gather(pages, after)
         result = self._client.result().store(
@@ -300,6 +332,10 @@ def finish_saves(_vllm_worker: object, writer: str, dropped: list[int]) -> int:
         return -1
     worker.drop_saves(dropped)
     return worker.finish_saves()
+
+
+def _windows(blocks: range, size: int) -> list[range]:
+    return [blocks[start : start + size] for start in range(0, len(blocks), size)]
 
 
 def _block_spans(kv: PagedKv, block_pages: int, formats: Mapping[int, FloatFormat]) -> list[Span]:
