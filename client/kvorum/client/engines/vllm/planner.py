@@ -417,11 +417,12 @@ class Planner(ABC, Generic[Found]):
             others = len(self._timings) - 1
             is_faster = not self._uses_break_even or self.break_even.should_fetch(tokens, others)
             state.load = LoadPhase.WANTED if is_faster else LoadPhase.DECLINED
-        if state.load is LoadPhase.WANTED and self._load_queue.is_too_slow_for(tokens):
-            state.load = LoadPhase.DECLINED
-        if state.load is LoadPhase.DECLINED:
+        # That is not final: the queue may be empty by the time that the request has room.
+        is_behind = state.load is LoadPhase.WANTED and self._load_queue.is_too_slow_for(tokens)
+        if is_behind or state.load is LoadPhase.DECLINED:
             state.unloaded = Unloaded.BREAK_EVEN
-        return state.load not in (LoadPhase.DECLINED, LoadPhase.GIVEN_UP)
+            return False
+        return state.load is not LoadPhase.GIVEN_UP
 
     def _start_load(self, state: RequestState[Found], key: Hashable, size_bytes: int) -> float:
         """Record that the request waits for its hit from now on; return the load's time limit."""

@@ -49,7 +49,7 @@ class Phase(IntEnum):
 class LoadPhase(Enum):
     """What became of a request's hit.
 
-    UNDECIDED -> WANTED -> QUEUED -> FAILED or GIVEN_UP. The first two can become DECLINED.
+    UNDECIDED -> WANTED -> QUEUED -> FAILED or GIVEN_UP. The first can also become DECLINED.
     """
 
     UNDECIDED = auto()

@@ -42,6 +42,7 @@ from kvorum.client.engines.vllm.request_state import (
 )
 from kvorum.client.engines.vllm.requests import BlockKeys
 from kvorum.client.engines.vllm.worker import finish_saves
+from kvorum.client.metrics import Unloaded
 from kvorum.client.prompts.chains import ChainOps
 
 _SAVE_BASE_S: Final = 10.0
@@ -132,7 +133,7 @@ class Scheduler(Planner[Hit]):
         if state.lookup is None:
             return
         if not external_tokens:
-            if state.load in (LoadPhase.DECLINED, LoadPhase.GIVEN_UP):
+            if state.unloaded is Unloaded.BREAK_EVEN or state.load is LoadPhase.GIVEN_UP:
                 # Otherwise each later turn would find the same slow hit on another host.
                 state.saved_tokens = min(state.saved_tokens, self._at_home(state.lookup.found))
             return
