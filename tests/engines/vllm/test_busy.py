@@ -35,6 +35,20 @@ def stored_prompts(engine, name, count):
 
 
 class TestQueue:
+    def test_a_hit_behind_slow_loads_is_loaded_if_they_end_before_it_has_room(
+        self, engine, monkeypatch
+    ):
+        (prompt,), _ = stored_prompts(engine, "behind", 1)
+        pages, refused = engine.core.scheduler.kv_cache_manager, []
+        before = metric("kvorum_client_cached_tokens_total")
+        with monkeypatch.context() as patch:
+            patch.setattr(engine.scheduler._load_queue, "is_too_slow_for", lambda _: True)
+            patch.setattr(pages, "allocate_slots", lambda *_, **__: refused.append(1))
+            engine.submit(prompt)
+            engine.step_until(lambda: refused)
+        engine.settle()
+        assert metric("kvorum_client_cached_tokens_total") - before == 640
+
     def test_a_burst_hits_although_a_fetch_is_slower_than_a_prefill(self, engine, monkeypatch):
         prompts, cold = stored_prompts(engine, "burst", 12)
         speeds = planner.BreakEven()

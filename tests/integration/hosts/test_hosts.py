@@ -80,6 +80,15 @@ def test_a_lookup_takes_the_longest_prefix_and_joins_the_pieces_of_several_hosts
         assert holders(reader, split) == ["host-2"] * 40
 
 
+def test_a_remote_hit_includes_the_homes_own_version_of_blocks_after_a_gap(fleet):
+    prompt = prompt_of(12, 20)
+    with fleet.engines(0, 1) as (holder, reader):
+        store(holder, prompt)
+        store_part(reader, prompt, 4, 8)
+        assert wait_found(reader, prompt) == ["host-0"] * 4 + ["host-1"] * 4 + ["host-0"] * 4
+        assert is_restored(reader, prompt)
+
+
 def test_ranks_that_fetch_windows_in_any_order_cause_one_copy(fleet):
     model = replace(
         opaque_fingerprint(

@@ -74,6 +74,7 @@ def compare(workload: Workload, site: Site, own: Option | None = None) -> Compar
 def deciding(inputs: Inputs, base: Comparison) -> Variation:
     """Return the smallest variation that reverses the verdict, or else the one that is closest."""
     own = best(base.placements)
+    outcomes: dict[tuple[str, float], Comparison] = {}
     for factor in FACTORS:
         outcomes = {
             change: compare(*inputs.vary(*change), own) for change in _changes(inputs, factor)

@@ -13,7 +13,7 @@ def new_queue(*, uses_break_even=True):
     return queue
 
 
-def burst(queue, load_s, step_s=0.05):
+def burst(queue, load_s, step_s=0.05, step_tokens=0):
     """Run 40 loads in turn, and return when each waiting one was given up."""
     waiting, given_up, now_s, ends_s = list(range(40)), [], 0.0, load_s
     for key in waiting:
@@ -23,7 +23,7 @@ def burst(queue, load_s, step_s=0.05):
         while waiting and now_s >= ends_s:
             queue.remove(waiting.pop(0), 1.0)
             ends_s += load_s
-        for key in set(queue.step(now_s)) - set(waiting[:1]):
+        for key in set(queue.step(now_s, step_tokens)) - set(waiting[:1]):
             waiting.remove(key)
             queue.remove(key, 0.0)
             given_up.append(now_s)
@@ -42,6 +42,15 @@ def test_long_steps_do_not_make_loads_look_slow():
 def test_on_a_slow_link_all_waiting_loads_are_given_up_early():
     given_up = burst(new_queue(), 30.0)
     assert given_up == pytest.approx([1.0 + COMPUTE_S] * 39, abs=0.5)
+
+
+def test_an_engine_that_is_busy_with_other_prompts_keeps_somewhat_slow_loads():
+    assert burst(new_queue(), 2.1)
+    assert burst(new_queue(), 2.1, step_tokens=400) == []
+
+
+def test_a_load_of_small_kv_may_run_longer_than_its_prefill():
+    assert new_queue().add("small", TOKENS, 1 << 20, 0.0) == 4 * COMPUTE_S
 
 
 def test_without_break_even_only_the_limits_apply():
