@@ -24,9 +24,10 @@ from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.certificates import Certificates
 from kvorum.client import AsyncClient
-from kvorum.core.errors import OverloadedError
+from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
 from kvorum.node import runtime
 from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.config import NodeConfig
 from kvorum.node.host.publisher import PAUSE_S_MIN
 from kvorum.placement import ClusterFile
@@ -52,6 +53,8 @@ _ENGINES_MAX: Final = 100
 _REPORTED_COUNTERS: Final = 16
 _CALL_S: Final = 10.0
 _ID_BYTES: Final = 8
+_OVERLOAD: Final = (DeadlineError, OverloadedError, UnavailableError)
+"""An overloaded member is a result, which `served` shows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,14 +110,16 @@ class _Host:
     async def poll(self) -> NoReturn:
         """Follow the member's changes."""
         while True:
-            await self._poll()
+            with contextlib.suppress(*_OVERLOAD):
+                await self._poll()
 
     async def follow(self) -> None:
         """Follow the control state."""
         stub = group_pb2_grpc.GroupServiceStub(self._channels.open(self._member))
         request = group_pb2.FollowRequest(context=self._context)
-        async for _ in stub.Follow(request, metadata=self._channels.metadata):
-            pass
+        with contextlib.suppress(*_OVERLOAD), rpc_errors(self._member.name):
+            async for _ in stub.Follow(request, metadata=self._channels.metadata):
+                pass
 
     async def publish(self, blocks_per_s: float) -> NoReturn:
         """Replace the oldest blocks, as often as the member allows."""
@@ -123,7 +128,7 @@ class _Host:
             await asyncio.sleep(max(pause_s, PAUSE_S_MIN))
             count = round((time.monotonic() - sent_s) * blocks_per_s)
             sent_s = time.monotonic()
-            with contextlib.suppress(OverloadedError):
+            with contextlib.suppress(*_OVERLOAD):
                 pause_s = await self._replace(min(count, _LISTED_BLOCKS))
 
     async def look_up(self, holder: _Host, per_s: float, blocks: int) -> NoReturn:
@@ -136,7 +141,10 @@ class _Host:
             ids = holder.ids[-size:] if is_remote else self._random.randbytes(size)
             request = host_pb2.LocateRequest(context=self._context, host=self.host, ids=ids)
             sent_s = time.monotonic()
-            response = await self._peer.call(self._peer.directory.Locate, request, _CALL_S)
+            try:
+                response = await self._peer.call(self._peer.directory.Locate, request, _CALL_S)
+            except _OVERLOAD:
+                continue
             self.lookups.latencies_s.append(time.monotonic() - sent_s)
             if is_remote:
                 self.lookups.found.append(holder.host in response.hosts)
@@ -208,7 +216,7 @@ class _Rig:
             work.append(host.publish(BLOCKS_PER_S / shards))
             work.append(host.look_up(hosts[number - 1], per_s, max(LOOKUP_BLOCKS // shards, 1)))
         cores = await self._cores(work)
-        p50_s, p99_s = np.percentile(lookups.latencies_s, (50, 99))
+        p50_s, p99_s = np.percentile(lookups.latencies_s or [_CALL_S], (50, 99))
         return MemberLoad(
             hosts=len(hosts),
             members=ZONES * shards,
