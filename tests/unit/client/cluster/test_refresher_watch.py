@@ -79,7 +79,7 @@ async def watched(
         epochs.put_nowait(answer.epoch)
 
     meta: Any = SimpleNamespace(
-        map=build_map("abc", 1), map_digest=bytes(32), zone="b", cluster_incarnation=0
+        map=build_map("abc", 1), map_digest=bytes(32), zone="b", cluster_incarnation=0, home=None
     )
     rpc: Any = nodes
     watcher = TopologyWatcher(

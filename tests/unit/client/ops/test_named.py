@@ -113,6 +113,7 @@ def test_failed_read_is_retried_at_the_next_replica(
         zone="a",
         strong=strong,
         replicas_of=lambda _: MEMBERS,
+        without_home=lambda: meta,
     )
 
     async def read() -> bytes:
