@@ -101,11 +101,12 @@ class _Host:
         self.ids = b""  # the listed blocks, oldest first
         self._cursor = host_pb2.ChangeCursor()
         self.lookups = _Lookups()
+        self.interval_s = 0.0  # between publications, when it joined
 
     async def join(self) -> None:
         """Register, and list the first blocks."""
         await self._poll()
-        await self._replace(_LISTED_BLOCKS)
+        self.interval_s = await self._replace(_LISTED_BLOCKS)
 
     async def poll(self) -> NoReturn:
         """Follow the member's changes."""
@@ -121,9 +122,10 @@ class _Host:
             async for _ in stub.Follow(request, metadata=self._channels.metadata):
                 pass
 
-    async def publish(self, blocks_per_s: float) -> NoReturn:
+    async def publish(self, blocks_per_s: float, interval_s: float) -> NoReturn:
         """Replace the oldest blocks, as often as the member allows."""
-        sent_s, pause_s = time.monotonic(), self._random.random()
+        pause_s = self._random.uniform(0, interval_s)
+        sent_s = time.monotonic() + pause_s - interval_s
         while True:
             await asyncio.sleep(max(pause_s, PAUSE_S_MIN))
             count = round((time.monotonic() - sent_s) * blocks_per_s)
@@ -213,7 +215,7 @@ class _Rig:
         per_s = LOOKUPS_PER_S / (ZONES * shards)
         for number, host in enumerate(hosts):
             host.lookups = lookups
-            work.append(host.publish(BLOCKS_PER_S / shards))
+            work.append(host.publish(BLOCKS_PER_S / shards, hosts[-1].interval_s))
             work.append(host.look_up(hosts[number - 1], per_s, max(LOOKUP_BLOCKS // shards, 1)))
         cores = await self._cores(work)
         p50_s, p99_s = np.percentile(lookups.latencies_s or [_CALL_S], (50, 99))
@@ -264,7 +266,7 @@ class _Rig:
 
 
 def member_loads(
-    hosts: int, shards: Sequence[int] = (8, 4, 2, 1), seconds: float = 30.0, seed: int = 1
+    hosts: int, shards: Sequence[int] = (16, 8, 4, 2, 1), seconds: float = 15.0, seed: int = 1
 ) -> list[MemberLoad]:
     """Return a member's load for each number of shards, each measured for `seconds`."""
     with tempfile.TemporaryDirectory() as folder:

@@ -27,8 +27,11 @@ DOWN_AFTER_S: Final = HOST_POLL_S + 3.0
 FORGET_AFTER_S: Final = 600.0
 SETTLE_S_MAX: Final = 2.0
 """How long a change waits for the hosts. One that is slower has it before its lease ends."""
-REQUESTS_PER_S_MAX: Final = 500
-"""Publications of all hosts together, and polls."""
+PUBLICATIONS_PER_S_MAX: Final = 100
+"""Of all hosts together. A request costs a member up to a millisecond."""
+_POLLS_PER_S_MAX: Final = 500
+"""Likewise, while there are changes."""
+_PAUSE_S_MAX: Final = 5.0
 _CHECK_S: Final = 1.0
 _SWEEP_ENTRIES: Final = 8_192
 _SWEEP_PAUSE_S: Final = 0.005
@@ -83,8 +86,8 @@ class HostRegistry:
 
     @property
     def pause_s(self) -> float:
-        """The least time between two requests of one kind from one host."""
-        return min(len(self.hosts) / REQUESTS_PER_S_MAX, HOST_POLL_S)
+        """The least time between two publications of one host."""
+        return min(len(self.hosts) / PUBLICATIONS_PER_S_MAX, _PAUSE_S_MAX)
 
     def counters(self) -> dict[str, int]:
         """Return counters for the node's status; none if it has never had a host."""
@@ -194,7 +197,7 @@ class HostRegistry:
 
     async def wait_changed(self, serial: int) -> None:
         """Hold the poll of a host that has the changes up to `serial`."""
-        earliest_s = time.monotonic() + self.pause_s
+        earliest_s = time.monotonic() + min(len(self.hosts) / _POLLS_PER_S_MAX, HOST_POLL_S)
         if serial == self.serial:
             await wait_for_event(self._changed, HOST_POLL_S)
         await asyncio.sleep(earliest_s - time.monotonic())
