@@ -19,6 +19,9 @@ from kvorum.v1 import host_pb2
 
 _HEDGE_S: Final = 0.05
 _CALL_S: Final = 2.0
+CALLS_MAX: Final = 2
+"""Requests in flight to one member. The others wait here, so that an overloaded member's queue
+stays short enough for the polls that renew the hosts' leases."""
 _AVOID_S: Final = 5.0
 """How long a member that was slow, failed or had a partial answer is asked last."""
 
@@ -40,6 +43,8 @@ class Locator:
         self._is_reachable = is_reachable
         self._context = request_context(node.lifecycle.identity.map_digest)
         self._avoided_until_s: dict[str, float] = {}
+        self._permits = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(CALLS_MAX))
+        self._sent: set[asyncio.Task[host_pb2.LocateResponse | None]] = set()
 
     async def furthest(
         self, record: NamespaceRecord, keys: Sequence[bytes], excluded: Collection[str]
@@ -136,6 +141,22 @@ class Locator:
         return sorted(reachable, key=lambda one: self._avoided_until_s.get(one.name, 0) > now_s)
 
     async def _call(
+        self, member: Member, request: host_pb2.LocateRequest
+    ) -> host_pb2.LocateResponse | None:
+        permits = self._permits[member.name]
+        try:
+            async with asyncio.timeout(_CALL_S):
+                await permits.acquire()
+        except TimeoutError:
+            return None
+        task = asyncio.create_task(self._send(member, request))
+        self._sent.add(task)
+        task.add_done_callback(self._sent.remove)
+        task.add_done_callback(lambda _: permits.release())
+        # A cancelled request would stay in the member's queue, so it keeps its permit.
+        return await asyncio.shield(task)
+
+    async def _send(
         self, member: Member, request: host_pb2.LocateRequest
     ) -> host_pb2.LocateResponse | None:
         peer = self._channels.peer(member)
