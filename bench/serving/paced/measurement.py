@@ -14,14 +14,14 @@ import psutil
 
 from bench.serving import models, report, traffic
 from bench.serving.forked import saved_model
-from bench.serving.paced import workloads
+from bench.serving.paced import planned, workloads
 from bench.serving.paced.fleets import FLEETS, Fleet
 from bench.serving.paced.network import NetworkMeter
 from bench.serving.report import Row
 from kvorum.cli.engine.process import EngineError
 
 COLUMNS: Final = ("hit_ratio", *report.FIGURES, "wrong", "network_bytes_per_computed")
-FIGURES: Final = (*COLUMNS, "checked_pages", "computed_tokens", "network_bytes")
+FIGURES: Final = (*COLUMNS, "plan_hit_ratio", "checked_pages", "computed_tokens", "network_bytes")
 _QUIET_S: Final = 0.5
 _QUIET_BYTES: Final = 4 << 20
 """Less than a page."""
@@ -36,14 +36,17 @@ def rows(
     with saved_model(models.PACED) as model:
         for system in systems:
             report.progress(f"starting {system} on simulated GPUs")
-            for workload, figures in _measure_all(
-                FLEETS[system](model, tokens_per_s), names, count
-            ):
+            fleet = FLEETS[system](model, tokens_per_s)
+            for workload, figures, log in _measure_all(fleet, names, count):
+                figures["plan_hit_ratio"] = planned.hit_ratio(system, workload, log, tokens_per_s)
                 report.progress(f"{system}, {workload}: {figures}")
                 yield {"system": system, "workload": workload} | figures
 
 
-def _measure_all(fleet: Fleet, names: Sequence[str], count: int) -> Iterator[tuple[str, Row]]:
+def _measure_all(
+    fleet: Fleet, names: Sequence[str], count: int
+) -> Iterator[tuple[str, Row, list[traffic.Turn]]]:
+    """Yield each workload with its figures, and its requests in the order of their responses."""
     remaining = deque(names)
     try:
         with fleet.running():
@@ -51,15 +54,19 @@ def _measure_all(fleet: Fleet, names: Sequence[str], count: int) -> Iterator[tup
             _send(fleet, traffic.conversations(moving.engines, 2, "warm-up", moving))
             report.progress("warmed up")
             while remaining:
-                figures = _measure(fleet, remaining[0], count)
-                yield remaining.popleft(), figures
+                figures, log = _measure(fleet, remaining[0], count)
+                yield remaining.popleft(), figures, log
     except Exception as error:  # noqa: BLE001  # the other systems can still be measured
         traceback.print_exception(error)
         for workload in remaining:
-            yield workload, dict.fromkeys(FIGURES) | {"error": f"{type(error).__name__}: {error}"}
+            yield (
+                workload,
+                dict.fromkeys(FIGURES) | {"error": f"{type(error).__name__}: {error}"},
+                [],
+            )
 
 
-def _measure(fleet: Fleet, workload: str, count: int) -> Row:
+def _measure(fleet: Fleet, workload: str, count: int) -> tuple[Row, list[traffic.Turn]]:
     requests = workloads.conversations(workload, count)
     first, *later = workloads.between_restarts(requests) if workload == "rollout" else [requests]
     run, totals = _send(fleet, first, loses_host=workload == "host_lost")
@@ -70,7 +77,7 @@ def _measure(fleet: Fleet, workload: str, count: int) -> Row:
         run.extend(stage_run)
         totals.update(stage_totals)
     error = run.errors[0] if run.errors else fleet.problem()
-    return figures_of(requests, run, totals) | ({"error": error} if error else {})
+    return figures_of(requests, run, totals) | ({"error": error} if error else {}), run.answered
 
 
 def _send(

@@ -24,12 +24,13 @@ WORKLOADS: Final = ("agents", "random", "no_reuse", "rollout", "host_lost")
 """In the order in which they run on the same engines. The lost host does not return."""
 CONVERSATIONS: Final = 24
 TURNS: Final = 6
+STICKY: Final = 0.85
 AGENTS: Final = traffic.Shape(
     document_tokens=(1_536, 2_560),
     question_tokens=(128, 256),
     answer_tokens=(4, 8),
     engines=len(ENGINE_HOSTS),
-    sticky=0.85,
+    sticky=STICKY,
 )
 
 Conversations = Sequence[Sequence[Turn]]

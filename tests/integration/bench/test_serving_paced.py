@@ -109,7 +109,7 @@ def test_hits_are_the_tokens_that_no_gpu_computed():
     turns = [traffic.Turn(0, [8] * length, [9]) for length in (300, 340)]
     run = traffic.Run(completions=[COMPLETION] * 2, answered=turns, seconds=1.0)
     totals = Counter(computed_tokens=512, network_bytes=5 << 20, wrong_pages=1)
-    row = measurement.figures_of([turns], run, totals)
+    row = measurement.figures_of([turns], run, totals) | {"plan_hit_ratio": None}
     assert (row["hit_ratio"], row["delivered"]) == (0.2, 0.5)
     assert row["network_bytes_per_computed"] == 0.25
     clean = row | {"wrong": 0}
@@ -149,3 +149,4 @@ def test_every_system_restores_correct_pages():
     assert {(row["failed"], row["wrong"], row.get("error")) for row in rows} == {(0, 0, None)}
     assert all(row["checked_pages"] and 0 < row["delivered"] <= 1 for row in rows)
     assert [row["network_bytes"] > 0 for row in rows] == [False] * 3 + [True] * 3
+    assert rows[-1]["plan_hit_ratio"] == pytest.approx(0.78, abs=0.05)  # all of it fits
