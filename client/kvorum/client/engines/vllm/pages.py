@@ -24,7 +24,7 @@ class PagedKv:
     """The KV tensors of one worker.
 
     Attributes:
-        stacks: views of [layer, page, ...] as integers. vLLM spaces layers evenly in one address
+        stacks: views of [layer, page, ...] in wide elements. vLLM spaces layers evenly in one address
             range, so there is one stack unless they differ in shape.
         layer_bytes: the size of each layer's page, by its address and in the order of a block.
         uses_device_buffer: whether indexed copies cannot reach host memory.
@@ -92,10 +92,11 @@ def _by_page(tensor: torch.Tensor, pages: int) -> torch.Tensor:
         )
     # A backend may split a page into several kernel blocks.
     by_page = tensor.unflatten(0, (pages, -1))
-    try:
-        return by_page.view(torch.int64)  # indexed copies cost per element, not per byte
-    except RuntimeError:  # the rows are not aligned
-        return by_page.view(torch.uint8)
+    # Indexed copies cost per element, not per byte. They do no arithmetic, so any bits survive.
+    for dtype in (torch.complex128, torch.int64):
+        with contextlib.suppress(RuntimeError):  # the rows are not aligned
+            return by_page.view(dtype)
+    return by_page.view(torch.uint8)
 
 
 def _continues(run: Sequence[torch.Tensor], layer: torch.Tensor) -> bool:
