@@ -18,6 +18,8 @@ _COMPUTE_FACTOR: Final = 4
 """How much longer than its prefill a load may run. Ending it wastes the bytes in flight, and the
 prefill then delays the other requests too."""
 _COMPUTE_SAMPLES: Final = 16
+LEAD_S_MAX: Final = 4.0
+"""The longest stall that earlier fast loads can make up for."""
 
 
 @dataclass(slots=True)
@@ -35,6 +37,9 @@ class LoadQueue:
     The *lag* is the time spent on loads, less the time to compute the tokens that they delivered.
     Time in which the engine computes other tokens does not count, because it could not have
     computed these too. The lag also falls while no load is slow.
+
+    Fast loads make the lag negative. Later loads may use that *lead*, so that a short stall does
+    not make the engine compute its whole queue.
 
     Args:
         base_s: the time that any load may take, and the lag that is always accepted.
@@ -67,6 +72,7 @@ class LoadQueue:
         if not self._can_compare:
             allowed_bytes += sum(load.size_bytes for load in earlier)
         limit_s = max(self._base_s + allowed_bytes / BYTES_PER_S_MIN, compute_s)
+        limit_s += max(0.0, -self._lag_s)
         self._loads[key] = _Load(tokens, size_bytes, now_s + limit_s)
         return limit_s
 
@@ -74,7 +80,7 @@ class LoadQueue:
         """Record the end of a load."""
         if load := self._loads.pop(key, None):
             saved_s = self._s_per_token * load.tokens * arrived_share
-            self._lag_s = max(0.0, self._lag_s - saved_s)
+            self._lag_s = max(-LEAD_S_MAX, self._lag_s - saved_s)
 
     def is_too_slow_for(self, tokens: int) -> bool:
         """Return whether to compute `tokens` instead of waiting for the earlier loads."""
@@ -95,7 +101,8 @@ class LoadQueue:
         for load in self._loads.values():
             load.steps += 1
         if not slow:
-            self._lag_s = max(0.0, self._lag_s - elapsed_s)
+            if self._lag_s > 0:
+                self._lag_s = max(0.0, self._lag_s - elapsed_s)
             return []
         # The limit lets hits return soon after a long outage.
         longest = max(load.tokens for load in slow.values())

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.client.engines.connector.load_queue import LoadQueue
+from kvorum.client.engines.connector.load_queue import LEAD_S_MAX, LoadQueue
 
 TOKENS, SIZE_BYTES, COMPUTE_S = 32_768, 4 << 30, 2.0
 
@@ -42,6 +42,15 @@ def test_long_steps_do_not_make_loads_look_slow():
 def test_on_a_slow_link_all_waiting_loads_are_given_up_early():
     given_up = burst(new_queue(), 30.0)
     assert given_up == pytest.approx([1.0 + COMPUTE_S] * 39, abs=0.5)
+
+
+def test_fast_loads_make_up_for_a_stall_of_limited_length():
+    queue = new_queue()
+    for key in range(100):
+        limit_s = queue.add(key, TOKENS, 1 << 20, 0.0)
+        queue.remove(key, 1.0)
+    assert limit_s == 4 * COMPUTE_S + LEAD_S_MAX
+    assert burst(queue, 30.0) == pytest.approx([LEAD_S_MAX + 1.0 + COMPUTE_S] * 39, abs=0.5)
 
 
 def test_an_engine_that_is_busy_with_other_prompts_keeps_somewhat_slow_loads():
