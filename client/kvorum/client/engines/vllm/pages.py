@@ -24,7 +24,7 @@ class PagedKv:
     """The KV tensors of one worker.
 
     Attributes:
-        stacks: views of [layer, page, ...] in wide elements. vLLM spaces layers evenly in one address
+        stacks: views of [layer, page, ...] as raw words. vLLM spaces layers evenly in one address
             range, so there is one stack unless they differ in shape.
         layer_bytes: the size of each layer's page, by its address and in the order of a block.
         uses_device_buffer: whether indexed copies cannot reach host memory.
