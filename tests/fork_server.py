@@ -223,7 +223,10 @@ def _run(caller):
             command = _receive_command(far)
         else:
             far.close()
-            _intercept_popen(lambda started, _: near if started[:3] == DATA_COMMAND else None)
+            unused = [near]  # a node that restarts itself starts its next data process normally
+            _intercept_popen(
+                lambda started, _: unused.pop() if unused and started[:3] == DATA_COMMAND else None
+            )
     sys.argv = command[2:]
     runpy.run_module(command[2], run_name="__main__", alter_sys=True)
 

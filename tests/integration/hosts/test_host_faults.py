@@ -1,6 +1,7 @@
 """Host nodes and members that are lost, restarted or paused."""
 
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -146,6 +147,8 @@ def test_a_host_that_missed_more_deletes_than_the_logs_hold_discards_that_namesp
         wait_for_home(client, prompt, "host-0")
         assert holders(client, prompt) == []
         eventually(lambda: is_restored(unaffected, prompt))
+        maps = Path(f"/proc/{fleet.cluster.process('host-0').pid}/maps").read_text()
+        assert maps.count("kvorum-arena") == 1, "the first run's arena is still allocated"
 
 
 def test_a_pinned_prefix_survives_the_loss_of_one_host_after_another(tmp_path):
