@@ -380,7 +380,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
         _LEFT,
     )
     namespaces = Table(
-        "Namespaces",
+        "Namespaces, without the blocks on host nodes" if report["hosts"] else "Namespaces",
         ("namespace", "blocks", "used", "hit ratio", "to other zones"),
         [_namespace_row(use) for use in report["namespaces"]],
         _LEFT,

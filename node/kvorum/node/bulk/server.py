@@ -366,6 +366,7 @@ class BulkServer:
                 field="bulk.unix_dir",
                 limit=f"{_PATH_BYTES_MAX} bytes",
             )
+        Path(directory).mkdir(0o755, exist_ok=True)  # /run is empty after a boot
         for other in Path(directory).glob(f"{name}-*.sock"):  # of earlier runs that were killed
             if other.name.rpartition("-")[0] == name and not _is_served(other):
                 other.unlink(missing_ok=True)

@@ -39,6 +39,11 @@ class HostNode(NonVotingNode):
 
     def _prepare(self, settings: DataSettings) -> DataSettings:
         claim_state(self._config.state_folder, self._state)
+        if len(settings.tenants) > 1 and not settings.share_arena_across_tenants:
+            _LOG.warning(
+                "engines fetch through the socket instead of shared memory: "
+                "there are several tenants, and share_arena_across_tenants is not set"
+            )
         return replace(settings, is_host=True)
 
     async def _assemble(self, sources: StatusSources) -> tuple[HostStatus, Services]:

@@ -135,3 +135,9 @@ async def test_unix_socket_is_owner_only_and_removed_on_close() -> None:
         assert path.parent.stat().st_mode & 0o777 == 0o700
         assert path.stat().st_mode & 0o777 == 0o600
     assert not path.parent.exists()
+
+
+async def test_a_missing_socket_directory_is_created(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("run") / "kvorum"
+    async with running(unix_dir=str(directory)) as rig:
+        assert Path(rig.endpoints.unix_path).parent == directory
