@@ -39,7 +39,7 @@ def default_bytes(monkeypatch):
         )
         caches = SimpleNamespace(prefix_cacheable_group_ids=range(len(GEMMA4)))
         with monkeypatch.context() as patch:
-            patch.setattr(releases, "groups_of", lambda _: GEMMA4)
+            patch.setattr(releases, "groups_of", lambda *_: GEMMA4)
             patch.setattr(host_cache.Path, "glob", devices)
             patch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=shared))
             return host_cache.cache_bytes(config, caches, layout, None, memory_limit)
@@ -63,7 +63,7 @@ def test_the_longest_prompt_fits_if_there_is_room(default_bytes):
 
 
 def test_requests_get_room_in_order_and_wait_while_loads_advance():
-    host = host_cache.HostCache(memoryview(bytes(100)), 1, lambda: 100)
+    host = host_cache.HostCache(100, lambda: 100)
     assert host.promise("first", 50)
     assert not host.promise("large", 50)
     assert host.wait("large", 50, now_s=0.0)

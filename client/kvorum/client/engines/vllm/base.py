@@ -18,12 +18,11 @@ from typing import Any, Final, Generic, TypeVar
 import vllm.envs
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, SupportsHMA
-from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
 from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
-from kvorum.client.engines.vllm import identity, routes
+from kvorum.client.engines.vllm import identity, ranks, routes
 from kvorum.client.engines.vllm.auditor import Auditor, arithmetic_bits
 from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat
 from kvorum.client.engines.vllm.planner import Checks, Planner
@@ -194,6 +193,9 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     # The workers' methods.
 
+    def _worker_settings(self) -> ConnectorSettings:
+        return self._process_settings(1 + self._vllm_config.parallel_config.rank)
+
     def _describe(self, kv_caches: dict[str, Any], page_bytes: int = 0, **audit: Any) -> None:
         """Set this worker's format. `audit` has its fields about the audit."""
         page = identity.page_format(self._vllm_config, self._kv_cache_config, kv_caches, page_bytes)
@@ -211,9 +213,5 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         if self._format is None:
             return super().build_connector_worker_meta()
         page_format, self._format = self._format, None
-        return Handshake({worker_ranks(): page_format})
-
-
-def worker_ranks() -> tuple[int, int]:
-    """Return this worker's pipeline and tensor-parallel rank."""
-    return get_pp_group().rank_in_group, get_tp_group().rank_in_group
+        stage, shard, _ = ranks.position(self._vllm_config.parallel_config)
+        return Handshake({(stage, shard): page_format})

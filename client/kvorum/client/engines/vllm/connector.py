@@ -20,9 +20,9 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.parallel_state import get_pp_group
 
-from kvorum.client.engines.vllm import identity, releases, routes
+from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.auditor import audited_layers
-from kvorum.client.engines.vllm.base import RouteConnector, worker_ranks
+from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.messages import Formats, Results, Transfers
 from kvorum.client.engines.vllm.pages import PagedKv
 from kvorum.client.engines.vllm.planner import Checks
@@ -50,15 +50,15 @@ class KvorumConnector(RouteConnector[Scheduler]):
             releases.check_implemented(cls)
             return super().__new__(cls)
         releases.check(releases.TIER_NEEDS)
-        from kvorum.client.engines.vllm.tier import connector  # noqa: PLC0415  # after the check
+        from kvorum.client.engines.vllm.tier import connector, secondary  # noqa: PLC0415  # checked
 
-        releases.check_implemented(connector.TierConnector, connector.KvorumTier)
+        releases.check_implemented(connector.TierConnector, secondary.KvorumTier)
         return connector.TierConnector(vllm_config, role, kv_cache_config)
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         self._options = routes.Options.of(vllm_config)
-        self._page_tokens = releases.groups_of(kv_cache_config)[0].page_tokens
+        self._page_tokens = releases.groups_of(vllm_config, kv_cache_config)[0].page_tokens
         # vLLM's default fails a request whose load fails. Its scheduler reads this after us.
         self._kv_transfer_config.kv_load_failure_policy = "recompute"
         self._worker: Worker | None = None
@@ -99,11 +99,11 @@ class KvorumConnector(RouteConnector[Scheduler]):
             pool=self._kv_cache_manager.block_pool,
             page_tokens=self._page_tokens,
             page_bytes=page_bytes,
-            workers=len(formats),
+            workers=len(formats) * ranks.copies(config.parallel_config),
         )
         draft = config.speculative_config
         scheduler.shares_pages = config.cache_config.enable_prefix_caching
-        scheduler.drops_last_page = draft is not None and draft.use_eagle()
+        scheduler.drops_last_page = draft is not None and releases.draft_reads_ahead(draft)
         scheduler.steps_alone = config.parallel_config.data_parallel_size == 1
         return scheduler, f"route=direct block_tokens={block_tokens}"
 
@@ -232,15 +232,12 @@ class KvorumConnector(RouteConnector[Scheduler]):
     def _step(self) -> tuple[Worker | None, Transfers]:
         transfers: Transfers = self._get_connector_metadata()
         if self._worker is None and transfers.session is not None:
-            pp_rank, tp_rank = ranks = worker_ranks()
-            rank = pp_rank * self._vllm_config.parallel_config.tensor_parallel_size + tp_rank
-            settings = self._process_settings(1 + rank)
             self._worker = Worker(
-                settings,
+                self._worker_settings(),
                 self._kv,
                 transfers.session,
                 self._page_tokens,
-                ranks,
+                ranks.position(self._vllm_config.parallel_config),
                 formats=self._audited,
             )
         if self._worker is not None and transfers.session is not None:

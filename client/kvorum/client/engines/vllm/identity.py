@@ -26,7 +26,7 @@ from vllm.platforms import current_platform
 from kvorum.client import Fingerprint, KeyExtras, MediaHash, environment
 from kvorum.client.engines.connector.keyed import keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.vllm import weights
+from kvorum.client.engines.vllm import ranks, releases, weights
 from kvorum.client.engines.vllm.messages import Formats, PageFormat, Session
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.weights import digest
@@ -74,6 +74,7 @@ def page_format(
         replicas=kv_cache_config.kv_tp_replicas,
         host=socket.gethostname(),
         prefix_caching=vllm_config.cache_config.enable_prefix_caching,
+        token_split=ranks.token_split(vllm_config.parallel_config),
     )
 
 
@@ -152,7 +153,7 @@ def session_of(
         rope=_release_and(release, computation, pages, *encodings),
         tp_size=parallel.tensor_parallel_size // replicas,
         pp_size=parallel.pipeline_parallel_size,
-        cp_size=1,
+        cp_size=parallel.prefill_context_parallel_size // ranks.copies(parallel),
         block_tokens=block_tokens_of(page_tokens, page_bytes),
         codec_class="lossless",
     )
@@ -166,9 +167,10 @@ def session_of(
         vllm_config, settings, weights_revision, release
     ):
         fingerprint = earlier
-    hosts = {ranks: page.host for ranks, page in formats.items()}
+    hosts = {position: page.host for position, page in formats.items()}
     home = None
-    if set(hosts.values()) != {socket.gethostname()}:
+    has_unlisted_hosts = ranks.copies(parallel) > 1 and ranks.may_span_hosts(parallel)
+    if has_unlisted_hosts or set(hosts.values()) != {socket.gethostname()}:
         home = settings.host or environment.preferred_host() or boot_id()
     return Session(fingerprint, secrets.token_hex(8), replicas, hosts, home)
 
@@ -186,7 +188,7 @@ def tier_fingerprint(
 
     A portable row has the same bytes at every tensor-parallel size.
     """
-    pages: list[object] = [(ranks, formats[ranks].description) for ranks in sorted(formats)]
+    pages: list[object] = [(at, formats[at].description) for at in sorted(formats)]
     if is_portable:
         pages = [*sorted({page.description_without_shapes for page in formats.values()})]
     return replace(
@@ -234,7 +236,7 @@ def _release_and(release: str | None, *values: object) -> str:
 
 def _encodings(formats: Formats) -> list[list[str]]:
     """Return the distinct encodings of the ranks, in order."""
-    distinct = dict.fromkeys(tuple(formats[ranks].encodings) for ranks in sorted(formats))
+    distinct = dict.fromkeys(tuple(formats[at].encodings) for at in sorted(formats))
     return [list(encodings) for encodings in distinct if encodings]
 
 
@@ -270,7 +272,7 @@ def _model_settings(vllm_config: Any) -> dict[str, Any]:
 def _draft(vllm_config: Any) -> tuple[str, str] | None:
     """Identify the draft model, if it has KV. Its KV changes only how many drafts are accepted."""
     draft = vllm_config.speculative_config
-    if draft is None or not (draft.use_eagle() or draft.uses_draft_model()):
+    if draft is None or not releases.draft_has_kv(draft):
         return None
     if draft.model == vllm_config.model_config.model:  # its layers are among the model's weights
         return draft.method, ""

@@ -38,6 +38,7 @@ class PageFormat(KVConnectorHandshakeMetadata):  # type: ignore[misc]  # vLLM is
         prefix_caching: False if it is off in this worker, which an attention backend can cause.
         spans: by group, where a row of the tier route has the layers that an audit compares.
         is_auditable: whether the worker has such layers, on either route.
+        token_split: how context parallelism divides the tokens among the ranks, if at all.
     """
 
     device: str
@@ -50,11 +51,12 @@ class PageFormat(KVConnectorHandshakeMetadata):  # type: ignore[misc]  # vLLM is
     prefix_caching: bool
     spans: Mapping[int, list[Span]] = field(default_factory=dict)
     is_auditable: bool = False
+    token_split: str = ""
 
     @property
     def description(self) -> str:
         """What determines the order of the bytes."""
-        return repr((self.device, self.layout, self.layers))
+        return repr((self.device, self.layout, self.layers)) + self.token_split
 
     @property
     def description_without_shapes(self) -> str:
@@ -63,7 +65,7 @@ class PageFormat(KVConnectorHandshakeMetadata):  # type: ignore[misc]  # vLLM is
 
 
 Formats: TypeAlias = Mapping[tuple[int, int], PageFormat]
-"""The format of each worker, by its pipeline and tensor-parallel rank."""
+"""The format of each worker, by the stage and shard of its `ranks.Position`."""
 
 
 @dataclass

@@ -9,6 +9,7 @@ import importlib
 import inspect
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -31,6 +32,8 @@ NEEDS: Final = {
     f"{_CONNECTORS}.base:KVConnectorWorkerMetadata": "aggregate",
     "config:ModelConfig": "is_prefix_caching_supported is_hybrid is_moe model_weights",
     "config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate",
+    "config:ParallelConfig": "cp_kv_cache_interleave_size decode_context_parallel_size "
+    "prefill_context_parallel_size local_world_size nnodes_within_dp",
     "config:VllmConfig": "instance_id offload_config",
     "model_executor.layers.attention:Attention": "kv_cache_dtype",
     "model_executor.layers.attention:MLAAttention": "kv_cache_dtype",
@@ -50,6 +53,7 @@ NEEDS: Final = {
     "v1.core.sched.output:KVConnectorBlockState": "get_block_ids",
     "v1.kv_cache_interface:KVCacheConfig": "kv_tp_replicas kv_cache_layout "
     "prefix_cacheable_group_ids",
+    "v1.kv_cache_interface:KVCacheSpec": "dcp_sharded",
     "v1.request:Request": "all_token_ids cache_salt kv_transfer_params lora_request mm_features "
     "num_preemptions prompt_embeds resumable trace_headers _block_hasher block_hashes "
     "update_block_hashes",
@@ -58,11 +62,13 @@ NEEDS: Final = {
 TIER_NEEDS: Final = {
     f"{_CONNECTORS}.offloading_connector:OffloadingConnector": "connector_scheduler "
     "connector_worker",
+    f"{_CONNECTORS}.offloading.common:OffloadingConnectorMetadata": "load_jobs store_jobs",
     f"{_CONNECTORS}.offloading.config:build_offloading_config": "",
     f"{_CONNECTORS}.offloading.scheduler:OffloadingConnectorScheduler": "_req_status",
     "v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
     "v1.kv_offload.cpu.manager:CPUOffloadingManager": "_get_num_free_chunks "
     "_num_evictable_cache_chunks",
+    "v1.kv_offload.cpu.shared_offload_region:SharedOffloadRegion": "create_kv_memoryview cleanup",
     "v1.kv_offload.tiering.manager:TieringOffloadingManager": "primary_tier prepare_store",
     "v1.kv_offload.base:ReqContext": "get_offload_key_position",
     "v1.kv_offload.tiering.base:JobResult": "successful_keys",
@@ -120,7 +126,7 @@ class Group(NamedTuple):
 
     Attributes:
         kinds: names of its spec and manager classes, without those suffixes.
-        page_tokens: its block size.
+        page_tokens: the tokens of a page, which context parallelism divides among several ranks.
         page_bytes: the size of a page. Before 0.36, all layers count as the first.
         window_tokens: the tokens that attention needs, if not all; 0 for recurrent state.
     """
@@ -131,19 +137,21 @@ class Group(NamedTuple):
     window_tokens: int
 
 
-def groups_of(kv_cache_config: Any) -> list[Group]:
+def groups_of(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
     """Describe the KV cache groups."""
     groups = []
     for group in kv_cache_config.kv_cache_groups:
         if hasattr(group, "manager_config"):  # since 0.35
             specs, page_tokens = list(group.kv_cache_specs.values()), group.block_size
             names = [group.manager_cls.__name__, *map(_spec_name, specs)]
-            policy = group.manager_config.params
+            policy, is_divided = group.manager_config.params, group.dcp_sharded
         else:
-            policy = group.kv_cache_spec
+            policy, is_divided = group.kv_cache_spec, group.kv_cache_spec.dcp_sharded
             specs = list(getattr(policy, "kv_cache_specs", {"": policy}).values())
             page_tokens, policy = policy.block_size, next(iter(specs), None)
             names = [type(spec).__name__ for spec in specs]
+        if is_divided:
+            page_tokens *= vllm_config.parallel_config.decode_context_parallel_size
         names += ["NonCausal" for spec in specs if getattr(spec, "non_causal", False)]
         kinds = frozenset(re.sub("(Spec|Manager)$", "", name) for name in names)
         if not offloads_pipeline_stages():  # the scheduler then has only the first layer's spec
@@ -188,6 +196,23 @@ def lookahead_tokens(vllm_config: Any) -> int:
     if vllm_config.speculative_config and (_release() or OLDEST) > NEWEST:
         raise _unsupported("it lacks VllmConfig.num_hash_lookahead_tokens")
     return 0
+
+
+def draft_reads_ahead(draft: Any) -> bool:
+    """Return whether the draft's KV at a position depends on the next token, as with EAGLE."""
+    if hasattr(draft, "use_eagle"):  # until 0.34
+        return bool(draft.use_eagle())
+    kind = draft.speculator_config
+    return bool(kind.uses_target_hidden_states or kind.draft_kv_depends_on_lookahead)
+
+
+def draft_has_kv(draft: Any) -> bool:
+    """Return whether a `SpeculativeConfig` adds layers to the KV cache."""
+    if draft_reads_ahead(draft):
+        return True
+    if hasattr(draft, "uses_draft_model"):  # until 0.34
+        return bool(draft.uses_draft_model())
+    return bool(draft.speculator_config.base_method == "draft_model")
 
 
 def applies_adapters_to_all(vllm_config: Any) -> bool:
@@ -242,6 +267,13 @@ def forget_row_keys(offloading: Any, request: Any) -> None:
             group.next_stored_chunk_idx = 0
 
 
+def on_one_host(parallel: Any, rank: int, size: int) -> Any:
+    """Return an `OffloadingParallelConfig` for an engine that has `size` ranks on one host."""
+    if hasattr(parallel, "local_world_size"):  # since 0.35
+        parallel = replace(parallel, local_world_size=size)
+    return replace(parallel, rank=rank, world_size=size)
+
+
 def host_cache_rank(spec: Any) -> int:
     """Return the number of this worker's area in a row of the host cache."""
     replicas = getattr(spec.config, "canonical_kv_replicas", 1)  # since 0.36
@@ -274,6 +306,9 @@ def pages_by_group(transfer: Any, caches: Any) -> Iterable[list[int]]:
         return
     # Since 0.34: addresses, ordered by group, layer and page.
     for layers, count in zip(caches.group_data_refs, transfer.group_block_counts, strict=True):
+        if not layers:  # they are in other pipeline stages
+            yield [0] * count
+            continue
         tensor = caches.tensors[layers[0].tensor_idx].tensor
         addresses = transfer.ptrs[begin : begin + count].tolist()
         yield [(address - tensor.data_ptr()) // tensor.stride(0) for address in addresses]

@@ -20,7 +20,7 @@ from vllm.platforms import current_platform
 
 from kvorum.client.engines.connector.audit import AuditMode
 from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.vllm import identity, releases
+from kvorum.client.engines.vllm import identity, ranks, releases
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import parse_boolean, parse_duration, parse_size
@@ -139,7 +139,9 @@ def prepare(vllm_config: Any) -> bool:
         scheduler.disable_hybrid_kv_cache_manager = True
         return False
     obstacle = _tier_obstacle(vllm_config, options)
-    if not obstacle and model.get_sliding_window() and _is_stored_directly(vllm_config, options):
+    # Earlier releases of Kvorum took the direct route for these engines.
+    was_direct = model.get_sliding_window() or divides_host_cache(vllm_config)
+    if not obstacle and was_direct and _is_stored_directly(vllm_config, options):
         obstacle = "the cluster has this model's KV only from that route"
     if obstacle and _may_widen_windows(vllm_config):
         _LOG.warning(
@@ -179,17 +181,19 @@ def choose(vllm_config: Any, kv_cache_config: Any) -> str:
     Raises:
         InvalidArgumentError: no permitted route can serve the engine.
     """
-    options, groups = Options.of(vllm_config), releases.groups_of(kv_cache_config)
+    options, groups = Options.of(vllm_config), releases.groups_of(vllm_config, kv_cache_config)
     _check_processes(vllm_config)
+    if getattr(kv_cache_config, "hisparse_host_num_blocks", None) is not None:
+        raise InvalidArgumentError(
+            "Kvorum does not support HiSparse, whose KV in host memory vLLM gives to no cache",
+            field="hisparse_config",
+        )
     if options.route != TIER and len(groups) == 1 and groups[0].kinds <= FULL_KINDS:
         page_tokens, page_bytes = groups[0].page_tokens, groups[0].page_bytes
-        fits = page_tokens <= limits.BLOCK_TOKENS_MAX and page_bytes <= limits.PART_BYTES_MAX
         # The pages of pipeline stages may differ in size.
-        if (
-            fits
-            or options.route == DIRECT
-            or vllm_config.parallel_config.pipeline_parallel_size > 1
-        ):
+        has_stages = vllm_config.parallel_config.pipeline_parallel_size > 1
+        bytes_fit = page_bytes <= limits.PART_BYTES_MAX or has_stages
+        if options.route == DIRECT or (bytes_fit and page_tokens <= limits.BLOCK_TOKENS_MAX):
             return DIRECT
     kinds = {kind for at in kv_cache_config.prefix_cacheable_group_ids for kind in groups[at].kinds}
     reason = _tier_obstacle(vllm_config, options)
@@ -204,20 +208,24 @@ def choose(vllm_config: Any, kv_cache_config: Any) -> str:
     return TIER
 
 
+def divides_host_cache(vllm_config: Any) -> bool:
+    """Return whether the tier route needs several files for its host cache; see `tier.shares`."""
+    parallel = vllm_config.parallel_config
+    if parallel.pipeline_parallel_size > 1 and not releases.offloads_pipeline_stages():
+        return True
+    return ranks.may_span_hosts(parallel)
+
+
 def _tier_obstacle(vllm_config: Any, options: Options) -> str | None:
     """Return why this engine cannot use the tier route, whatever its layers are."""
     parallel, shared_bytes = vllm_config.parallel_config, shutil.disk_usage(SHARED_MEMORY).total
     is_hybrid = vllm_config.model_config.is_hybrid
-    is_ray = "ray" in str(parallel.distributed_executor_backend).lower()
     obstacles = {
         "recurrent state needs --enable-prefix-caching": (
             is_hybrid and not vllm_config.cache_config.enable_prefix_caching
         ),
-        "the tier route needs all ranks on one host, under --distributed-executor-backend mp": (
-            parallel.nnodes_within_dp > 1 or (is_ray and parallel.world_size > 1)
-        ),
-        "the tier route needs a newer vLLM for pipeline parallelism": (
-            parallel.pipeline_parallel_size > 1 and not releases.offloads_pipeline_stages()
+        "canonical_layout needs all ranks on one host, without Ray or pipeline parallelism": (
+            options.canonical_layout and divides_host_cache(vllm_config) and parallel.world_size > 1
         ),
         f"{SHARED_MEMORY} has {shared_bytes >> 20} MiB; raise it or set cpu_bytes_to_use": (
             options.cpu_bytes_to_use is None and shared_bytes < _SHARED_MEMORY_BYTES_MIN
@@ -272,10 +280,11 @@ def _check_processes(vllm_config: Any) -> None:
             field="enable_sleep_mode",
             hint="unset VLLM_ENABLE_V1_MULTIPROCESSING",
         )
-    for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
-        if (size := getattr(parallel, name)) > 1:
-            raise InvalidArgumentError(
-                f"Kvorum does not support context parallelism: {name} is {size}",
-                field=name,
-                limit="1",
-            )
+    is_compiled_graph = not getattr(vllm.envs, "VLLM_USE_RAY_V2_EXECUTOR_BACKEND", True)
+    if is_compiled_graph and ranks.uses_ray(parallel) and parallel.pipeline_parallel_size > 1:
+        # Only the last stage's output reaches the scheduler, so no transfer would ever end.
+        raise InvalidArgumentError(
+            "Kvorum does not support pipeline parallelism in Ray's compiled graph",
+            field="distributed_executor_backend",
+            hint="unset VLLM_USE_RAY_V2_EXECUTOR_BACKEND",
+        )

@@ -95,8 +95,8 @@ class WeightMonitor:
         self.listener: WeightsListener | None = None
         self._config = vllm_config
         self._cache = kv_cache_manager
-        self._scheduler = _caller_with("schedule")
-        self._core = _caller_with("model_executor")
+        self._scheduler = caller_with("schedule")
+        self._core = caller_with("model_executor")
         # Only an engine core in a process of its own has this queue.
         self._is_in_process = not hasattr(self._core, "input_queue")
         self._is_cache_empty = True
@@ -300,7 +300,7 @@ def _weight_source(worker: Any) -> tuple[Any, Any]:
     return source, worker.vllm_config.load_config
 
 
-def _caller_with(attribute: str) -> Any:
+def caller_with(attribute: str) -> Any:
     """Return the nearest calling object that has an attribute. vLLM passes none to a connector."""
     frame = inspect.currentframe()
     while frame is not None:

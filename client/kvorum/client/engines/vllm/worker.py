@@ -36,6 +36,7 @@ from kvorum.client.engines.vllm.messages import (
 )
 from kvorum.client.engines.vllm.pages import PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX
+from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.routes import SHARED_MEMORY
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from kvorum.core import limits
@@ -71,8 +72,8 @@ class Worker:
         settings: the connector's options.
         kv: this rank's KV tensors.
         session: the scheduler's description of the blocks.
-        page_tokens: vLLM's block size.
-        ranks: this worker's pipeline and tensor-parallel rank.
+        page_tokens: the tokens of a page, over all ranks.
+        position: which KV this worker holds.
         formats: the element types of the layers that an audit compares, by their address.
     """
 
@@ -82,11 +83,11 @@ class Worker:
         kv: PagedKv,
         session: Session,
         page_tokens: int,
-        ranks: tuple[int, int],
+        position: Position,
         *,
         formats: Mapping[int, FloatFormat],
     ) -> None:
-        fingerprint, (pp_rank, tp_rank) = session.fingerprint, ranks
+        fingerprint = session.fingerprint
         self._kv = kv
         self._block_tokens = fingerprint.block_tokens
         self._block_pages = fingerprint.block_tokens // page_tokens
@@ -95,14 +96,13 @@ class Worker:
         self._threads = min(settings.transfer_threads, settings.memory_bytes // (2 * block_bytes))
         window_bytes = min(_WINDOW_BYTES_MAX, settings.memory_bytes // (2 * self._threads))
         self._window = window_bytes // block_bytes
-        shard, replica = divmod(tp_rank, session.replicas)
-        self._is_writer = replica == 0
-        part = pp_rank * fingerprint.tp_size + shard
-        hosts = [session.hosts[pp_rank, tp_rank - replica + at] for at in range(session.replicas)]
-        directory = Path(
-            SHARED_MEMORY, f"kvorum-{session.writer}-{part}-{hosts.index(hosts[replica])}"
-        )
-        self._shared = SharedWindows(directory, hosts.count(hosts[replica]))
+        distinct, replica = divmod(position.shard, session.replicas)
+        self._is_writer = replica == position.copy == 0
+        part = position.stage * fingerprint.tp_size * fingerprint.cp_size + distinct
+        first = position.shard - replica
+        hosts = [session.hosts[position.stage, first + at] for at in range(session.replicas)]
+        name = f"kvorum-{session.writer}-{part}-{position.copy}-{hosts.index(hosts[replica])}"
+        self._shared = SharedWindows(Path(SHARED_MEMORY, name), hosts.count(hosts[replica]))
         self._load_numbers = itertools.count()
         self._loader = ThreadPoolExecutor(self._threads, "kvorum-load")
         self._saver = ThreadPoolExecutor(self._threads, "kvorum-save")

@@ -9,38 +9,29 @@ from __future__ import annotations
 
 import itertools
 import zlib
-from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from vllm.logger import init_logger
-
-from kvorum.client.engines.connector.kv_distance import Sample, Span
+from kvorum.client.engines.connector.kv_distance import Span
 from kvorum.client.engines.vllm import releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor, audited_layers
-from kvorum.client.engines.vllm.messages import Formats
 from kvorum.client.engines.vllm.request_state import Audit, LoadPhase, RequestState
 from kvorum.client.engines.vllm.tier.cpu import host_page_sizes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
-
-_LOG: Final = init_logger("vllm.kvorum")
 
 _PROMPTS_PER_START: Final = 16
 """One in this many prompts keeps a window or state for audits."""
 
 
 class TierAudit:
-    """Chooses where audits start, and compares their rows."""
+    """Chooses where audits start, and which rows of `groups` they compare."""
 
-    def __init__(self, auditor: Auditor, rows: RowStore, keys: HostKeys, formats: Formats) -> None:
+    def __init__(self, auditor: Auditor, rows: RowStore, keys: HostKeys, groups: set[int]) -> None:
         self._auditor = auditor
         self._rows = rows
         self._keys = keys
-        self._spans: dict[int, list[Span]] = {}
-        for page in formats.values():
-            for group, spans in page.spans.items():  # ranks with the same KV share their spans
-                self._spans[group] = sorted({*self._spans.get(group, ()), *spans})
+        self._groups = groups
 
     def shorten(self, state: RequestState[StoredRows], found: StoredRows, hit_end: int) -> int:
         """Choose whether to audit a hit, and return the end of the tokens to load."""
@@ -51,18 +42,18 @@ class TierAudit:
             if start <= self._rows.round_up(state.local_tokens):  # vLLM loads no less than a row
                 start = state.local_tokens
             # vLLM would not copy the computed KV over a row that the host cache has.
-            if not any(self._keys.is_cached(state.request, group, end) for group in self._spans):
+            if not any(self._keys.is_cached(state.request, group, end) for group in self._groups):
                 self._auditor.consider(state, start, end)
         return self._auditor.shorten(state, hit_end)
 
     def boundary(self, state: RequestState[StoredRows], found: StoredRows) -> int:
         """Return where audits need a request to keep a window or state; 0 for nowhere."""
-        if not (self._spans and any(group.is_sparse for group in found.groups.values())):
+        if not (self._groups and any(group.is_sparse for group in found.groups.values())):
             return 0
         if state.audit:
             return state.audit.end  # to compare the windows too
         end = self._rows.hit_end(state.request.num_prompt_tokens - 1)
-        group = min(self._spans)
+        group = min(self._groups)
         names = found.names[group][: end // found.groups[group].tokens]
         if not names or zlib.crc32(names[-1]) % _PROMPTS_PER_START:
             return 0
@@ -76,27 +67,20 @@ class TierAudit:
             row
             for row, (key, _) in offered.items()
             if key in audit.copied
-            and row.group in self._spans
+            and row.group in self._groups
             and row in found
             and 0 <= audit.end - self._rows.end_of(row) < self._rows.audit_tokens
         ]
         return rows if audit.end in map(self._rows.end_of, rows) else []
 
-    def compare(self, found: StoredRows, computed: Mapping[Row, memoryview]) -> list[float]:
-        """Return the distance of each layer; none if a row cannot be fetched. Runs in a thread."""
-        try:
-            rows_per_group = max(Counter(row.group for row in computed).values())
-            ours, theirs = Sample(rows_per_group), Sample(rows_per_group)
-            stored = memoryview(bytearray(self._rows.row_bytes))
-            for row, memory in computed.items():
-                if not self._rows.get(found.names, {row: stored}):
-                    return []
-                ours.add(memory, self._spans[row.group])
-                theirs.add(stored, self._spans[row.group])
-            return ours.distances(theirs)
-        except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
-            _LOG.exception("Kvorum audit is incomplete")
-            return []
+
+def merge_spans(ranks: Iterable[Mapping[int, list[Span]]]) -> dict[int, list[Span]]:
+    """Combine the `row_spans` of ranks that map one file. Those with equal KV share their spans."""
+    merged: dict[int, list[Span]] = {}
+    for by_group in ranks:
+        for group, spans in by_group.items():
+            merged[group] = sorted({*merged.get(group, ()), *spans})
+    return merged
 
 
 def row_spans(
@@ -112,7 +96,7 @@ def row_spans(
     sizes = host_page_sizes(spec, caches)
     area_offset = area * spec.cpu_page_size_per_worker
     offsets = list(itertools.accumulate((size * row_pages for size in sizes), initial=area_offset))
-    groups = releases.groups_of(kv_cache_config)
+    groups = releases.groups_of(vllm_config, kv_cache_config)
     spans: dict[int, list[Span]] = {}
     for group, references in zip(spec.config.groups, caches.group_data_refs, strict=True):
         # The windows of latent attention include compressor states, which are not KV of tokens.

@@ -1,7 +1,8 @@
-"""Configures vLLM's `OffloadingConnector`, and adapts its tier interface to `TierScheduler`.
+"""Configures vLLM's `OffloadingConnector`, with Kvorum as its secondary tier.
 
 vLLM copies between the KV cache and a host cache in shared memory, and decides which rows each
-request needs. The scheduler's process moves those rows to and from the cluster.
+request needs. The scheduler's process moves those rows to and from the cluster. If it cannot map
+the rows of all ranks, the workers do that; see `shares`.
 
 `base` has the calls at the start. For one request, vLLM then calls in this order:
 
@@ -18,24 +19,22 @@ from __future__ import annotations
 
 import copy
 import functools
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import vllm.envs
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+from vllm.distributed.parallel_state import get_pp_group
 from vllm.logger import init_logger
 from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
 from vllm.v1.kv_offload.base import (
-    Locality,
-    LookupResult,
-    Medium,
-    OffloadPolicy,
     get_offload_group_idx,
 )
-from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
 
 from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.connector.shared_files import SharedFiles
@@ -43,72 +42,26 @@ from kvorum.client.engines.vllm import identity, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.messages import Formats
 from kvorum.client.engines.vllm.planner import Checks
-from kvorum.client.engines.vllm.tier import cpu
-from kvorum.client.engines.vllm.tier.audit import TierAudit, row_spans
+from kvorum.client.engines.vllm.tier import cpu, shares
+from kvorum.client.engines.vllm.tier.audit import TierAudit, merge_spans, row_spans
 from kvorum.client.engines.vllm.tier.host_cache import HostCache, cache_bytes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
+from kvorum.client.engines.vllm.tier.mover import Assignment, Mover, Movers
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
-from kvorum.client.engines.vllm.weight_updates import WeightsId, intercept
+from kvorum.client.engines.vllm.tier.secondary import KvorumTier
+from kvorum.client.engines.vllm.tier.shares import Share
+from kvorum.client.engines.vllm.tier.worker_movers import (
+    ShareWorker,
+    StepOrders,
+    StepReport,
+    WorkerMovers,
+)
+from kvorum.client.engines.vllm.weight_updates import WeightsId, caller_with, intercept
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 
 _LOG: Final = init_logger("vllm.kvorum")
-
-
-class KvorumTier(SecondaryTierManager):  # type: ignore[misc]  # vLLM is untyped here
-    """The tier. vLLM creates it before the handshake, and starts no job until after it."""
-
-    medium = Medium.STORAGE
-
-    def __init__(self, **arguments: Any) -> None:
-        super().__init__(**arguments)
-        self.locality = Locality.REMOTE
-        self.spec = arguments["offloading_spec"]
-        self.scheduler: TierScheduler | None = None
-
-    def memory(self) -> memoryview:
-        """Return the host cache as bytes."""
-        view: memoryview = self._primary_kv_view.cast("B")
-        return view
-
-    def on_new_request(self, req_context: Any) -> Any:
-        """Ask also for rows that the host cache already has, since the cluster may lack them."""
-        return releases.tier_request_context(OffloadPolicy.REQUEST_LEVEL)
-
-    def lookup(self, key: bytes, req_context: Any) -> Any:
-        """Answer from the request's lookup; a miss if that has not ended."""
-        is_hit = self.scheduler and self.scheduler.has(key, req_context)
-        return LookupResult.HIT if is_hit else LookupResult.MISS
-
-    def submit_load(self, job_metadata: Any) -> None:
-        """Start a load."""
-        if self.scheduler:
-            self.scheduler.load(job_metadata)
-
-    def submit_store(self, job_metadata: Any) -> None:
-        """Start a save."""
-        if self.scheduler:
-            self.scheduler.save(job_metadata)
-
-    def get_finished_jobs(self) -> Iterable[Any]:
-        """Return the results of the jobs that have ended."""
-        return list(self.scheduler.take_results()) if self.scheduler else ()
-
-    def on_request_finished(self, req_context: Any) -> None:
-        """Forget a request."""
-        if self.scheduler:
-            self.scheduler.forget(req_context.req_id)
-
-    def drain_jobs(self) -> None:
-        """Wait for all jobs."""
-        if self.scheduler:
-            self.scheduler.drain()
-
-    def shutdown(self) -> None:
-        """Finish the saves and close the client."""
-        if self.scheduler:
-            self.scheduler.close()
 
 
 class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type: ignore[misc]  # vLLM is untyped here
@@ -116,17 +69,33 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         self._options = routes.Options.of(vllm_config)
-        config = _offloading_config(vllm_config, kv_cache_config, self._options)
+        self._share: Share | None = None
+        self._share_worker: ShareWorker | None = None
+        self._worker_movers: WorkerMovers | None = None
+        if routes.divides_host_cache(vllm_config):
+            if role is KVConnectorRole.WORKER:
+                self._share = Share.of(vllm_config, kv_cache_config)
+            else:
+                executor = caller_with("model_executor").model_executor
+                self._worker_movers = WorkerMovers(executor.collective_rpc)
+        config = _offloading_config(
+            vllm_config, kv_cache_config, self._options, self._share, self._worker_movers
+        )
         name = f"vllm_offload_{config.kv_transfer_config.engine_id}.mmap"
         self._files = SharedFiles(Path(routes.SHARED_MEMORY, name))
         super().__init__(config, role, kv_cache_config)
-        self._copying: set[int] = set()
+        self._copying: Counter[int] = Counter()
+        """For each copy from or to the host cache, the workers that have not reported its end."""
+        self._copies_before_reset: set[int] = set()
+        self._queued_copies: Any = None
         self._is_reset = False
 
     def shutdown(self) -> None:
         """Finish the saves and release the host cache."""
         if self._copying:
             _LOG.warning("Kvorum saves dropped at shutdown: copies=%d", len(self._copying))
+        if self._share_worker:
+            self._share_worker.close()
         self._files.path.touch()  # or vLLM logs an error when it removes the file
         super().shutdown()
         self._files.remove()
@@ -137,8 +106,41 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
     def _open(self, formats: Formats, checks: Checks) -> tuple[TierScheduler, str]:
         # Every process has mapped the files. A killed engine would leave their memory allocated.
         self._files.remove()
-        (tier,) = self.connector_scheduler.manager.secondary_tiers
-        config, settings, layout = self._vllm_config, self._process_settings(0), tier.spec.config
+        config, settings = self._vllm_config, self._process_settings(0)
+        offloading = self.connector_scheduler
+        primary, (tier,) = offloading.manager.primary_tier, offloading.manager.secondary_tiers
+        rows = self._open_rows(formats, tier)
+        spans = merge_spans(page.spans for page in formats.values())
+        movers: Movers
+        if self._worker_movers:
+            self._worker_movers.connect(rows)
+            movers, size = self._worker_movers, self._worker_movers.cache_bytes
+        else:
+            movers = Mover(rows, tier.memory(), Assignment(spans), settings.transfer_threads)
+            size = tier.spec.config.extra_config["cpu_bytes_to_use"]
+        host = HostCache(tier.spec.num_chunks, functools.partial(releases.available_rows, primary))
+        checks.provenance.on_rehash = functools.partial(releases.forget_row_keys, offloading)
+        host_keys = HostKeys(primary, rows, offloading.config.tokens_per_hash)
+        audit = TierAudit(checks.auditor, rows, host_keys, set(spans))
+        scheduler = TierScheduler(
+            settings, rows, checks, host, keys=host_keys, audit=audit, movers=movers
+        )
+        tier.scheduler = scheduler
+        scheduler.has_partial_rows = offloading.config.supports_partial_tail
+        self._select_copies(scheduler)
+        hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
+        if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
+            message = "Kvorum restores at most %d tokens of a prompt; raise cpu_bytes_to_use"
+            _LOG.warning(message, hit_tokens)
+        details = (
+            f"route=tier block_tokens={rows.store.tokens_per_key} cpu_bytes_to_use={size} "
+            f"longest_hit={hit_tokens} parts={len(rows.part_bytes)}"
+        )
+        return scheduler, details
+
+    def _open_rows(self, formats: Formats, tier: Any) -> RowStore:
+        """Connect to the namespace of this engine's rows."""
+        config, layout, movers = self._vllm_config, tier.spec.config, self._worker_movers
         configs = self.connector_scheduler.config.kv_group_configs
         windows = {group.group_idx: group.sliding_window_size_in_chunks for group in configs}
         groups = {
@@ -149,42 +151,27 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             )
             for group in configs
         }
-        layers = [group.layer_names for group in layout.groups]
+        part_bytes = movers.part_bytes if movers else [tier.block_size_bytes]
+        described = [
+            groups,
+            [group.layer_names for group in layout.groups],
+            sum(part_bytes),
+            layout.canonical_layout,
+            layout.replicated_layout,
+        ]
+        if movers and len(movers.shares) > 1:
+            described += [movers.shares, part_bytes]
         fingerprint = identity.tier_fingerprint(
             config,
             formats,
-            (
-                groups,
-                layers,
-                tier.block_size_bytes,
-                layout.canonical_layout,
-                layout.replicated_layout,
-            ),
+            tuple(described),
             self._monitor.revision,
             is_portable=layout.canonical_layout,
             release=self._options.compatible_release,
         )
         row_tokens = max(group.tokens for group in groups.values())
-        store = KeyedStore(settings, fingerprint, row_tokens)
-        lookahead = releases.lookahead_tokens(config)
-        rows = RowStore(store, groups, tier.block_size_bytes, lookahead, windows)
-        primary = self.connector_scheduler.manager.primary_tier
-        available = functools.partial(releases.available_rows, primary)
-        host = HostCache(tier.memory(), rows.row_bytes, available)
-        offloading = self.connector_scheduler
-        checks.provenance.on_rehash = functools.partial(releases.forget_row_keys, offloading)
-        host_keys = HostKeys(primary, rows, offloading.config.tokens_per_hash)
-        audit = TierAudit(checks.auditor, rows, host_keys, formats)
-        scheduler = TierScheduler(settings, rows, checks, host, keys=host_keys, audit=audit)
-        tier.scheduler = scheduler
-        scheduler.has_partial_rows = offloading.config.supports_partial_tail
-        self._select_copies(scheduler)
-        hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
-        if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
-            message = "Kvorum restores at most %d tokens of a prompt; raise cpu_bytes_to_use"
-            _LOG.warning(message, hit_tokens)
-        size = f"cpu_bytes_to_use={layout.extra_config['cpu_bytes_to_use']}"
-        return scheduler, f"route=tier block_tokens={row_tokens} {size} longest_hit={hit_tokens}"
+        store = KeyedStore(self._process_settings(0), fingerprint, row_tokens)
+        return RowStore(store, groups, part_bytes, releases.lookahead_tokens(config), windows)
 
     def _select_copies(self, scheduler: TierScheduler) -> None:
         """Choose the rows that vLLM copies to the host cache.
@@ -194,7 +181,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         Chunked attention is copied only where a sliding window would be. All rows of a long prompt
         of Llama 4 are up to four times the bytes, and keep its last window out of a full cache.
         """
-        groups = enumerate(releases.groups_of(self._kv_cache_config))
+        groups = enumerate(releases.groups_of(self._vllm_config, self._kv_cache_config))
         chunked = {at for at, group in groups if "ChunkedLocalAttention" in group.kinds}
         if self._vllm_config.cache_config.prefix_cache_retention_interval != 0:
             chunked.clear()
@@ -225,6 +212,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         """Empty the host cache. vLLM allows that only once between two steps."""
         if not self._is_reset:
             self._is_reset = True
+            self._copies_before_reset = set(self._copying)
             super().reset_cache()
         return True
 
@@ -232,6 +220,8 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
         """Return the tokens to load from the host cache; None until they are there."""
+        if not self._copying.keys().isdisjoint(self._copies_before_reset):
+            return None, False  # vLLM has freed their rows, so they could overwrite a load
         scheduler, may_load = self._scheduler, self._kv_transfer_config.is_kv_consumer
         if not scheduler or not scheduler.match(request, num_computed_tokens, may_load=may_load):
             return None, False
@@ -261,7 +251,10 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         if self._scheduler:
             self._scheduler.end_step(scheduler_output)
         self._is_reset = False
-        self._copying.update(copies.store_jobs)
+        workers = self._vllm_config.parallel_config.world_size
+        self._copying.update(dict.fromkeys([*copies.store_jobs, *copies.load_jobs], workers))
+        if self._worker_movers:
+            return StepOrders(**vars(copies), orders=self._worker_movers.take_orders())
         return copies
 
     def _offer_first_states(self, scheduler: TierScheduler, output: Any) -> None:
@@ -281,7 +274,12 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         """Start the saves of the rows that have reached the host cache."""
         self._monitor.provenance.adapters.confirm()
         report = connector_output.kv_connector_worker_meta
-        self._copying.difference_update(getattr(report, "completed_jobs", ()))
+        if self._worker_movers and isinstance(report, StepReport):
+            self._worker_movers.receive(report.results)
+            report = report.copies
+            connector_output = replace(connector_output, kv_connector_worker_meta=report)
+        if completed := getattr(report, "completed_jobs", None):
+            self._copying -= Counter(completed)
         super().update_connector_output(connector_output)
 
     def request_finished(self, request: Any, block_ids: Any) -> Any:
@@ -314,24 +312,58 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         super().register_kv_caches(kv_caches)
         del spec.get_worker
         self._describe(kv_caches, spans=spans, is_auditable=bool(spans))
+        if self._share:
+            settings = self._worker_settings()
+            self._share_worker = ShareWorker(self._share, spec, self._files, spans, settings)
+
+    def bind_connector_metadata(self, connector_metadata: Any) -> None:
+        """Start the moves of a step, which do not depend on its forward pass."""
+        super().bind_connector_metadata(connector_metadata)
+        if self._share_worker and isinstance(connector_metadata, StepOrders):
+            self._share_worker.execute(connector_metadata.orders)
 
     def wait_for_save(self) -> None:
         """Queue this step's copies to the host cache, which vLLM starts in the next step."""
-        super().wait_for_save()
         copies = self._get_connector_metadata()
+        if copies is self._queued_copies:
+            return
+        self._queued_copies = copies
+        super().wait_for_save()
         if copies.store_jobs and not vllm.envs.VLLM_ENABLE_V1_MULTIPROCESSING:
             # An in-process engine takes no next step after a batch's last token.
             self.connector_worker.start_kv_transfers(replace(copies, load_jobs={}))
             self.connector_worker.worker.wait(set(copies.store_jobs))
 
+    def get_finished(self, finished_req_ids: set[str]) -> Any:
+        """Return the requests whose copies have ended."""
+        if not get_pp_group().is_last_rank:
+            self.wait_for_save()  # with speculation, vLLM may call it on the last stage only
+        return super().get_finished(finished_req_ids)
 
-def _offloading_config(vllm_config: Any, kv_cache_config: Any, options: routes.Options) -> Any:
-    """Return a copy of the configuration, with the options of `OffloadingConnector`."""
-    groups = releases.groups_of(kv_cache_config)
+    def build_connector_worker_meta(self) -> Any:
+        """Report the copies and the moves that have ended."""
+        if self._share_worker is None or self._format is not None:
+            return super().build_connector_worker_meta()
+        copies, results = super().build_connector_worker_meta(), self._share_worker.take_results()
+        return StepReport(copies, results) if copies or results else None
+
+
+def _offloading_config(
+    vllm_config: Any,
+    kv_cache_config: Any,
+    options: routes.Options,
+    share: Share | None = None,
+    movers: WorkerMovers | None = None,
+) -> Any:
+    """Return a copy of the configuration, with the options of `OffloadingConnector`.
+
+    If the host cache is divided, a worker passes its `share`, and the scheduler the `movers`.
+    """
+    groups = releases.groups_of(vllm_config, kv_cache_config)
     is_sparse = any(not group.kinds <= routes.FULL_KINDS for group in groups)
-    extra = {
+    extra: dict[str, Any] = {
         "spec_name": "TieringOffloadingSpec",
-        "secondary_tiers": [{"type": KvorumTier.__name__, "module_path": __name__}],
+        "secondary_tiers": [{"type": KvorumTier.__name__, "module_path": KvorumTier.__module__}],
         # A longer row of a sparse group could include pages that vLLM has already freed.
         "blocks_per_chunk": 1
         if is_sparse
@@ -340,7 +372,11 @@ def _offloading_config(vllm_config: Any, kv_cache_config: Any, options: routes.O
         "offload_prompt_only": is_sparse,
         "canonical_layout": options.canonical_layout,
     }
-    if vllm_config.device_config.device_type == "cpu":
+    is_cpu = vllm_config.device_config.device_type == "cpu"
+    if share or movers:
+        name = (shares.CpuShareSpec if is_cpu else shares.ShareSpec).__name__
+        extra |= {"spec_name": name, "spec_module_path": shares.__name__, shares.OPTION: share}
+    elif is_cpu:
         extra |= {"spec_name": cpu.CpuTieringSpec.__name__, "spec_module_path": cpu.__name__}
     config = copy.copy(vllm_config)
     transfer = config.kv_transfer_config = copy.copy(vllm_config.kv_transfer_config)
@@ -353,6 +389,13 @@ def _offloading_config(vllm_config: Any, kv_cache_config: Any, options: routes.O
             field="canonical_layout",
             limit="attention layers only, without pipeline parallelism",
         )
+    if movers:
+        extra["cpu_bytes_to_use"] = movers.slots * shares.PLACEHOLDER_ROW_BYTES
+        return config
+    if share:
+        transfer.engine_id += f"_{share.first_rank}"
+        extra["secondary_tiers"] = []  # with one, vLLM's workers refuse to span hosts
+        layout = share.narrow(layout)
     extra["cpu_bytes_to_use"] = cache_bytes(
         vllm_config, kv_cache_config, layout, options.cpu_bytes_to_use, get_cgroup_memory_limit()
     )

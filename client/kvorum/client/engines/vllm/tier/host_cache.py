@@ -29,17 +29,15 @@ class HostCache:
     vLLM treats a hit whose rows do not fit at once as a miss, so a request waits for its promise.
 
     Attributes:
-        memory: all rows.
-        slots: their number.
+        slots: the number of rows.
         available: returns how many are free or can be evicted.
         loading_rows: promised rows that running loads have already taken.
         wanted_rows: the rows that the first waiting request needs; 0 if none waits.
         progress_s: when a load last advanced.
     """
 
-    def __init__(self, memory: memoryview, row_bytes: int, available: Callable[[], int]) -> None:
-        self.memory = memory
-        self.slots = len(memory) // row_bytes
+    def __init__(self, slots: int, available: Callable[[], int]) -> None:
+        self.slots = slots
         self.available = available
         self.loading_rows = 0
         self.wanted_rows = 0
@@ -85,7 +83,9 @@ class HostCache:
 def cache_bytes(
     vllm_config: Any, kv_cache_config: Any, layout: Any, given: int | None, memory_limit: int | None
 ) -> int:
-    """Return the size, from values that are equal in all processes of an engine.
+    """Return the size of one file, from values that are equal in all processes that map it.
+
+    `layout` describes that file, and `given` is the size of all files of the engine.
 
     Raises:
         InvalidArgumentError: it is too small for any hit.
@@ -96,7 +96,7 @@ def cache_bytes(
     )
     step_tokens = vllm_config.scheduler_config.max_num_batched_tokens
     tokens_max = max(vllm_config.model_config.max_model_len, step_tokens)
-    groups = releases.groups_of(kv_cache_config)
+    groups = releases.groups_of(vllm_config, kv_cache_config)
     all_rows = hit_rows = 0
     for at in kv_cache_config.prefix_cacheable_group_ids:
         group = groups[at]
@@ -107,30 +107,31 @@ def cache_bytes(
     needed = _ROWS_PER_GROUP_MIN * len(layout.groups) * row_bytes
     for_requests = min(_REQUESTS * all_rows * row_bytes, _REQUESTS_BYTES)
     for_longest_hit = min(int(hit_rows / HIT_SHARE + 1) * row_bytes, ranks * _RANK_BYTES_MAX)
-    engines = _engines_on_host(vllm_config.parallel_config)
+    caches = _caches_on_host(vllm_config.parallel_config, ranks)
     shared = shutil.disk_usage(routes.SHARED_MEMORY).total
-    room = shared * 3 // 4 // engines
+    room = shared * 3 // 4 // caches
     if memory_limit:
-        room = min(room, memory_limit // max(4, 2 * engines))
+        room = min(room, memory_limit // max(4, 2 * caches))
     if needed <= min(shared, memory_limit or shared) // 4:
         room = max(room, needed)  # the other engines may not exist
-    size: int = given or min(max(for_requests, for_longest_hit, needed), room)
+    files = vllm_config.parallel_config.world_size // ranks
+    size: int = given // files if given else min(max(for_requests, for_longest_hit, needed), room)
     if size < needed:
         raise InvalidArgumentError(
-            f"Kvorum's host cache has {size} bytes",
+            f"Kvorum's host cache has {size * files} bytes",
             field="cpu_bytes_to_use",
-            limit=f"at least {needed} for this model",
+            limit=f"at least {needed * files} for this model",
             hint=f"give a size such as 8GiB that fits in {routes.SHARED_MEMORY}",
         )
     return size
 
 
-def _engines_on_host(parallel: Any) -> int:
-    """Return how many engines may share /dev/shm.
+def _caches_on_host(parallel: Any, ranks: int) -> int:
+    """Return how many files of `ranks` ranks may share /dev/shm.
 
     A data-parallel engine of a dense model is configured as the only one, so count the GPUs.
     """
     devices = Path("/dev")
     gpus = [*devices.glob("nvidia[0-9]*")] or [*devices.glob("dri/renderD*")]
-    fitting = (len(gpus) or _DEVICES_ASSUMED) // parallel.world_size
+    fitting = (len(gpus) or _DEVICES_ASSUMED) // ranks
     return int(max(1, fitting, parallel.data_parallel_size_local))

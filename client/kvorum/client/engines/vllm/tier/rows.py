@@ -5,6 +5,9 @@ group are stored as a prompt, so that eviction takes their tail first. The other
 *sparse*: vLLM offers their window or recurrent state only at a few positions, and each such row is
 an independent value.
 
+If an engine's host cache is divided, a row is stored as several *parts*, and is present only if all
+of them are.
+
 Names are derived from the tokens, not from vLLM's hashes, which identify an adapter by its path and
 may differ between processes.
 """
@@ -14,19 +17,23 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.keyed import KeyedStore, Value
+from kvorum.client.engines.connector.keyed import KeyedStore, Value, count_pieces
 from kvorum.core import limits
 from kvorum.core.keys import chain_of
 
 _ENDS_CHECKED: Final = 3
 """Windows that a lookup checks from the back. An earlier one is a fallback for an evicted row."""
+
+Names: TypeAlias = Mapping[int, Sequence[bytes] | Mapping[int, bytes]]
+"""The names of rows, by group and number."""
 
 
 class RowGroup(NamedTuple):
@@ -101,7 +108,7 @@ class RowStore:
     Args:
         store: where they are.
         groups: the groups that vLLM offloads, by index.
-        row_bytes: the size of every row.
+        row_bytes: the size of every row, or of each of its parts.
         lookahead: tokens after a row that its KV depends on.
         windows: by sparse group, the rows that a hit needs.
     """
@@ -110,14 +117,15 @@ class RowStore:
         self,
         store: KeyedStore,
         groups: Mapping[int, RowGroup],
-        row_bytes: int,
+        row_bytes: int | Sequence[int],
         lookahead: int,
         windows: Mapping[int, int] | None = None,
     ) -> None:
         self.store = store
         self.groups = groups
-        self.row_bytes = row_bytes
-        self._lookahead = lookahead
+        self.part_bytes = [row_bytes] if isinstance(row_bytes, int) else row_bytes
+        self.row_bytes = sum(self.part_bytes)
+        self.lookahead = lookahead
         self._windows = windows or {}
         self._step = math.lcm(*(group.tokens for group in groups.values()))
         """Tokens between the positions at which a hit can end."""
@@ -135,7 +143,7 @@ class RowStore:
 
     def names(self, tokens: Sequence[int], extras: KeyExtras) -> dict[int, list[bytes]]:
         """Return the names of all rows of these tokens, by group."""
-        ids, extra = np.array(tokens, "<u4"), self._lookahead
+        ids, extra = np.array(tokens, "<u4"), self.lookahead
         hashed, prefixes = ids[: max(0, len(ids) - extra)].tobytes(), {}
         for size in {group.tokens for group in self.groups.values()}:
             keys = enumerate(chain_of(b"", size, hashed, extras).keys, 1)
@@ -151,7 +159,7 @@ class RowStore:
     def hit_end(self, tokens: int) -> int:
         """Return the longest hit whose rows depend on no more than the first `tokens`."""
         extra = max(group.extra_rows * group.tokens for group in self.groups.values())
-        return max(0, tokens - extra - self._lookahead) // self._step * self._step
+        return max(0, tokens - extra - self.lookahead) // self._step * self._step
 
     def count(self, start: int, end: int) -> int:
         """Return the number of rows of a hit from the token `start` to `end`."""
@@ -207,7 +215,12 @@ class RowStore:
         return self.end_of(row), row.group
 
     def _block_keys(self, names: Mapping[int, list[bytes]], rows: Iterable[Row]) -> list[bytes]:
-        return self.store.block_keys([names[at][number] for at, number in rows], self.row_bytes)
+        by_row: dict[Row, list[bytes]] = {row: [] for row in rows}
+        for part, size in enumerate(self.part_bytes):
+            keys = iter(self.store.block_keys([_name(names, row, part) for row in by_row], size))
+            for row_keys in by_row.values():
+                row_keys.extend(itertools.islice(keys, count_pieces(size)))
+        return [key for row_keys in by_row.values() for key in row_keys]
 
     def find(
         self,
@@ -223,10 +236,7 @@ class RowStore:
         found = StoredRows(self.groups, self.names(tokens, extras))
         for index, group in self.groups.items():
             if not group.is_sparse:
-                names = found.names[index]
-                found.leading[index] = self.store.prefix(
-                    names, self.row_bytes, len(tokens), budget_s
-                )
+                found.leading[index] = self._leading(found.names[index], len(tokens), budget_s)
         sparse = [index for index, group in self.groups.items() if group.is_sparse]
         if not sparse:
             return found
@@ -246,6 +256,15 @@ class RowStore:
         self._probe(found, {row for rows in found.windows.values() for row in rows} - found.sparse)
         return found
 
+    def _leading(self, names: list[bytes], tokens: int, budget_s: float | None) -> int:
+        """Return the number of rows from the start that have all their parts."""
+        count = self.store.prefix(names, self.part_bytes[0], tokens, budget_s)
+        for part, size in enumerate(self.part_bytes[1:], 1):
+            part_names = [name + _suffix(part) for name in names[:count]]
+            # The metrics count the prompt's tokens once.
+            count = self.store.prefix(part_names, size, 0, limits.LOOKUP_BUDGET_S_CAP)
+        return count
+
     def _ends_to_check(self, ends: list[int], index: int, capacity_tokens: int) -> set[int]:
         """Select the positions, of those with a row of one group, that have its whole window."""
         present = set(ends)
@@ -261,33 +280,58 @@ class RowStore:
 
     def _probe(self, found: StoredRows, rows: Iterable[Row]) -> None:
         named = [row for row in rows if row.number < len(found.names[row.group])]
-        sizes = self.store.sizes([found.names[group][number] for group, number in named])
-        found.sparse.update(itertools.compress(named, sizes))
+        for part in range(len(self.part_bytes)):
+            named = self.present(found.names, named, part)
+        found.sparse.update(named)
+
+    def present(self, names: Names, rows: Sequence[Row], part: int) -> list[Row]:
+        """Return those of the rows of which the cluster has one part."""
+        sizes = self.store.sizes([_name(names, row, part) for row in rows])
+        return list(itertools.compress(rows, sizes))
+
+    def needed_names(self, names: Names, rows: Iterable[Row]) -> Names:
+        """Leave out the sparse rows that are not moved. DeepSeek V4 has one for every 4 tokens."""
+        chained, sparse = {}, defaultdict[int, dict[int, bytes]](dict)
+        for group, number in rows:
+            if self.groups[group].is_sparse:
+                sparse[group][number] = names[group][number]
+            else:
+                chained[group] = names[group]
+        return {**chained, **sparse}
 
     def get(
-        self,
-        names: Mapping[int, list[bytes]],
-        rows: Mapping[Row, memoryview],
-        until_s: float = math.inf,
+        self, names: Names, rows: Mapping[Row, memoryview], until_s: float = math.inf, part: int = 0
     ) -> list[Row]:
-        """Read rows into their memory, and return those that arrived by the time `until_s`."""
-        return list(itertools.compress(rows, self.store.get(_values(names, rows, rows), until_s)))
+        """Read one part of rows, and return those that arrived by the time `until_s`."""
+        arrived = self.store.get(_values(names, rows, rows, part), until_s)
+        return list(itertools.compress(rows, arrived))
 
-    def put(self, names: Mapping[int, list[bytes]], rows: Mapping[Row, memoryview]) -> bool:
-        """Store rows, and return whether all were accepted."""
+    def put(self, names: Names, rows: Mapping[Row, memoryview], part: int = 0) -> bool:
+        """Store one part of rows, and return whether all were accepted."""
         chained = sorted(row for row in rows if not self.groups[row.group].is_sparse)
         # Consecutive rows have equal differences between their number and their position here.
         runs = itertools.groupby(enumerate(chained), lambda at: (at[1].group, at[1].number - at[0]))
+        suffix = _suffix(part)
         for _, pairs in runs:
             run = [row for _, row in pairs]
-            after = names[run[0].group][: run[0].number]
-            if not all(self.store.put(_values(names, rows, run), after)):
+            group, first = run[0]
+            after = [names[group][number] + suffix for number in range(first)]
+            if not all(self.store.put(_values(names, rows, run, part), after)):
                 return False
         sparse = (row for row in rows if self.groups[row.group].is_sparse)
-        return all(self.store.put(_values(names, rows, sparse)))
+        return all(self.store.put(_values(names, rows, sparse, part)))
+
+
+def _suffix(part: int) -> bytes:
+    """The first part has none, so an undivided row has its plain name."""
+    return part.to_bytes(4, "little") if part else b""
+
+
+def _name(names: Names, row: Row, part: int) -> bytes:
+    return names[row.group][row.number] + _suffix(part)
 
 
 def _values(
-    names: Mapping[int, list[bytes]], memory: Mapping[Row, memoryview], rows: Iterable[Row]
+    names: Names, memory: Mapping[Row, memoryview], rows: Iterable[Row], part: int
 ) -> list[Value]:
-    return [Value(names[row.group][row.number], [memory[row]]) for row in rows]
+    return [Value(_name(names, row, part), [memory[row]]) for row in rows]

@@ -1,4 +1,4 @@
-"""The scheduler side of the tier route: answers vLLM's lookups and runs its jobs in threads.
+"""The scheduler side of the tier route: answers vLLM's lookups and gives its jobs to movers.
 
 A job moves rows between vLLM's host cache and the cluster. vLLM neither reuses nor reads a job's
 rows until it has the result, so every job must have one. The calls of one step are, in order:
@@ -14,9 +14,9 @@ vLLM calls `take_results` at least once in between, and `drain` before it emptie
 
 from __future__ import annotations
 
+import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent import futures
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -28,22 +28,28 @@ from kvorum.client.engines.connector.keyed import KeyedStore, count_pieces
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Checks, Planner
-from kvorum.client.engines.vllm.request_state import LoadPhase, Phase, RequestState, SavePhase
+from kvorum.client.engines.vllm.request_state import (
+    LoadPhase,
+    Lookup,
+    Phase,
+    RequestState,
+    SavePhase,
+)
 from kvorum.client.engines.vllm.requests import BlockKeys
 from kvorum.client.engines.vllm.tier.audit import TierAudit
 from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
+from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 from kvorum.client.metrics import Unloaded
 
 _LOG: Final = init_logger("vllm.kvorum")
 
-_WINDOW_BYTES: Final = 32 << 20
-"""The part of a load that one thread fetches."""
 _HELD_SHARE_MAX: Final = 0.5
 """Share of the host cache that saves keep even if loads wait for room."""
 _LONGER_HIT_WAIT_S: Final = 0.025
 """Least wait for a longer hit than the host cache's. A healthy cluster responds within it."""
+_NOT_MOVED: Final = MoveResult(move_id=-1)
 
 
 @dataclass(slots=True)
@@ -53,25 +59,19 @@ class _Job:
     Attributes:
         rows: those that Kvorum moves, with their key and slot in the cache.
         offered: the rows of a save, while it is unknown which of them the cluster lacks.
+        move_id: the load or save, once it is queued.
+        unfinished: the moves that still read or write its rows, including an audit.
     """
 
     job: Any
     state: RequestState[StoredRows] | None
     rows: dict[Row, tuple[bytes, int]] = field(default_factory=dict)
     offered: dict[Row, tuple[bytes, int]] = field(default_factory=dict)
-    tasks: list[futures.Future[list[Row]]] = field(default_factory=list)
-    queued_s: float = field(default_factory=time.monotonic)
-    started_s: float = 0.0
-    ended_s: float = 0.0
-    has_failed: bool = False
-    is_given_up: bool = False
     key_count: int = 0
-    audit: futures.Future[list[float]] | None = None
-
-    @property
-    def all_tasks(self) -> list[futures.Future[Any]]:
-        """Everything that reads or writes the job's rows."""
-        return [*self.tasks, self.audit] if self.audit else [*self.tasks]
+    move_id: int | None = None
+    result: MoveResult | None = None
+    unfinished: int = 0
+    queued_s: float = 0.0
 
 
 class TierScheduler(Planner[StoredRows]):
@@ -82,7 +82,7 @@ class TierScheduler(Planner[StoredRows]):
         has_partial_rows: whether vLLM keeps a prompt's last state within a row.
     """
 
-    def __init__(  # keyword-only
+    def __init__(  # noqa: PLR0913  # keyword-only
         self,
         settings: ConnectorSettings,
         rows: RowStore,
@@ -91,6 +91,7 @@ class TierScheduler(Planner[StoredRows]):
         *,
         keys: HostKeys,
         audit: TierAudit,
+        movers: Movers,
     ) -> None:
         super().__init__(settings, rows.store.client, checks)
         self.has_partial_rows = False
@@ -99,9 +100,9 @@ class TierScheduler(Planner[StoredRows]):
         self._host = host
         self._host_keys = keys
         self._audit = audit
-        self._thread_count = settings.transfer_threads
-        self._loader = futures.ThreadPoolExecutor(self._thread_count, "kvorum-load")
-        self._saver = futures.ThreadPoolExecutor(self._thread_count, "kvorum-save")
+        self._movers = movers
+        self._move_ids = itertools.count()
+        self._moves: dict[int, _Job] = {}
         self._jobs: list[_Job] = []
         self._unallocated: list[Any] = []
         """Loads whose promised rows vLLM's own copies have taken for now."""
@@ -273,18 +274,7 @@ class TierScheduler(Planner[StoredRows]):
         if state is None or state.lookup is None or not rows:
             return
         timeout_s = self._start_load(state, job.job_id, len(rows) * self._rows.row_bytes)
-        until_s = running.queued_s + timeout_s
-        names, size = state.lookup.found.names, max(1, _WINDOW_BYTES // self._rows.row_bytes)
-
-        def fetch(window: list[Row]) -> list[Row]:
-            if running.started_s > until_s:
-                running.is_given_up = True
-            if time.monotonic() > until_s:
-                return []
-            return self._rows.get(names, self._views(running, window), until_s)
-
-        for begin in range(0, len(rows), size):
-            self._submit(self._loader, running, fetch, rows[begin : begin + size])
+        running.move_id = self._move(running, MoveKind.LOAD, rows, state.lookup, timeout_s)
 
     def save(self, job: Any) -> None:
         """Start storing those of a job's rows that the cluster lacks, if they are admitted."""
@@ -329,21 +319,10 @@ class TierScheduler(Planner[StoredRows]):
             state.stop_saving()  # vLLM offers a row once, and later rows need the earlier ones
             self._count_unsaved(self._tokens_in(rows))
             return
-        request = state.request
         running.rows = rows
         self._held_rows += len(rows)
         self._saved_slots.update({slot: (key, float("inf")) for key, slot in rows.values()})
-        names, queued_s = lookup.found.names, time.monotonic()
-        is_named = all(number < len(names[group]) for group, number in rows)
-        tokens = () if is_named else request.all_token_ids[:]  # it has generated tokens since
-
-        def store(window: list[Row]) -> list[Row]:
-            if time.monotonic() > queued_s + SAVE_QUEUE_S_MAX:
-                return []
-            all_names = names if is_named else self._rows.names(tokens, lookup.extras)
-            return window if self._rows.put(all_names, self._views(running, window)) else []
-
-        self._submit(self._saver, running, store, list(rows))
+        running.move_id = self._move(running, MoveKind.SAVE, rows, lookup, SAVE_QUEUE_S_MAX)
 
     def take_results(self) -> Iterator[Any]:
         """Yield the results of the jobs that have ended."""
@@ -351,20 +330,16 @@ class TierScheduler(Planner[StoredRows]):
         ended, self._ended = self._ended, []
         for state in ended:
             self._release_state(state)
+        for result in self._movers.take_results():
+            self._end_move(result)
         jobs, self._jobs = self._jobs, []
         for running in jobs:
-            if running.offered or not all(task.done() for task in running.all_tasks):
+            if running.offered or running.unfinished:
                 self._jobs.append(running)
-                continue
-            moved = [row for task in running.tasks for row in task.result()]
-            if running.state is not None and running.audit:
-                self._end_audit(running.state, running.audit.result())
-            is_load = running.job.is_promotion
-            if running.state is not None and running.tasks:
-                size_bytes, ok = len(moved) * self._rows.row_bytes, not running.has_failed
-                name, times = "load" if is_load else "save", (running.started_s, running.ended_s)
-                self._trace(name, running.state.request, *times, bytes=size_bytes, ok=ok)
-            yield (self._end_load if is_load else self._end_save)(running, moved)
+            elif running.job.is_promotion:
+                yield self._end_load(running)
+            else:
+                yield self._end_save(running)
 
     def drain(self) -> None:
         """Wait for the jobs that have started, and for a few more saves."""
@@ -372,7 +347,7 @@ class TierScheduler(Planner[StoredRows]):
         self._drop_saves()
         self._jobs += [_Job(job, None) for job in self._unallocated]
         self._unallocated = []
-        futures.wait([task for running in self._jobs for task in running.all_tasks])
+        self._movers.drain()
 
     def forget(self, request_id: str) -> None:
         """Drop the state of a request that will start no further transfer."""
@@ -385,6 +360,7 @@ class TierScheduler(Planner[StoredRows]):
         """Replace the client."""
         self._rows.store = KeyedStore(self._settings, fingerprint, self._rows.store.tokens_per_key)
         self.client = self._rows.store.client
+        self._movers.use(self._rows)
 
     def suspend(self, reason: str) -> None:
         """Start no more transfers under the present keys."""
@@ -397,12 +373,8 @@ class TierScheduler(Planner[StoredRows]):
     def close(self) -> None:
         """Drop queued loads, finish the saves and close the client."""
         self._start_saves(may_wait=False)
-        for running in self._jobs:
-            running.has_failed |= running.job.is_promotion
-        self._loader.shutdown()
-        self._saver.shutdown()
+        self._movers.close()
         list(self.take_results())
-        self._host.memory.release()
         super().close()
 
     def _release_state(self, state: RequestState[StoredRows]) -> None:
@@ -456,19 +428,15 @@ class TierScheduler(Planner[StoredRows]):
     def _start_audit(self, running: _Job, state: RequestState[StoredRows]) -> None:
         if state.audit is None or state.lookup is None:
             return
-        found = state.lookup.found
-        if rows := self._audit.select(state.audit, found, running.rows):
+        if rows := self._audit.select(state.audit, state.lookup.found, running.rows):
             state.audit = None
-            running.audit = self._saver.submit(
-                self._audit.compare, found, self._views(running, rows)
-            )
+            self._move(running, MoveKind.AUDIT, rows, state.lookup, SAVE_QUEUE_S_MAX)
 
     def _give_up_loads(self, step_tokens: int) -> None:
         late = set(self._load_queue.step(time.monotonic(), step_tokens))
         for running in self._jobs if late else ():
-            if running.job.job_id in late and not running.started_s:
-                running.is_given_up = True
-                running.tasks = [task for task in running.tasks if not task.cancel()]
+            if running.job.job_id in late:
+                self._cancel(running)
 
     def _admits(self, state: RequestState[StoredRows], rows: int, end: int) -> bool:
         """Decide once for a whole prompt, and then for each save of generated tokens."""
@@ -503,13 +471,12 @@ class TierScheduler(Planner[StoredRows]):
         kept = self._admission.count_admitted(sizes, _HELD_SHARE_MAX * self._host.slots)
         for jobs in prompts[kept:]:
             for running in jobs:
-                if running.tasks and running.tasks[0].cancel():
-                    running.tasks, running.has_failed = [], True
+                self._cancel(running)
 
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
         rows = self._rows
-        block_bytes = -(-rows.row_bytes // count_pieces(rows.row_bytes))
+        block_bytes = -(-rows.row_bytes // sum(map(count_pieces, rows.part_bytes)))
         return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, last_tokens=1)
 
     def _row(self, key: bytes, context: Any) -> Row | None:
@@ -524,65 +491,80 @@ class TierScheduler(Planner[StoredRows]):
         rows = {row: (key, slot) for key, slot in slots if (row := self._row(key, context))}
         return _Job(job, self._states.get(context.req_id), rows, key_count=len(job.keys))
 
-    def _views(self, running: _Job, rows: list[Row]) -> dict[Row, memoryview]:
-        size, starts = self._rows.row_bytes, {row: running.rows[row][1] for row in rows}
-        return {row: self._host.memory[at * size : (at + 1) * size] for row, at in starts.items()}
-
-    def _submit(
+    def _move(
         self,
-        threads: futures.Executor,
         running: _Job,
-        move: Callable[[list[Row]], list[Row]],
-        rows: list[Row],
-    ) -> None:
-        """Run `move` in a thread, unless an earlier window of the job has failed."""
+        kind: MoveKind,
+        rows: Iterable[Row],
+        lookup: Lookup[StoredRows],
+        timeout_s: float,
+    ) -> int:
+        """Queue a move of some of a job's rows, and return its id."""
+        slots, names, prompt = {row: running.rows[row][1] for row in rows}, lookup.found.names, None
+        has_generated = any(number >= len(names[group]) for group, number in slots)
+        if has_generated and running.state is not None:
+            prompt = running.state.request.all_token_ids[:], lookup.extras
+        move_id = next(self._move_ids)
+        self._moves[move_id] = running
+        running.unfinished += 1
+        running.queued_s = time.monotonic()
+        self._movers.start(Move(move_id, kind, slots, names, timeout_s, prompt))
+        return move_id
 
-        def run() -> list[Row]:
-            running.started_s, moved = running.started_s or time.monotonic(), []
-            try:
-                moved = [] if running.has_failed else move(rows)
-            except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
-                _LOG.exception("Kvorum transfer failed")
-            if len(moved) < len(rows):
-                running.has_failed = True
-            running.ended_s = time.monotonic()
-            return moved
+    def _cancel(self, running: _Job) -> None:
+        if running.move_id is not None:
+            self._movers.cancel(running.move_id)
 
-        running.tasks.append(threads.submit(run))
+    def _end_move(self, result: MoveResult) -> None:
+        running = self._moves.pop(result.move_id)
+        running.unfinished -= 1
+        if (state := running.state) is None:
+            return
+        if result.move_id != running.move_id:
+            self._end_audit(state, result.distances if result.rows else ())
+            return
+        running.result = result
+        if result.running_s:
+            name = "load" if running.job.is_promotion else "save"
+            ended_s, moved = running.queued_s + result.seconds, len(result.rows)
+            values = {"bytes": moved * self._rows.row_bytes, "ok": moved == len(running.rows)}
+            self._trace(name, state.request, ended_s - result.running_s, ended_s, **values)
 
-    def _end_load(self, running: _Job, moved: list[Row]) -> Any:
-        job, state, failed = running.job, running.state, running.rows.keys() - moved
+    def _end_load(self, running: _Job) -> Any:
+        job, state, result = running.job, running.state, running.result or _NOT_MOVED
+        moved = result.rows
         self._host.loading_rows -= len(running.rows)
         self._load_queue.remove(job.job_id, len(moved) / max(1, running.key_count))
         if moved:
-            self._host.progress_s = running.ended_s
-        if state is not None and running.is_given_up:
+            self._host.progress_s = time.monotonic()
+        if state is not None and result.is_given_up:
             self._observe_given_up(state)
         elif state is not None and state.lookup is not None:
-            if running.tasks:
-                seconds = running.ended_s - running.queued_s
-                self._observe_load(state, seconds, len(moved), len(running.rows))
-            for row in failed:  # or vLLM would load it again
+            if running.result:
+                self._observe_load(state, result.seconds, len(moved), len(running.rows))
+            for row in running.rows.keys() - moved:  # or vLLM would load it again
                 state.lookup.found.discard(row)
             if moved and state.phase is Phase.WAITING and job.req_context.req_id in self._states:
                 self._loaded.setdefault(job.req_context.req_id, []).extend(moved)
         if len(moved) == running.key_count:
             return JobResult(job.job_id, True)
-        if not running.is_given_up:
+        if not result.is_given_up:
             _LOG.warning("Kvorum load incomplete, recomputing: request=%s", job.req_context.req_id)
         return JobResult(job.job_id, False, [running.rows[row][0] for row in moved] or None)
 
-    def _end_save(self, running: _Job, moved: list[Row]) -> Any:
+    def _end_save(self, running: _Job) -> Any:
+        result = running.result or _NOT_MOVED
+        is_stored = len(result.rows) == len(running.rows)
         if running.rows:
-            seconds = (running.ended_s - running.started_s) / self._thread_count
-            self._admission.observe(len(moved), seconds)
+            seconds = result.running_s / self._settings.transfer_threads
+            self._admission.observe(len(result.rows), seconds)
             self._held_rows -= len(running.rows)
-            ended_s = running.ended_s if moved else 0.0
+            ended_s = running.queued_s + result.seconds if is_stored else 0.0
             self._saved_slots.update({slot: (key, ended_s) for key, slot in running.rows.values()})
-        if running.has_failed and running.state is not None:
+        if not is_stored and running.state is not None:
             running.state.stop_saving()
             self._count_unsaved(self._tokens_in(running.rows))
-        return JobResult(running.job.job_id, not running.has_failed)
+        return JobResult(running.job.job_id, is_stored)
 
     def _is_saved(self, key: bytes, slot: int, lookup_started_s: float) -> bool:
         """Return whether another request saves this row, too recently for the lookup."""
