@@ -95,17 +95,25 @@ def _default(flags: dict[str, Any], **values: object) -> None:
 def _place_model(checkpoint: Checkpoint, flags: dict[str, Any]) -> Model:
     """Return the model on the GPUs of one engine."""
     _default(flags, weight_size=describe(checkpoint).weight_bytes, kv_bits=checkpoint.kv_bits)
-    gpu_bytes, gpus = GPUS[flags["gpu"]].memory_gb * 1e9, flags["tensor_parallel"] or 1
+    context_ranks = flags["context_parallel"]
+    gpu_bytes, gpus = GPUS[flags["gpu"]].memory_gb * 1e9, flags["tensor_parallel"] or context_ranks
     while flags["weight_size"] > _WEIGHTS_SHARE_MAX * gpus * gpu_bytes:
         gpus *= 2
     _default(flags, gpus=gpus)
     # An engine that spans hosts runs pipeline stages, which divide the layers and copy no KV.
-    _default(flags, tensor_parallel=min(flags["gpus"], flags["host_gpus"]))
+    # Only context parallelism can need more ranks in a stage than a host has.
+    _default(flags, tensor_parallel=min(flags["gpus"], max(flags["host_gpus"], context_ranks)))
     if flags["tensor_parallel"] > flags["gpus"]:
         raise UsageError(
             f"--tensor-parallel is {flags['tensor_parallel']}",
             field="--tensor-parallel",
             limit=f"at most --gpus, which is {flags['gpus']}",
+        )
+    if flags["tensor_parallel"] % context_ranks:
+        raise UsageError(
+            f"--context-parallel is {context_ranks}",
+            field="--context-parallel",
+            limit=f"a divisor of --tensor-parallel, which is {flags['tensor_parallel']}",
         )
     if flags["weight_size"] > flags["gpus"] * gpu_bytes and flags["prefill_rate"] is None:
         raise UsageError(
@@ -114,7 +122,7 @@ def _place_model(checkpoint: Checkpoint, flags: dict[str, Any]) -> Model:
             field="--gpus",
             hint="give more GPUs, the real --weight-size, or a measured --prefill-rate",
         )
-    model = describe(checkpoint, flags["kv_bits"], flags["tensor_parallel"])
+    model = describe(checkpoint, flags["kv_bits"], flags["tensor_parallel"], context_ranks)
     _default(flags, kv_bytes_per_token=model.token_bytes, block_tokens=model.block_tokens)
     return replace(model, weight_bytes=flags["weight_size"])
 
@@ -148,8 +156,12 @@ def _traffic(model: Model, flags: dict[str, Any]) -> Traffic:
     traffic = traffic_of_rates(
         flags["requests_per_s"], tokens, flags["reuse"], flags["reuse_after"]
     )
-    # A recurrent state makes the engine's own blocks as large as the connector's.
-    page_tokens = block_tokens if model.recurrent_bytes else min(block_tokens, _VLLM_BLOCK_TOKENS)
+    context_ranks = flags["context_parallel"]
+    if model.recurrent_bytes:
+        # The engine's own hits end at a block of state, which context parallelism does not widen.
+        page_tokens = math.ceil(block_tokens / context_ranks)
+    else:
+        page_tokens = min(block_tokens, _VLLM_BLOCK_TOKENS * context_ranks)
     return replace(
         traffic,
         lru=in_whole_blocks(traffic.lru, tokens, page_tokens),

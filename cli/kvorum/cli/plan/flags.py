@@ -150,6 +150,9 @@ _ENGINES: Final = {
     "tensor_parallel": _Flag(
         _WHOLE, None, 1, 1_024, "Ranks that share a layer; by default an engine's GPUs on one host."
     ),
+    "context_parallel": _Flag(
+        _WHOLE, 1, 1, 1_024, "Ranks that divide the tokens: vLLM's decode context-parallel size."
+    ),
     "engines": _Flag(
         _WHOLE, None, 1, 1_000_000, "By default, prefill takes up to half of their time."
     ),

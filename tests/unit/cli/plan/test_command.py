@@ -289,6 +289,20 @@ def test_every_tensor_parallel_rank_holds_a_copy_of_latent_kv(plan):
     assert data_parallel["assumptions"]["engine_cache"] == close_to(free)
 
 
+@pytest.mark.parametrize("ranks", [2, 8])
+def test_context_parallelism_multiplies_the_tokens_in_gpu_memory(plan, ranks):
+    def cached_tokens(*flags):
+        found = plan("--gpu", "h200", "--engines", "1", *flags, model=DEEPSEEK)
+        return found["assumptions"]["engine_cache"] / found["kv_bytes_per_token"]
+
+    assert cached_tokens("--context-parallel", str(ranks)) == close_to(ranks * cached_tokens())
+
+
+def test_the_default_engine_is_large_enough_for_context_parallelism(plan):
+    found = plan("--gpu", "h200", "--context-parallel", "16", model=DEEPSEEK)["assumptions"]
+    assert (found["gpus"], found["tensor_parallel"]) == (16, 16)
+
+
 def test_an_engine_on_two_hosts_copies_no_kv_head(plan, config):
     sizes = {"hidden_size": 16_384, "intermediate_size": 53_248, "num_attention_heads": 128}
     found = plan(model=config(**sizes, num_hidden_layers=126))
@@ -394,6 +408,9 @@ def test_values_as_people_write_them(plan, flag, text, value):
         ["--gpu", "GH200"],
         ["--prompt-tokens", "8x"],
         ["--gpus", "2", "--tensor-parallel", "4"],
+        ["--context-parallel", "0"],
+        ["--context-parallel", "2"],
+        ["--tensor-parallel", "8", "--context-parallel", "3"],
         ["--kv-bytes-per-token", "0"],
         ["--log", "requests.jsonl", "--reuse", "1%"],
     ],

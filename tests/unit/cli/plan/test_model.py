@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.cli.errors import UsageError
 from kvorum.cli.plan.model.checkpoint import read_checkpoint
 from kvorum.cli.plan.model.sizes import describe
 from tests.unit.cli.plan import shapes
@@ -72,6 +73,41 @@ def test_ranks_copy_kv_heads_but_not_latent_kv():
 def test_latent_kv_beside_recurrent_state_is_stored_for_every_rank():
     model = sized(shapes.KIMI_K3, ranks=8)
     assert (model.token_bytes, model.gpu_copies) == (8 * 24 * 1152, 1)
+
+
+@pytest.mark.parametrize(("context_ranks", "copies"), [(2, 4), (8, 1)])
+def test_context_parallelism_stores_the_remaining_copies_of_latent_kv(context_ranks, copies):
+    model = example("deepseek-v3", ranks=8, context_ranks=context_ranks)
+    assert (model.token_bytes, model.gpu_copies) == (copies * 70_272, 1)
+    assert model.block_tokens == 128 * context_ranks
+
+
+def test_context_parallelism_removes_copies_of_kv_heads():
+    model = example("llama-3-70b", ranks=16, context_ranks=2)
+    assert (model.token_bytes, model.block_tokens) == (320 << 10, 128)
+
+
+def test_context_parallelism_lengthens_blocks_and_keeps_recurrent_state():
+    plain = sized(shapes.KIMI_K3, ranks=8)
+    divided = sized(shapes.KIMI_K3, ranks=8, context_ranks=8)
+    assert divided.token_bytes == 24 * 1152
+    assert divided.recurrent_bytes == plain.recurrent_bytes
+    assert (plain.block_tokens, divided.block_tokens) == (768, 6_144)
+    assert sized(shapes.KIMI_K3, ranks=8, context_ranks=8, kv_bits=8).block_tokens == 12_288
+
+
+@pytest.mark.parametrize(
+    ("config", "ranks", "context_ranks", "reason"),
+    [
+        (shapes.LLAMA_70B, 8, 2, "same KV head"),
+        (shapes.LLAMA_70B, 16, 4, "same KV head"),
+        (shapes.GPT_OSS, 16, 2, "sliding windows"),
+        (shapes.DEEPSEEK_V4, 8, 2, "sliding windows"),
+    ],
+)
+def test_context_parallelism_is_refused_as_in_vllm(config, ranks, context_ranks, reason):
+    with pytest.raises(UsageError, match=reason):
+        sized(config, ranks=ranks, context_ranks=context_ranks)
 
 
 def test_sparse_latent_kv_in_8_bits_has_scales():

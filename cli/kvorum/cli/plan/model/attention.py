@@ -25,8 +25,9 @@ class Attention:
         token_bytes: KV that is kept for every token.
         window_token_bytes: KV that is kept for each of the last `window_tokens`.
         state_bytes: state of a fixed size.
-        is_latent: every rank has the same KV, which is counted once.
+        is_replicated: every rank has the same KV, which is counted once.
         page_tokens: the block size that its kernels need.
+        context_ranks_max: the most ranks among which vLLM can divide its tokens.
     """
 
     parameters: int
@@ -35,8 +36,9 @@ class Attention:
     window_token_bytes: int = 0
     window_tokens: int = 0
     state_bytes: int = 0
-    is_latent: bool = False
+    is_replicated: bool = False
     page_tokens: int = 16
+    context_ranks_max: int = 1
 
 
 def attention_of(layer: Layer, kv_bits: int, ranks: int) -> Attention:
@@ -45,7 +47,7 @@ def attention_of(layer: Layer, kv_bits: int, ranks: int) -> Attention:
     if config.get("compress_ratios", "compress_rates"):
         return _compressed(layer, kv_bits)
     if config.count("kv_lora_rank", default=0):
-        attention = _latent(layer, kv_bits)
+        attention = replace(_latent(layer, kv_bits), context_ranks_max=ranks)
     else:
         attention = _with_block_index(_grouped(layer, kv_bits, ranks), config, ranks)
     if layer.reuses_kv:
@@ -59,6 +61,7 @@ def attention_of(layer: Layer, kv_bits: int, ranks: int) -> Attention:
         window_token_bytes=int(attention.token_bytes),
         window_tokens=window,
         work=tuple(Work(flops, min(span, window)) for flops, span in attention.work),
+        context_ranks_max=1,
     )
 
 
@@ -80,7 +83,13 @@ def _grouped(layer: Layer, kv_bits: int, ranks: int) -> Attention:
     # With more ranks than KV heads, each rank stores its own copy of a head.
     token_bytes = max(kv_heads, ranks) * (key + value) * kv_bits // 8
     work = Work(2 * heads * (key + value))
-    return Attention(parameters=parameters, work=(work,), token_bytes=token_bytes)
+    head_copies = max(ranks // kv_heads, 1)
+    return Attention(
+        parameters=parameters,
+        work=(work,),
+        token_bytes=token_bytes,
+        context_ranks_max=math.gcd(head_copies, heads // kv_heads),
+    )
 
 
 def _grouped_shape(layer: Layer) -> tuple[int, int, int, int]:
@@ -166,7 +175,7 @@ def _latent(layer: Layer, kv_bits: int) -> Attention:
         parameters=parameters,
         work=tuple(work),
         token_bytes=token_bytes,
-        is_latent=True,
+        is_replicated=True,
         page_tokens=128,
     )
 
@@ -237,6 +246,6 @@ def _compressed(layer: Layer, kv_bits: int) -> Attention:
         window_token_bytes=entry_bytes,
         window_tokens=window,
         state_bytes=4 * pending_width * pending_tokens,  # the compressor's inputs, in 32 bits
-        is_latent=True,
+        is_replicated=True,
         page_tokens=256,
     )

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from kvorum.cli.errors import UsageError
 from kvorum.cli.plan.model.attention import Attention, Work, attention_of
 from kvorum.cli.plan.model.checkpoint import Checkpoint
 from kvorum.cli.plan.model.config import Config, UnknownShapeError
@@ -78,22 +79,28 @@ class Model:
         return total
 
 
-def describe(checkpoint: Checkpoint, kv_bits: int | None = None, ranks: int = 1) -> Model:
+def describe(
+    checkpoint: Checkpoint, kv_bits: int | None = None, ranks: int = 1, context_ranks: int = 1
+) -> Model:
     """Return a model's sizes, with KV elements of `kv_bits` on tensor-parallel `ranks`.
 
+    Decode context parallelism divides the tokens among each `context_ranks` of them.
+
     Raises:
-        UsageError: a value of the configuration is malformed.
+        UsageError: a value of the configuration is malformed, or vLLM refuses `context_ranks`.
     """
     config = Config(checkpoint.config)
     default_bits = default_kv_bits(config, checkpoint.quantization)
     try:
-        return _known_model(checkpoint, config, kv_bits or default_bits, ranks)
+        return _known_model(checkpoint, config, kv_bits or default_bits, ranks, context_ranks)
     except UnknownShapeError as error:
         return _unknown_model(checkpoint, kv_bits or default_bits, str(error))
 
 
-def _known_model(checkpoint: Checkpoint, config: Config, kv_bits: int, ranks: int) -> Model:
-    model, weights = _add_layers(config, kv_bits, ranks)
+def _known_model(
+    checkpoint: Checkpoint, config: Config, kv_bits: int, ranks: int, context_ranks: int
+) -> Model:
+    model, weights = _add_layers(config, kv_bits, ranks, context_ranks)
     quantization = Quantization(config, checkpoint.quantization, checkpoint.name)
     stated_bytes = _stated_bytes(checkpoint, weights, quantization)
     counted_bytes = quantization.size_bytes(weights)
@@ -137,7 +144,9 @@ def _unknown_model(checkpoint: Checkpoint, kv_bits: int, reason: str) -> Model:
     return Model(weight_bytes=weight_bytes, kv_bits=kv_bits, doubts=tuple(doubts))
 
 
-def _add_layers(config: Config, kv_bits: int, ranks: int) -> tuple[Model, list[Weights]]:
+def _add_layers(
+    config: Config, kv_bits: int, ranks: int, context_ranks: int
+) -> tuple[Model, list[Weights]]:
     """Return the model without the size of its weights, and the parameters of each part."""
     layers = layers_of(config)
     weights = embeddings_of(config, len(layers)) + encoders_of(config)
@@ -156,8 +165,37 @@ def _add_layers(config: Config, kv_bits: int, ranks: int) -> tuple[Model, list[W
         weights += feed_forward_of(layer)
     if not attentions and not states:
         raise UnknownShapeError("it has neither attention nor recurrent layers")
+    if context_ranks > 1:
+        _check_context_ranks(attentions, ranks, context_ranks)
+        attentions = [_with_divided_tokens(one, ranks, context_ranks) for one in attentions]
     model = _with_parameters(_cache_sizes(attentions, states, ranks), weights)
     return replace(model, kv_bits=kv_bits), weights
+
+
+def _check_context_ranks(attentions: Sequence[Attention], ranks: int, context_ranks: int) -> None:
+    most = math.gcd(ranks, *(one.context_ranks_max for one in attentions))
+    if most % context_ranks == 0:
+        return
+    if any(one.window_tokens for one in attentions):
+        reason = "vLLM does not divide the tokens of sliding windows"
+    else:
+        reason = "vLLM divides tokens only among ranks that hold the same KV head"
+    raise UsageError(
+        f"--context-parallel is {context_ranks}, but {reason}",
+        field="--context-parallel",
+        limit=f"a divisor of {most}" if most > 1 else "1",
+    )
+
+
+def _with_divided_tokens(attention: Attention, ranks: int, context_ranks: int) -> Attention:
+    """Return a layer under decode context parallelism, where every rank's part is stored."""
+    copies = ranks if attention.is_replicated else 1
+    return replace(
+        attention,
+        token_bytes=attention.token_bytes * copies / context_ranks,
+        is_replicated=False,
+        page_tokens=attention.page_tokens * context_ranks,  # a rank's page keeps its size
+    )
 
 
 def _cache_sizes(attentions: Sequence[Attention], states: Sequence[int], ranks: int) -> Model:
@@ -167,7 +205,7 @@ def _cache_sizes(attentions: Sequence[Attention], states: Sequence[int], ranks: 
     for attention in attentions:
         for flops, span in attention.work:
             flops_by_span[span] += round(flops)
-    copies = ranks if any(one.is_latent for one in attentions) else 1
+    copies = ranks if any(one.is_replicated for one in attentions) else 1
     model = Model(
         token_bytes=math.ceil(sum(one.token_bytes for one in attentions)),
         window_token_bytes=window_token_bytes,
