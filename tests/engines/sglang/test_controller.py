@@ -1,4 +1,4 @@
-"""SGLang's real hybrid cache controller, with its threads, on two tensor-parallel ranks.
+"""SGLang's real hybrid cache controller, with its threads, on several ranks.
 
 The tests take the scheduler's role. The ranks have no process group, so each reports its own hits.
 """
@@ -6,8 +6,8 @@ The tests take the scheduler's role. The ranks have no process group, so each re
 import itertools
 import sys
 import threading
-from contextlib import ExitStack
-from unittest.mock import MagicMock
+from contextlib import ExitStack, contextmanager
+from unittest.mock import MagicMock, patch
 
 import pytest
 
@@ -32,11 +32,12 @@ from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
 from sglang.srt.mem_cache.pool_host import HostPoolGroup, PoolEntry
 from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
-from sglang.srt.runtime_context import get_context, get_parallel
+from sglang.srt.runtime_context import derive_attention_ranks, get_context, get_flags, get_parallel
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client.engines import sglang_updates
 from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.core.errors import InvalidArgumentError
 from tests.engines.sglang import hicache
 from tests.engines.sglang.hicache import indices, page_bytes, randomized
 from tests.integration.support.settling import eventually
@@ -66,6 +67,24 @@ def device_allocator(is_mla):
     return TokenToKVPoolAllocator(64, torch.bfloat16, "cpu", pool, need_sort=False)
 
 
+@contextmanager
+def placed(rank, tp=2, dp=1, cp=1, **flags):
+    """Make this process one of `tp` ranks, whose attention is data- and context-parallel."""
+    width = tp // dp // cp
+    cp_rank = rank // width % cp
+    attn_rank, dp_rank = derive_attention_ranks(tp_rank=rank, attn_tp_size=width, attn_cp_size=cp)
+    sizes = {"tp_size": tp, "attn_tp_size": width, "attn_dp_size": dp, "attn_cp_size": cp}
+    ranks = {"tp_rank": rank, "attn_tp_rank": attn_rank, "attn_dp_rank": dp_rank}
+    others = {"attn_cp_rank": cp_rank, "pp_rank": 0, "attn_dcp_rank": 0, "moe_tp_size": tp}
+    with (
+        get_parallel().override(**sizes, **ranks, **others, **flags),
+        get_flags().dp.override(enabled=dp > 1),
+        # It reads them from a process group.
+        patch.object(HybridCacheController, "get_attn_cp_rank_and_size", lambda _: (cp_rank, cp)),
+    ):
+        yield
+
+
 @pytest.fixture(params=[1, 0], ids=["zero_copy", "copying"])
 def open_rank(request, cluster):
     options = {"endpoints": cluster.endpoints, "interface_v1": request.param}
@@ -73,12 +92,12 @@ def open_rank(request, cluster):
     with ExitStack() as stack:
         stack.enter_context(get_context().override_server_args(tp_size=2))
 
-        def opened(rank, makers):
+        def opened(rank, makers, **server):
             entries = [
                 PoolEntry(name, randomized(make()), None, None, name == "kv")
                 for name, make in makers.items()
             ]
-            with get_parallel().override(tp_rank=rank, pp_rank=0, attn_dcp_rank=0):
+            with placed(rank, **server):
                 controller = HybridCacheController(
                     device_allocator(makers["kv"] is not hicache.mha_pool),
                     HostPoolGroup(entries),
@@ -185,8 +204,9 @@ def contents(controller):
     ],
     ids=["mha", "mla", "deepseek_v4"],
 )
-def test_each_rank_of_a_new_server_restores_its_own_pages(open_rank, makers, per_rank):
-    writers, readers = ([open_rank(rank, makers) for rank in (0, 1)] for _ in range(2))
+@pytest.mark.parametrize("cp", [1, 2], ids=["tensor_parallel", "context_parallel"])
+def test_each_rank_of_a_new_server_restores_its_own_pages(open_rank, makers, per_rank, cp):
+    writers, readers = ([open_rank(rank, makers, cp=cp) for rank in (0, 1)] for _ in range(2))
     assert look_up(readers[0]).storage_hit_count == 0
     for writer in writers:
         back_up(writer)
@@ -196,6 +216,40 @@ def test_each_rank_of_a_new_server_restores_its_own_pages(open_rank, makers, per
         assert restore(reader) == {
             name: stored[rank if name in per_rank else 0][name] for name in makers
         }
+
+
+@pytest.mark.parametrize("cp", [1, 2], ids=["tensor_parallel", "context_parallel"])
+@pytest.mark.parametrize("make_pool", [hicache.mha_pool, hicache.mla_pool])
+def test_data_parallel_attention_groups_share_pages(open_rank, make_pool, cp):
+    ranks = [open_rank(rank, {"kv": make_pool}, tp=4, dp=2, cp=cp) for rank in range(4)]
+    readers, writers = ranks[:2], ranks[2:]
+    if make_pool is hicache.mla_pool:  # the ranks of a group compute the same latent KV
+        pools_of(writers[1])["kv"].kv_buffer.copy_(pools_of(writers[0])["kv"].kv_buffer)
+    for writer in writers:
+        back_up(writer)
+    assert [restore(reader) for reader in readers] == [contents(writer) for writer in writers]
+
+
+def test_context_parallel_ranks_with_other_heads_miss(open_rank):
+    """SGLang calls both rank 1 of 4. Of two KV heads, one has the first and one the second."""
+    writer = open_rank(1, {"kv": hicache.mha_pool}, tp=16, dp=2, cp=2)
+    reader = open_rank(1, {"kv": hicache.mha_pool}, tp=4, cp=2)
+    back_up(writer)
+    restore(writer)
+    assert look_up(reader).storage_hit_count == 0
+
+
+@pytest.mark.parametrize(
+    ("server", "error", "message"),
+    [
+        ({"cp": 2, "cp_kv_layout": "plugin"}, InvalidArgumentError, "--cp-kv-layout"),
+        ({"cp": 2, "enable_dsa_cache_layer_split": True}, InvalidArgumentError, "layer-split"),
+        ({"attn_dcp_size": 2}, NotImplementedError, "DCP requires file or Mooncake"),
+    ],
+)
+def test_context_parallelism_that_divides_the_kv_is_refused(open_rank, server, error, message):
+    with pytest.raises(error, match=message):
+        open_rank(0, {"kv": hicache.mla_pool}, **server)
 
 
 def test_shared_kv_without_a_ranks_own_state_is_a_miss(open_rank):

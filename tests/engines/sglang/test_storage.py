@@ -16,6 +16,7 @@ from sglang.srt.mem_cache.hicache_storage import (
     PoolTransferResult,
 )
 from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
+from sglang.srt.runtime_context import get_parallel
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
@@ -73,7 +74,8 @@ def cluster():
 def open_backend(cluster):
     """Attach backends to pools, for a model name that no other test uses."""
     model = {"model_name": f"model-{next(_tests)}"}
-    with ExitStack() as stack:
+    server = {"attn_tp_size": 1, "cp_kv_layout": None, "enable_dsa_cache_layer_split": False}
+    with ExitStack() as stack, get_parallel().override(**server):
         yield lambda pool, endpoints=cluster.endpoints, **changes: stack.enter_context(
             closing(attach(pool, {"endpoints": endpoints}, **model | changes))
         )

@@ -25,6 +25,7 @@ from sglang.srt.mem_cache.hicache_storage import (
     l3_page_span,
 )
 from sglang.srt.mem_cache.pool_host import HostKVCache
+from sglang.srt.runtime_context import get_parallel
 
 from kvorum.client.buffers.tensors import byte_view
 from kvorum.client.engines import sglang_identity, sglang_updates
@@ -85,6 +86,8 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
             raise _unsupported("the unified key scheme", "keys by rank")
         if not config.model_name:
             raise _unsupported("a model without a name", "a model name")
+        if config.attn_cp_size > 1:
+            _check_context_parallelism()
         options = config.extra_config or {}
         self._settings = ConnectorSettings.parse(
             {name: value for name, value in options.items() if name not in _SGLANG_OPTIONS}
@@ -253,7 +256,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         page_shape = list(pool.get_data_page(0, flat=False).shape)
         return (
             f"{self._weights_prefix or ''}tp={tp} pp={config.pp_rank}/{config.pp_size} "
-            f"cp={config.attn_cp_rank}/{config.attn_cp_size} "
+            f"cp={_context_rank(config, is_shared=is_shared)} "
             f"dcp={config.dcp_rank}/{config.dcp_size} "
             f"layers={pool.start_layer}-{pool.end_layer} shape={page_shape} "
         )
@@ -340,6 +343,18 @@ class _Pool:
         return pages
 
 
+def _context_rank(config: HiCacheStorageConfig, *, is_shared: bool) -> str:
+    """Return the part of a key that places a rank under attention context parallelism."""
+    if config.attn_cp_size == 1:
+        return "0/1"
+    if is_shared:
+        # Every rank has all tokens, and without data-parallel attention only the first one writes.
+        return f"all/{config.attn_cp_size}"
+    # `tp_size` includes the context-parallel ranks only without data-parallel attention,
+    # so it does not tell which heads a rank has.
+    return f"{config.attn_cp_rank}/{config.attn_cp_size} attn_tp={get_parallel().attn_tp_size}"
+
+
 def _page_views(pool: HostKVCache, page: int) -> list[torch.Tensor]:
     """Return the non-empty tensors of a page."""
     buffers = getattr(pool, "kv_buffer", None)
@@ -385,6 +400,17 @@ def _restorable(transfer: PoolTransfer, sizes: Sequence[int]) -> list[int]:
         return []
     consecutive = accumulate(sizes, lambda count, size: count + 1 if size else 0, initial=0)
     return [end for end, count in enumerate(consecutive) if end and count >= min(window, end)]
+
+
+def _check_context_parallelism() -> None:
+    """Refuse the options that divide the KV among ranks while SGLang reports it as replicated."""
+    parallel = get_parallel()
+    if parallel.cp_kv_layout is not None:
+        raise _unsupported("--cp-kv-layout", "all tokens on each context-parallel rank")
+    if parallel.enable_dsa_cache_layer_split:
+        raise _unsupported(
+            "--enable-dsa-cache-layer-split", "all layers on each context-parallel rank"
+        )
 
 
 def _check_pool(pool: HostKVCache) -> None:
