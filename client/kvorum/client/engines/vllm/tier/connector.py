@@ -126,7 +126,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             settings, rows, checks, host, keys=host_keys, audit=audit, movers=movers
         )
         tier.scheduler = scheduler
-        scheduler.has_partial_rows = offloading.config.supports_partial_tail
+        scheduler.needs_last_boundary = _needs_last_boundary(offloading.config)
         self._select_copies(scheduler)
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
         if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
@@ -346,6 +346,18 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             return super().build_connector_worker_meta()
         copies, results = super().build_connector_worker_meta(), self._share_worker.take_results()
         return StepReport(copies, results) if copies or results else None
+
+
+def _needs_last_boundary(config: Any) -> bool:
+    """Return whether vLLM may keep a prompt's last window or state where no hit can end."""
+    groups = config.kv_group_configs
+    if config.supports_partial_tail:  # such rows stay in the host cache
+        return True
+    if any(getattr(group, "is_eagle_group", False) for group in groups):
+        return True  # the prompt may end before the draft model's extra row does
+    # With decode context parallelism, a row of attention spans several rows of state.
+    longest = max(group.tokens_per_chunk for group in groups)
+    return any(group.requires_cow_source and group.tokens_per_chunk < longest for group in groups)
 
 
 def _offloading_config(

@@ -79,7 +79,7 @@ class TierScheduler(Planner[StoredRows]):
 
     Attributes:
         capacity_tokens: the longest hit that the host cache can hold.
-        has_partial_rows: whether vLLM keeps a prompt's last state within a row.
+        needs_last_boundary: whether vLLM must be told where a prompt's longest hit ends.
     """
 
     def __init__(  # noqa: PLR0913  # keyword-only
@@ -94,7 +94,7 @@ class TierScheduler(Planner[StoredRows]):
         movers: Movers,
     ) -> None:
         super().__init__(settings, rows.store.client, checks)
-        self.has_partial_rows = False
+        self.needs_last_boundary = False
         self.capacity_tokens = rows.longest_hit(int(HIT_SHARE * host.slots))
         self._rows = rows
         self._host = host
@@ -195,7 +195,7 @@ class TierScheduler(Planner[StoredRows]):
             ends.add(self.capacity_tokens)
         if not shared and max(ends) <= computed_tokens:
             ends.add(self._audit.boundary(state, found))
-        if self.has_partial_rows:  # those stay in the host cache
+        if self.needs_last_boundary:
             ends.add(self._rows.hit_end(request.num_prompt_tokens - 1))
         later = sorted(end for end in ends if end > computed_tokens)
         # The window of vLLM's own hit is still in its pages, even if the cluster has lost it.
