@@ -19,32 +19,23 @@ from vllm import SamplingParams
 from vllm import config as configs
 from vllm.distributed import kv_transfer, parallel_state
 from vllm.utils.hashing import sha256
-from vllm.v1 import kv_cache_interface as specs
-from vllm.v1 import outputs
-from vllm.v1.attention.backends.utils import resolve_kv_cache_layout
 from vllm.v1.core import kv_cache_utils
-from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-from vllm.v1.engine import core
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore
-from kvorum.client.engines.vllm import planner, releases
+from kvorum.client.engines.vllm import releases
 from kvorum.client.prompts.chains import ChainOps
-from kvorum.core import limits
+from tests.engines.vllm import engine_parts
 from tests.engines.vllm.models import tokens
-from tests.engines.vllm.server import kvorum_config
 from tests.integration.support.settling import eventually
 
 BLOCK = 128
 ATTENTION = {"block_size": BLOCK, "num_kv_heads": 2, "head_size": 16, "dtype": torch.float32}
 STATE = {"block_size": BLOCK, "shapes": ((8192,),), "dtypes": (torch.float32,)}
-HAS_MANAGER_CONFIGS = hasattr(specs, "ManagerConfig")
-
-
 MODELS = {
     "gemma4": (["window"] * 5 + ["full"]) * 10,
     "llama4": (["chunk"] * 3 + ["full"]) * 12,
@@ -55,39 +46,10 @@ BURST = 16
 
 
 def layer(kind):
-    if not HAS_MANAGER_CONFIGS:
-        if kind == "chunk":
-            return specs.ChunkedLocalAttentionSpec(**ATTENTION, attention_chunk_size=2 * BLOCK)
-        if kind == "window":
-            return specs.SlidingWindowSpec(**ATTENTION, sliding_window=BLOCK)
-        if kind == "state":
-            return specs.MambaSpec(**STATE, mamba_cache_mode="align")
-        return specs.FullAttentionSpec(**ATTENTION)
-    manager, parameters = {
-        "full": (managers.FullAttentionManager, {}),
-        "window": (managers.SlidingWindowManager, {"sliding_window": BLOCK}),
-        "chunk": (managers.ChunkedLocalAttentionManager, {"attention_chunk_size": 2 * BLOCK}),
-        "state": (managers.MambaManager, {"enable_prefix_caching": True}),
-    }[kind]
-    spec = specs.MambaSpec(**STATE) if kind == "state" else specs.AttentionSpec(**ATTENTION)
-    policy = specs.ManagerConfig(manager, manager.Params(**parameters))
-    return specs.KVCacheLayerConfig(policy, spec)
-
-
-def plan_caches(config, layers):
-    """Return the scheduler's and the worker's KV cache configuration, as the engine core does."""
-    arguments = [config, [layers], [len(layers) * (4 << 20)]]
-    if hasattr(core, "get_global_kv_cache_groups"):
-        arguments.append(core.get_global_kv_cache_groups(config, [layers]))
-    if hasattr(core, "plan_kv_cache"):
-        scheduler, (worker,) = core.plan_kv_cache(*arguments)
-    else:
-        (worker,) = core.get_kv_cache_configs(*arguments)
-        scheduler = core.generate_scheduler_kv_cache_config([worker])
-    for caches in (scheduler, worker):
-        caches.hash_block_size = caches.cache_hit_alignment_tokens = BLOCK
-    config.cache_config.num_gpu_blocks = scheduler.num_blocks
-    return scheduler, worker
+    if kind == "state":
+        return engine_parts.state_layer(STATE)
+    policy = {"full": {}, "window": {"window": BLOCK}, "chunk": {"chunk": 2 * BLOCK}}[kind]
+    return engine_parts.attention_layer(**ATTENTION, **policy)
 
 
 class Engine:
@@ -97,26 +59,18 @@ class Engine:
         self.kinds, self.model = kinds, torch.nn.LayerNorm(1)
         self.sign = 1
         self.model_executor = types.SimpleNamespace(collective_rpc=self.collective_rpc)
-        transfer = kvorum_config(endpoints=endpoint, request_params=True, **options)
-        config = configs.VllmConfig(
-            model_config=configs.ModelConfig(model, skip_tokenizer_init=True, max_model_len=2048),
-            device_config=configs.DeviceConfig("cpu"),
-            cache_config=configs.CacheConfig(block_size=BLOCK),
-            scheduler_config=configs.SchedulerConfig(2048, False, async_scheduling=False),
-            kv_transfer_config=configs.KVTransferConfig(**transfer),
+        config = engine_parts.engine_config(
+            configs.ModelConfig(model, skip_tokenizer_init=True, max_model_len=2048),
+            configs.CacheConfig(block_size=BLOCK),
+            {"endpoints": endpoint, "request_params": True, **options},
+            has_state="state" in kinds,
         )
-        config.scheduler_config.async_scheduling = True
-        config.scheduler_config.disable_hybrid_kv_cache_manager = False  # off without a platform
-        if "state" in kinds and not HAS_MANAGER_CONFIGS:
-            config.cache_config.mamba_cache_mode = "align"
         layers = {f"layers.{at}": layer(kind) for at, kind in enumerate(kinds)}
-        backend = types.SimpleNamespace(get_name=lambda: "STAMPS")
-        module = types.SimpleNamespace(get_attn_backend=lambda: backend, kv_cache_dtype="auto")
-        config.compilation_config.static_forward_context.update(dict.fromkeys(layers, module))
-        if not HAS_MANAGER_CONFIGS:
-            managers.register_all_kvcache_specs(config)
-        layout = resolve_kv_cache_layout(config, [["LBNHC"]], list(layers.values()))
-        planned, self.caches = plan_caches(config, layers)
+        engine_parts.add_modules(config, layers, kv_cache_dtype="auto")
+        planned, (self.caches,) = engine_parts.plan_caches(
+            config, [layers], len(layers) * (4 << 20)
+        )
+        layout = config.cache_config.get_resolved_kv_cache_layout()
         self.pages = allocate_kv_cache(self.caches, torch.device("cpu"), layout)
         kv_transfer.ensure_kv_transfer_initialized(config, self.caches)
         self.worker = kv_transfer.get_kv_transfer_group()
@@ -175,23 +129,13 @@ class Engine:
             self._compute(request, end - step.num_scheduled_tokens[request.request_id], end)
         worker.start_load_kv(None)
         worker.wait_for_save()
-        report = outputs.KVConnectorOutput(
-            finished_recving=worker.get_transfer_results(step.finished_req_ids).finished_recving,
-            invalid_block_ids=worker.get_block_ids_with_load_errors(),
-            kv_connector_worker_meta=worker.build_connector_worker_meta(),
-        )
-        worker.clear_connector_metadata()
-        ids = list(step.num_scheduled_tokens)
-        fields = {
-            "req_ids": ids,
-            "sampled_token_ids": [
-                [9] * (one.num_computed_tokens >= one.num_prompt_tokens) for one in scheduled
-            ],
-            "kv_connector_output": report,
+        sampled = {
+            request.request_id: [9] * (request.num_computed_tokens >= request.num_prompt_tokens)
+            for request in scheduled
         }
-        if "req_id_to_index" in outputs.ModelRunnerOutput.__dataclass_fields__:
-            fields["req_id_to_index"] = {name: at for at, name in enumerate(ids)}
-        return outputs.ModelRunnerOutput(**fields)
+        output = engine_parts.step_output(worker, step.finished_req_ids, sampled)
+        worker.clear_connector_metadata()
+        return output
 
     def _compute(self, request, begin, end):
         prompt = request.prompt_token_ids
@@ -210,10 +154,6 @@ class Engine:
                     assert not page_id or (page == stamp).all(), f"wrong page {at} of {name}"
 
 
-def fail(*_, **__):
-    raise OSError("a failed load")
-
-
 def check(model, endpoint, kinds):
     def serve(prompt, params=None):
         return Engine(model, endpoint, kinds).serve(prompt, params)
@@ -229,8 +169,8 @@ def check(model, endpoint, kinds):
     restored = [serve(prompt), serve(prompt)]
     updated = [serve_updated(prompt), serve_updated(prompt)]
     with (
-        mock.patch.object(Client, "fetch", fail),
-        mock.patch.object(KeyedStore, "get", fail),
+        mock.patch.object(Client, "fetch", engine_parts.fail_load),
+        mock.patch.object(KeyedStore, "get", engine_parts.fail_load),
     ):
         failed = serve(prompt)
     shared = [serve(tokens(600, f"{run} system") + tokens(400, f"{run} {at}")) for at in range(3)]
@@ -299,11 +239,8 @@ def check_new_origin(model, endpoint, kinds):
 
 def main():
     model, endpoint = sys.argv[1:]
-    # A busy machine is no miss.
-    limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP = planner._LOOKUP_WAIT_S_MAX = 30.0
-    parallel_state._TP = parallel_state._PP = types.SimpleNamespace(
-        rank_in_group=0, world_size=1, is_last_rank=True, broadcast_object=lambda value, **_: value
-    )
+    engine_parts.extend_time_limits()
+    parallel_state._TP = parallel_state._PP = engine_parts.process_group()
     with mock.patch.object(vllm, "__version__", "dev"):  # as a later release is checked
         releases.check()
     kv_cache_utils.init_none_hash(sha256)

@@ -1,4 +1,4 @@
-"""Runs `drive` on each release of vLLM on PyPI, from the oldest supported to the newest.
+"""Runs `drive` and `parallel` on each release of vLLM on PyPI, from the oldest supported one.
 
 Two real engines of the release in `newer_release` then share the KV of a model on each route.
 
@@ -68,7 +68,7 @@ def run_release(version, module, *arguments):
         stdout=subprocess.PIPE,
         text=True,
         check=False,
-        timeout=600,
+        timeout=1800,
     )
     if done.returncode:
         sys.stderr.write(done.stdout)  # vLLM's log
@@ -80,6 +80,13 @@ def drive(version, model, endpoint):
     checks = run_release(version, "drive", model, endpoint) or {}
     is_passed = checks.pop("version", None) == version and all(checks.values())
     return {"version": version, **checks, "passed": is_passed}
+
+
+def drive_ranks(version, *, is_small):
+    """Run the cases of `parallel`, which needs root."""
+    result = run_release(version, "parallel", *(["--small"] if is_small else [])) or {}
+    is_passed = result.get("version") == version and not result["failed"]
+    return {"version": version, "parallel": result, "passed": is_passed}
 
 
 def restore_across_engines(directory, endpoint):
@@ -117,12 +124,14 @@ def compare_engines(kind, writer, reader):
 
 
 def main():
+    listed = versions()
     # Each release stores about 250 MiB, and the checks need every row: nothing may be evicted.
     settings = LocalSettings(zones=1, memory_bytes=3 << 30)
     with tempfile.TemporaryDirectory() as name, LocalCluster(settings) as cluster:
         model = save_model(name)
-        results = [drive(version, model, cluster.endpoints[0]) for version in versions()]
+        results = [drive(version, model, cluster.endpoints[0]) for version in listed]
         results += restore_across_engines(Path(name), cluster.endpoints[0])
+    results += [drive_ranks(version, is_small=version != listed[-1]) for version in listed]
     sys.stdout.write(f"\n{json.dumps(results)}\n")
 
 

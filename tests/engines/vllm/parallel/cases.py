@@ -1,0 +1,325 @@
+"""The checks, and the deployments that each runs on."""
+
+import contextlib
+import functools
+from pathlib import Path
+from typing import NamedTuple
+
+from vllm.config import VllmConfig
+
+from kvorum.cli import LocalCluster
+from tests.engines.vllm.models import tokens
+from tests.engines.vllm.parallel.deployments import PAGE_TOKENS, Deployment
+from tests.engines.vllm.parallel.engine import Engine, Served
+from tests.engines.vllm.parallel.processes import Forked
+from tests.engines.vllm.parallel.worker import Worker
+
+HOSTS = ("host-0", "host-1")
+STORED = 1024
+"""Where a block of every deployment ends."""
+FIRST, SECOND, THIRD = (tokens(STORED + 30, seed) for seed in range(3))
+
+
+class Rig(NamedTuple):
+    """Starts the engines of one case, which shares no KV with other cases."""
+
+    cluster: LocalCluster
+    directory: Path
+    case: str
+
+    @contextlib.contextmanager
+    def engine(self, deployment, hosts=HOSTS):
+        """Yield a function that calls a method of a new `Engine`."""
+        options = {
+            "endpoints": self.cluster.endpoints[0],
+            "weights_revision": self.case,
+            "break_even": False,  # marks take no time to compute
+            "memory_bytes": 4 << 20,
+            "cpu_bytes_to_use": deployment.ranks * (2 << 20),
+        }
+        config = deployment.config(self.directory, options)
+        process = Forked(
+            lambda: Engine(deployment, config, self.directory, hosts[: deployment.hosts])
+        )
+        try:
+            expect(process.call(Engine.start), route_of(deployment))
+            yield process.call
+            process.call(Engine.close)
+        finally:
+            process.kill()
+
+    def store(self, deployment, *prompts, hosts=HOSTS):
+        """Have an engine compute prompts, of which it must load nothing."""
+        with self.engine(deployment, hosts) as writer:
+            for prompt in prompts:
+                expect(writer(Engine.serve, prompt), correct(0))
+
+
+def route_of(deployment):
+    has_one_group = deployment.model in ("ordinary", "latent", "sparse")
+    return "direct" if has_one_group and deployment.route == "auto" else "tier"
+
+
+def hit_tokens(deployment):
+    """With a draft model, the direct route computes the last page again."""
+    return STORED - PAGE_TOKENS * deployment.dcp if deployment.has_mtp else STORED
+
+
+def correct(*cached):
+    return Served(list(cached), wrong={})
+
+
+def expect(actual, expected):
+    assert actual == expected, f"expected {expected}, got {actual}"
+
+
+def swap_parts(engine, deployment):
+    """Make an engine store KV in the wrong place, and return the ranks that a hit must fail on."""
+    if deployment.dcp > 1:
+        first, last = 0, deployment.pcp * deployment.tp - 1
+    elif deployment.tp > 1 and deployment.kinds & {"heads", "state"}:
+        first, last = 0, deployment.tp - 1
+    else:  # the ranks of a stage have equal KV
+        engine(Engine.on_all_ranks, Worker.swap_blocks)
+        return list(range(deployment.ranks))
+    copies = deployment.pcp if deployment.dcp == 1 else 1
+    ranks = []
+    for offset in range(0, copies * deployment.tp, deployment.tp):
+        engine(Engine.on_rank, offset + first, Worker.compute_as, offset + last)
+        engine(Engine.on_rank, offset + last, Worker.compute_as, offset + first)
+        ranks += [offset + first, offset + last]
+    return ranks
+
+
+def restores(rig, deployment):
+    """A second engine has the right bytes on every rank, and the check notices swapped parts.
+
+    Its hosts are in the opposite order, so each rank loads from another host's node.
+    """
+    with rig.engine(deployment) as writer:
+        expect(writer(Engine.serve, FIRST), correct(0))
+        swapped_ranks = swap_parts(writer, deployment)
+        expect(writer(Engine.serve, SECOND), correct(0))
+    with rig.engine(deployment, HOSTS[::-1]) as reader:
+        expect(reader(Engine.serve, FIRST), correct(STORED))
+        swapped = reader(Engine.serve, SECOND)
+    expect((swapped.cached, list(swapped.wrong)), ([STORED], swapped_ranks))
+
+
+def restores_within_a_page(rig, deployment):
+    """With DCP, a prompt's last state may be in the middle of a page of attention."""
+    prompt = tokens(STORED + PAGE_TOKENS + 30, "within")
+    longer = prompt + tokens(512, "next turn")
+    with rig.engine(deployment) as writer:
+        expect(writer(Engine.serve, prompt), correct(0))
+        expect(writer(Engine.serve, longer).wrong, {})
+    with rig.engine(deployment) as reader:
+        expect(reader(Engine.serve, prompt), correct(STORED))
+        # This load continues vLLM's own hit, which ends within a page.
+        expect(reader(Engine.serve, longer), correct(STORED + 512))
+
+
+def restores_with_draft(cached, rig, deployment):
+    """The draft's KV is right too, even if the token after the stored blocks is another one."""
+    rig.store(deployment, FIRST, SECOND)
+    with rig.engine(deployment) as reader:
+        same = reader(Engine.serve, FIRST)
+        diverged = reader(Engine.serve, SECOND[:STORED] + THIRD[STORED:])
+    expect((*same.cached, *diverged.cached), cached)
+    expect(same.wrong, {})
+    stale = {}
+    if diverged.cached == [STORED]:
+        # Before 0.33, vLLM's offloading accepts one stale token in a draft that has no own group.
+        last = deployment.ranks - 1
+        stale[last] = [name for name, layer in deployment.layers(last).items() if layer.is_draft]
+    expect(diverged.wrong, stale)
+
+
+def separates_token_splits(rig, deployment):
+    """Engines that differ only in their DCP size or interleaving never load each other's KV."""
+    for change in ({}, {"dcp": 1}, {"dcp": 4}, {"interleave": PAGE_TOKENS}):
+        rig.store(deployment._replace(**change), FIRST)
+    with rig.engine(deployment) as reader:
+        expect(reader(Engine.serve, FIRST), correct(STORED))
+
+
+def resumes_after_preemption(rig, deployment):
+    """A request that has lost its pages loads its KV, and so does a second engine."""
+    page_tokens = PAGE_TOKENS * deployment.dcp
+    with rig.engine(deployment) as engine:
+        prompt = tokens(STORED + page_tokens - 4, "preempted")
+        resumed = engine(Engine.serve_preempted, prompt, 12)
+    expect(resumed.wrong, {})
+    # The page that its generated tokens have filled may be saved in time.
+    assert resumed.cached[0] - hit_tokens(deployment) in (0, page_tokens), resumed
+    with rig.engine(deployment) as reader:
+        expect(reader(Engine.serve, prompt), correct(hit_tokens(deployment)))
+
+
+def recomputes_after_failed_load(rig, deployment):
+    """If the first rank of the second host cannot load, all ranks compute the prompt."""
+    rig.store(deployment, FIRST, SECOND)
+    with rig.engine(deployment) as reader:
+        expect(reader(Engine.serve, FIRST), correct(hit_tokens(deployment)))
+        reader(Engine.on_rank, deployment.ranks // 2, Worker.fail_loads)
+        expect(reader(Engine.serve, SECOND), correct(0))
+
+
+def recomputes_after_lost_host(rig, deployment):
+    """The loss of one of the writer's hosts is a miss, and the reader keeps serving."""
+    lost = rig.cluster.add_host()
+    try:
+        hosts = (lost, HOSTS[1]) if route_of(deployment) == "direct" else (HOSTS[0], lost)
+        rig.store(deployment, FIRST, SECOND, hosts=hosts)
+        with rig.engine(deployment) as reader:
+            expect(reader(Engine.serve, FIRST), correct(hit_tokens(deployment)))
+            rig.cluster.kill(lost)
+            expect(reader(Engine.serve, SECOND), correct(0))
+            expect(reader(Engine.serve, THIRD), correct(0))
+        with rig.engine(deployment) as reader:
+            expect(reader(Engine.serve, THIRD), correct(hit_tokens(deployment)))
+    finally:
+        rig.cluster.remove_host(lost)
+
+
+def stores_on_nodes(nodes, rig, deployment):
+    """The parts of every row or block are on these nodes, in order."""
+    with rig.engine(deployment) as writer:
+        expect(writer(Engine.serve, FIRST), correct(0))
+        holders = writer(Engine.holders, FIRST)
+    assert holders
+    expect(holders, [[node] for node in nodes] * (len(holders) // len(nodes)))
+
+
+def survives_resets(rig, deployment):
+    """A reset in any step of a save or load corrupts neither a later load nor the stored KV."""
+    unsaved = {steps: tokens(len(FIRST), f"reset {steps}") for steps in range(1, 6)}
+    rig.store(deployment, FIRST, SECOND)
+    with rig.engine(deployment) as engine:
+        for steps, prompt in unsaved.items():
+            expect(engine(Engine.serve_around_reset, prompt, steps, FIRST), correct(0, STORED))
+            expect(engine(Engine.serve_around_reset, SECOND, steps, FIRST), correct(STORED, STORED))
+    with rig.engine(deployment) as reader:
+        expect(reader(Engine.serve, *unsaved.values()).wrong, {})
+
+
+def follows_weight_update(rig, deployment):
+    """After an update of one rank on the second host, only engines with that update share KV."""
+    for cached in (0, STORED):
+        with rig.engine(deployment) as engine:
+            expect(engine(Engine.serve, FIRST), correct(cached))
+            engine(Engine.update_weights, deployment.ranks - 1)
+            expect(engine(Engine.serve, FIRST), correct(cached))
+
+
+def audits_every_host(rig, deployment):
+    """An audit accepts right KV, and notices if one rank on the second host computes other KV."""
+    rig.store(deployment, FIRST, SECOND)
+    with rig.engine(deployment) as reader:
+        expect(reader(Engine.audit, FIRST), [False])
+        reader(Engine.on_rank, deployment.ranks - 1, Worker.change_kernel)
+        expect(reader(Engine.audit, SECOND), [True])
+
+
+def _cases(prefix, check, **deployments):
+    return {f"{prefix}_{name}": (check, deployment) for name, deployment in deployments.items()}
+
+
+def _draft_case(deployment, cached, cached_before_0_33=None):
+    """`cached` has the hits of an equal and of a diverging prompt."""
+    if "num_hash_lookahead_tokens" not in dir(VllmConfig):
+        cached = cached_before_0_33 or cached
+    return functools.partial(restores_with_draft, cached), deployment._replace(has_mtp=True)
+
+
+_SPARSE = Deployment("sparse", tp=2, cache_dtype="fp8")
+_LATENT = Deployment("latent", tp=2, cache_dtype="fp8")
+_COMPRESSED = Deployment("compressed", tp=2, hosts=2, cache_dtype="fp8")
+_DIRECT = _SPARSE._replace(dcp=2, hosts=2)
+_STATE = Deployment("state", tp=4, hosts=2)
+_STAGES = Deployment("window", pp=2, hosts=2)
+_SPARSE_STAGES = _SPARSE._replace(tp=1, pp=2, hosts=2)
+_WITH_MTP = {
+    "latent": _LATENT._replace(hosts=2, has_mtp=True),
+    "sparse": _DIRECT._replace(has_mtp=True),
+}
+
+CASES = {
+    # As vLLM's recipes deploy the largest models.
+    **_cases(
+        "published",
+        restores,
+        sparse=_SPARSE._replace(tp=8),
+        sparse_two_hosts=_SPARSE._replace(tp=16, hosts=2),
+        sparse_dcp=_SPARSE._replace(tp=8, dcp=8),
+        state=Deployment("state", tp=8),
+        state_dcp=Deployment("state", tp=8, dcp=2),
+        state_two_hosts=Deployment("state", tp=16, hosts=2),
+        state_ray=Deployment("state", tp=8, backend="ray"),
+        compressed_two_hosts=_COMPRESSED._replace(tp=16),
+    ),
+    **_cases(
+        "dcp",
+        restores,
+        ordinary=Deployment("ordinary", tp=4, dcp=2, interleave=16),
+        latent=Deployment("latent", tp=2, dcp=2, hosts=2),
+        latent_state=Deployment("latent_state", tp=4, dcp=4, hosts=2),
+    ),
+    "dcp_state_within_page": (restores_within_a_page, Deployment("state", tp=2, dcp=2, hosts=2)),
+    **_cases(
+        "pcp",
+        restores,
+        ordinary=Deployment("ordinary", tp=2, pcp=2, hosts=2),
+        latent=_LATENT._replace(pcp=2),
+        dcp=_LATENT._replace(pcp=2, dcp=2),
+        dcp_all_ranks=_LATENT._replace(pcp=2, dcp=4, hosts=2),
+        tier=_LATENT._replace(pcp=2, route="tier"),
+        dcp_tier=_LATENT._replace(pcp=2, dcp=2, hosts=2, route="tier"),
+    ),
+    **_cases(
+        "stages",
+        restores,
+        window=_STAGES._replace(tp=2),
+        state=Deployment("state", tp=2, pp=2, hosts=2),
+        window_first=Deployment("window_first", tp=2, pp=2, hosts=2),
+        state_last=Deployment("state_last", pp=2, hosts=2),
+        state_last_one_host=Deployment("state_last", pp=2),
+        compressed=_COMPRESSED._replace(pp=2),
+    ),
+    **_cases(
+        "ray",
+        restores,
+        sparse=_SPARSE._replace(tp=4, hosts=2, backend="ray"),
+        state=_STATE._replace(tp=2, pp=2, backend="ray"),
+        compressed=_COMPRESSED._replace(backend="ray"),
+    ),
+    "mtp_latent": _draft_case(_LATENT, (960, 960)),
+    "mtp_sparse_dcp": _draft_case(_DIRECT, (896, 896)),
+    "mtp_stages": _draft_case(_SPARSE_STAGES, (960, 960)),
+    "mtp_stages_tier": _draft_case(
+        _SPARSE_STAGES._replace(route="tier"), (1024, 896), (1024, 1024)
+    ),
+    "mtp_compressed": _draft_case(_COMPRESSED, (1024, 0), (768, 768)),
+    "mtp_state_dcp": _draft_case(_DIRECT._replace(model="latent_state"), (1024, 0), (896, 896)),
+    **_cases(
+        "splits",
+        separates_token_splits,
+        direct=_LATENT._replace(tp=4, dcp=2),
+        tier=Deployment("state", tp=4, dcp=2),
+    ),
+    **_cases("preemption", resumes_after_preemption, **_WITH_MTP, state=_STATE, stages=_STAGES),
+    **_cases(
+        "failed_load",
+        recomputes_after_failed_load,
+        **_WITH_MTP,
+        state=_STATE,
+        compressed=_COMPRESSED,
+    ),
+    "nodes_direct": (functools.partial(stores_on_nodes, HOSTS[:1]), _DIRECT),
+    "nodes_tier": (functools.partial(stores_on_nodes, HOSTS), _STATE),
+    **_cases("reset", survives_resets, one_host=Deployment("window", tp=2), two_hosts=_STAGES),
+    **_cases("weight_update", follows_weight_update, direct=_DIRECT, tier=_STATE),
+    **_cases("audit", audits_every_host, direct=_DIRECT, state=_STATE, stages=_STAGES),
+    **_cases("lost_host", recomputes_after_lost_host, **_WITH_MTP, tier=_STATE),
+}
+"""Each case's check and deployment."""
