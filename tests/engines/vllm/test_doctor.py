@@ -24,6 +24,7 @@ from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from tests.engines.vllm.models import FAMILIES, save_family
 from tests.engines.vllm.server import kvorum_config
+from tests.engines.vllm.two_hosts import node_flags, on_host
 from tests.engines.vllm.wheels import cpu_build
 from tests.integration.support.settling import eventually
 
@@ -113,6 +114,29 @@ def test_passes_with_the_arguments_of_a_deployment(settings, tmp_path, capfd, ki
     assert report["vllm"]["route"] == FAMILIES[kind].route
     assert not any(text in json.dumps(report) for text in (TOKEN, API_KEY, "production"))
     assert run(["plan", str(model), *report["vllm"]["plan_flags"].split()]) == 0
+
+
+def test_checks_an_engine_on_two_hosts(settings, tmp_path, monkeypatch):
+    monkeypatch.setenv("VLLM_WORKER_MULTIPROC_METHOD", "fork")
+    model = save_family(tmp_path / "model", "gemma3_text")
+    words = [sys.executable, "-m", "kvorum.cli.main", "doctor", "--vllm", "--json"]
+    words += [*connection_flags(settings), "--", model, *FLAGS, "--tensor-parallel-size=2"]
+    with contextlib.ExitStack() as stack:
+        doctors = []
+        for rank, flags in enumerate(node_flags()):
+            own = [*on_host(f"host-{rank}"), *words, *flags]
+            doctors.append(stack.enter_context(subprocess.Popen(own, stdout=subprocess.PIPE)))
+            stack.callback(doctors[-1].terminate)
+        reports = [json.loads(process.communicate()[0]) for process in doctors]
+
+    for report in reports:
+        assert [one for one in report["checks"] if one["status"] == "fail"] == []
+        passed = {one["check"] for one in report["checks"] if one["status"] == "ok"}
+        assert {"hosts", "restart", "burst", "longest prompt", "audit", "logprobs"} <= passed
+    assert [process.returncode for process in doctors] == [0, 0]
+    assert reports[0]["vllm"] == reports[1]["vllm"]
+    assert reports[0]["vllm"]["route"] == "tier"
+    assert reports[0]["vllm"]["load_bytes_per_s"] is None  # the model is tiny
 
 
 def copy_first_block(settings, source, target):

@@ -14,7 +14,7 @@ import click
 from click.core import ParameterSource
 
 from kvorum.cli.commands.data import selftest
-from kvorum.cli.doctor import host, tls_rate, vllm_check
+from kvorum.cli.doctor import host, tls_rate, vllm_check, vllm_hosts
 from kvorum.cli.doctor.host import Finding, finding
 from kvorum.cli.doctor.host_nodes import check_hosts, shared_memory
 from kvorum.cli.doctor.nodes import check_node, keeps_one_copy, reach
@@ -84,7 +84,8 @@ def command(
 
     With --vllm it then starts vLLM twice, in a temporary namespace. It compares the logprobs of
     restored prompts with those of vLLM's own cache, tries a burst and a longest prompt, and
-    measures rates for `kvorum plan`. The report has no secrets.
+    measures rates for `kvorum plan`. The report has no secrets. For an engine with --nnodes, run it
+    on every host, with that host's arguments.
     """
     if not checks_vllm:
         if vllm_arguments or earlier_python is not None:
@@ -104,7 +105,7 @@ def command(
             skipped = Finding("vLLM", "warn", "not started", "fix the failures above first")
             result = vllm_check.Result([skipped])
         else:
-            result = vllm_check.run(setup, _progress)
+            result = vllm_hosts.run(setup, _progress)
     return _report([*found, *result.findings], result.figures, as_json=as_json)
 
 

@@ -24,8 +24,8 @@ from statistics import median
 from typing import Any, Final, NamedTuple
 
 from kvorum.cli.doctor.host import Finding, finding
-from kvorum.cli.doctor.vllm_engine import Engine
-from kvorum.cli.doctor.vllm_setup import Installation, Setup
+from kvorum.cli.doctor.vllm_engine import CallHosts, Engine
+from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.engine.process import EngineError
 from kvorum.cli.engine.server import Completion
 from kvorum.cli.options import run_admin
@@ -41,6 +41,7 @@ _TTL: Final = "6h"
 _SINGLE_PROMPTS: Final = 3
 _BURST_PROMPTS: Final = 16
 _PROMPT_TOKENS_MAX: Final = 4_096
+"""Unless a prompt of that length has too little KV for a rate."""
 _PREFILL_S_MAX: Final = 3.0
 """Shortens all but the longest prompt on a slow engine."""
 _TAIL_TOKENS: Final = 8
@@ -53,6 +54,8 @@ _SHARE_SAME_KERNELS: Final = 0.02
 _SHARE_OTHER_KERNELS: Final = 0.15
 _SHARE_CONCLUSIVE: Final = 0.5
 """Shares of the distance between different prompts: two least tolerances, and the greatest."""
+_RATE_BYTES_MIN: Final = 32 << 20
+"""The time of a smaller transfer is mostly the fixed cost of a request."""
 _RATE_MIN: Final = 1e6
 """The lowest that `kvorum plan` accepts."""
 _SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108  # where vLLM creates its host cache
@@ -71,6 +74,15 @@ class _Stored(NamedTuple):
         """Its whole blocks, or fewer if vLLM's own hit is shorter, as with a draft model."""
         whole = len(self.tokens) - _TAIL_TOKENS
         return min(whole, self.reference.cached_tokens or whole)
+
+
+class Timing(NamedTuple):
+    """A typical prompt: the bytes of its hit, and its time to the first token with and without."""
+
+    tokens: int
+    hit_bytes: float
+    hit_s: float
+    prefill_s: float
 
 
 @dataclass(slots=True)
@@ -100,25 +112,72 @@ def distance(one: Mapping[str, float], other: Mapping[str, float]) -> float:
     return math.inf if math.isnan(result) else result
 
 
-def run(setup: Setup, progress: Callable[[str], None]) -> Result:
+def rates(timing: Timing, save_rate: float | None, gpus: int) -> tuple[Finding, dict[str, Any]]:
+    """Return the finding about the rates, and their figures: None for those not measured."""
+    tokens, hit_bytes, hit_s, prefill_s = timing
+    prefill_rate = tokens / prefill_s
+    flags = {"gpus": gpus, "prompt_tokens": tokens, "prefill_rate": max(prefill_rate, 1)}
+    load_rate: float | None = None
+    if hit_bytes < _RATE_BYTES_MIN:
+        save_rate = None
+        detail = (
+            f"no load or save rate, because a hit has {format_size(hit_bytes)} and a measurement "
+            f"needs {format_size(_RATE_BYTES_MIN)}"
+        )
+        remedy = (
+            "raise --max-model-len, and the arenas if `room` warns; if a prefill already takes "
+            f"about {_PREFILL_S_MAX:.0f} s, take the rates from `kvorum bench`"
+        )
+    else:
+        load_rate = hit_bytes / hit_s
+        flags["link_rate"] = max(load_rate, _RATE_MIN)
+        detail = f"load {spelled('link_rate', load_rate)}"
+        remedy = "an idle engine recomputes such prompts faster; see `kvorum bench`"
+    if save_rate is not None:
+        flags["node_rate"] = max(save_rate, _RATE_MIN)
+        detail += f", save {spelled('link_rate', save_rate)}"
+    detail += (
+        f"; prefill {prefill_rate:.0f} tokens/s; for a prompt of {tokens} tokens, the first token "
+        f"takes {hit_s:.3f} s with a hit and {prefill_s:.3f} s without"
+    )
+    figures = {
+        "load_bytes_per_s": load_rate,
+        "save_bytes_per_s": save_rate,
+        "prefill_tokens_per_s": prefill_rate,
+        "plan_flags": " ".join(f"{flag_of(x)} {spelled(x, value)}" for x, value in flags.items()),
+    }
+    passes = load_rate is not None and hit_s < prefill_s
+    return finding("rates", detail, passes=passes, remedy=remedy, is_fatal=False), figures
+
+
+def run(setup: Setup, progress: Callable[[str], None], call_hosts: CallHosts) -> Result:
     """Run the check. It leaves no process and no namespace, also if it is interrupted."""
     result, namespace = Result(list(setup.findings())), NAMESPACE_PREFIX + secrets.token_hex(4)
+    with temporary_options(setup, namespace, progress, result.findings) as options:
+        try:
+            _Check(setup, options, result, progress, call_hosts).run()
+        except (EngineError, KvorumError) as error:
+            remedy = error.hint or "check that vLLM serves with these arguments; see the vLLM guide"
+            result.findings.append(Finding("engine", "fail", error.message, remedy))
+    result.findings[:] = (one._replace(detail=setup.redact(one.detail)) for one in result.findings)
+    return result
+
+
+@contextlib.contextmanager
+def temporary_options(
+    setup: Setup, namespace: str, progress: Callable[[str], None], findings: list[Finding]
+) -> Iterator[Mapping[str, object]]:
+    """Yield the connector's options. Then delete its files and namespace, and add that finding."""
     try:
         with tempfile.TemporaryDirectory(prefix="kvorum-doctor-") as directory:
-            # Break-even would skip the loads that are to be checked; `_rates` compares instead.
             options = {**setup.options, **setup.cluster_options(Path(directory))}
-            options |= {"namespace": namespace, "ttl_s": _TTL, "break_even": False}
-            _Check(setup, options, result, progress).run()
-    except (EngineError, KvorumError) as error:
-        remedy = error.hint or "check that vLLM serves with these arguments; see the vLLM guide"
-        result.findings.append(Finding("engine", "fail", error.message, remedy))
+            # Break-even would skip the loads that are to be checked; `_rates` compares instead.
+            yield options | {"namespace": namespace, "ttl_s": _TTL, "break_even": False}
     finally:
         # An engine that was killed while it started leaves its host cache, and that one's lock.
         for file in _SHARED_MEMORY.glob(f"*vllm_offload_{namespace}*"):
             file.unlink(missing_ok=True)
-        result.findings.append(_delete(setup, namespace, progress))
-    result.findings[:] = (one._replace(detail=setup.redact(one.detail)) for one in result.findings)
-    return result
+        findings.append(_delete(setup, namespace, progress))
 
 
 def _delete(setup: Setup, namespace: str, progress: Callable[[str], None]) -> Finding:
@@ -140,8 +199,10 @@ class _Check:
         options: Mapping[str, object],
         result: Result,
         progress: Callable[[str], None],
+        call_hosts: CallHosts,
     ) -> None:
         self._setup = setup
+        self._call_hosts = call_hosts
         self._options = options
         self._add = result.findings.append
         self._figures = result.figures
@@ -151,35 +212,37 @@ class _Check:
         self._audited: list[int] = []
 
     def run(self) -> None:
-        current, options = self._setup.current, dict(self._options)
-        writer = self._setup.earlier or current
-        writer_options = {name: value for name, value in options.items() if name != "audit"}
-        options["audit"] = AuditMode.DOCTOR  # other audits would shorten the hits
-        if self._setup.earlier:
-            release = writer.description.release
-            if options.setdefault("compatible_release", release) == release:
-                writer_options.pop("compatible_release", None)  # its Kvorum may lack the option
-        with self._engine("starting", writer, writer_options) as engine:
+        with self._engine(is_writer=True) as engine:
             self._store(engine)
-            has_exact_reference = engine.has_own_cache and writer is current
-        with self._engine("restarting", current, options) as engine:
+            has_exact_reference = engine.has_own_cache and not self._setup.earlier
+        with self._engine(is_writer=False) as engine:
             hits = self._load(engine)
             self._audit(engine)
         self._compare(hits, _SHARE_SAME_KERNELS if has_exact_reference else _SHARE_OTHER_KERNELS)
 
     @contextlib.contextmanager
-    def _engine(
-        self, verb: str, vllm: Installation, options: Mapping[str, object]
-    ) -> Iterator[Engine]:
-        model = self._setup.redact(self._setup.model)
-        self._progress(f"{verb} vLLM {vllm.description.release} with {model}")
-        engine = Engine(self._setup, vllm, options)
+    def _engine(self, *, is_writer: bool) -> Iterator[Engine]:
+        model, namespace = self._setup.redact(self._setup.model), self._options["namespace"]
+        release = self._setup.installation(is_writer=is_writer).description.release
+        self._progress(f"{'starting' if is_writer else 'restarting'} vLLM {release} with {model}")
+        engine = Engine(self._setup, self._options, self._call_hosts, is_writer=is_writer)
+        self._call_hosts("start", namespace=namespace, release=release, is_writer=is_writer)
         try:
             with engine:
                 yield engine.inspect()
+        except EngineError:
+            try:
+                self._add_log(self._call_hosts("stop"))
+            except EngineError as error:  # probably the cause of the first error
+                self._add(Finding("engine", "fail", error.message, error.hint))
+            raise
         finally:
-            for line in engine.warnings():
-                self._add(Finding("log", "warn", line, "see Troubleshooting in the vLLM guide"))
+            self._add_log(engine.warnings())
+        self._add_log(self._call_hosts("stop"))
+
+    def _add_log(self, lines: Sequence[str]) -> None:
+        for line in lines:
+            self._add(Finding("log", "warn", line, "see Troubleshooting in the vLLM guide"))
 
     def _store(self, engine: Engine) -> None:
         route, block_tokens = engine.fields["route"], int(engine.fields["block_tokens"])
@@ -208,9 +271,11 @@ class _Check:
         block_bytes = max(engine.saves().size_bytes - warm.size_bytes, 1) / sample_blocks
         room_blocks = int(_ARENA_SHARE * self._zone_bytes() / block_bytes)
         count = _SINGLE_PROMPTS + _BURST_PROMPTS
+        # Twice the minimum, because a hit loads only the last window or state.
+        rate_blocks = math.ceil(2 * _RATE_BYTES_MIN / block_bytes)
         blocks = min(
             blocks_max // 2,
-            _PROMPT_TOKENS_MAX // block_tokens,
+            max(_PROMPT_TOKENS_MAX // block_tokens, rate_blocks),
             int(_PREFILL_S_MAX / sample.computed.ttft_s * sample_blocks),
             room_blocks // count,
         )
@@ -228,7 +293,9 @@ class _Check:
         after = engine.saves()
         self._stored.append(store(1 + count, longest))
         size_bytes = after.size_bytes - before.size_bytes
-        self._figures["save_bytes_per_s"] = size_bytes / max(after.seconds - before.seconds, 1e-9)
+        save_rate = size_bytes / max(after.seconds - before.seconds, 1e-9)
+        is_measurable = size_bytes / count >= _RATE_BYTES_MIN
+        self._figures["save_bytes_per_s"] = save_rate if is_measurable else None
         total = engine.saves()
         self._add(
             finding(
@@ -323,30 +390,10 @@ class _Check:
     ) -> None:
         tokens, hit_s = len(singles[0].tokens), median(hit.ttft_s for hit in hits)
         prefill_s = median(one.computed.ttft_s for one in self._stored[1:-1])
-        load_rate, save_rate = size_bytes / hit_s, self._figures["save_bytes_per_s"]
-        flags = {
-            "gpus": self._setup.count("tensor", "pipeline"),
-            "prompt_tokens": tokens,
-            "prefill_rate": max(tokens / prefill_s, 1),
-            "link_rate": max(load_rate, _RATE_MIN),
-            "node_rate": max(save_rate, _RATE_MIN),
-        }
-        self._figures.update(
-            load_bytes_per_s=load_rate,
-            prefill_tokens_per_s=tokens / prefill_s,
-            plan_flags=" ".join(f"{flag_of(x)} {spelled(x, value)}" for x, value in flags.items()),
-        )
-        self._add(
-            finding(
-                "rates",
-                f"load {spelled('link_rate', load_rate)}, save {spelled('link_rate', save_rate)}, "
-                f"prefill {tokens / prefill_s:.0f} tokens/s; for a prompt of {tokens} tokens, the "
-                f"first token takes {hit_s:.3f} s with a hit and {prefill_s:.3f} s without",
-                passes=hit_s < prefill_s,
-                remedy="an idle engine recomputes such prompts faster; see `kvorum bench`",
-                is_fatal=False,
-            )
-        )
+        timing = Timing(tokens, size_bytes, hit_s, prefill_s)
+        found, figures = rates(timing, self._figures["save_bytes_per_s"], self._setup.ranks)
+        self._add(found)
+        self._figures.update(figures)
 
     def _compare(self, hits: Sequence[Completion], share: float) -> None:
         references = [one.reference.top_logprobs for one in self._stored]

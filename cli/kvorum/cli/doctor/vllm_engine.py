@@ -7,15 +7,18 @@ import math
 import os
 import re
 import time
-from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, Self
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple, Self, TypeAlias
 
-from kvorum.cli.doctor.vllm_setup import Installation, Setup
+from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.engine.process import EngineError, metric, read_url
 from kvorum.cli.engine.server import Completion, Server, kvorum_config
 from kvorum.cli.local.ports import LOOPBACK, free_ports
 from kvorum.client.engines.connector import audit
 from kvorum.client.engines.connector.kv_distance import Distance
+
+CallHosts: TypeAlias = Callable[..., list[str]]
+"""`Leader.call`: sends a request to the doctors of the engine's other hosts, if it has any."""
 
 _LOGPROBS: Final = 20
 _SHUTDOWN_S: Final = 60
@@ -26,6 +29,7 @@ _WARNING: Final = re.compile(
     r"(?:Kvorum(?:'s)? (?!connector started|C module|is hashing)"
     r"|\w+ bypasses Kvorum|store incomplete).*"
 )
+_UNUSED_METRICS: Final = re.compile(r"^(?:#|\w+_(?:bucket|created)\b).*\n", re.MULTILINE)
 _OVERRIDES: Final[Mapping[str, object]] = {
     "disable_log_stats": False,
     "max_logprobs": _LOGPROBS,
@@ -44,7 +48,51 @@ class Saves(NamedTuple):
     unsaved_tokens: float
 
 
-class Engine(Server):
+class Ranks(Server):
+    """This host's processes of the engine that stores, or of the one that loads."""
+
+    stop_s = _SHUTDOWN_S + 30.0
+
+    def __init__(self, setup: Setup, options: Mapping[str, object], *, is_writer: bool) -> None:
+        processes = 1 + setup.ranks
+        self._ports = free_ports(processes * setup.count("data"))[:processes]
+        own = {**options, "metrics_host": LOOPBACK, "metrics_port": self._ports[0]}
+        if is_writer:
+            own.pop("audit", None)
+        else:
+            own["audit"] = audit.AuditMode.DOCTOR  # other audits would shorten the hits
+        if setup.earlier:
+            release = setup.earlier.description.release
+            own.setdefault("compatible_release", release)
+            if is_writer and own["compatible_release"] == release:
+                del own["compatible_release"]  # its Kvorum may lack the option
+        super().__init__(
+            setup.installation(is_writer=is_writer).python,
+            setup.arguments,
+            os.environ,
+            spans_hosts=setup.hosts > 1,
+            kv_transfer_config=kvorum_config(**own) | {"engine_id": own["namespace"]},
+            **_OVERRIDES,
+        )
+
+    def warnings(self) -> list[str]:
+        """Return the connector's other log lines, the first of each kind."""
+        lines = {re.sub(r"\S*\d\S*", "", line): line for line in _WARNING.findall(self.log)[::-1]}
+        return list(lines.values())[::-1]
+
+    def metrics(self) -> list[str]:
+        """Return the client metrics of each process."""
+        texts = []
+        for port in self._ports:
+            try:
+                text = read_url(f"http://{LOOPBACK}:{port}/metrics")
+            except OSError:  # the rank is on another host, or has no client
+                continue
+            texts.append(_UNUSED_METRICS.sub("", text))  # they may pass through the cluster
+        return texts
+
+
+class Engine(Ranks):
     """The server. With data parallelism, all requests go to its first engine.
 
     Attributes:
@@ -54,16 +102,11 @@ class Engine(Server):
         has_own_cache: whether vLLM's prefix cache is on.
     """
 
-    stop_s = _SHUTDOWN_S + 30.0
-
-    def __init__(self, setup: Setup, vllm: Installation, options: Mapping[str, object]) -> None:
-        processes = 1 + setup.count("tensor", "pipeline")
-        self._ports = free_ports(processes * setup.count("data"))[:processes]
-        options = {**options, "metrics_host": LOOPBACK, "metrics_port": self._ports[0]}
-        config = kvorum_config(**options) | {"engine_id": options["namespace"]}
-        super().__init__(
-            vllm.python, setup.arguments, os.environ, kv_transfer_config=config, **_OVERRIDES
-        )
+    def __init__(
+        self, setup: Setup, options: Mapping[str, object], call_hosts: CallHosts, *, is_writer: bool
+    ) -> None:
+        super().__init__(setup, options, is_writer=is_writer)
+        self._call_hosts = call_hosts
         self.headers["X-data-parallel-rank"] = "0"
         self.start_line = ""
         self.fields: dict[str, str] = {}
@@ -82,11 +125,6 @@ class Engine(Server):
         self.max_model_len = json.loads(self.get("/v1/models"))["data"][0]["max_model_len"]
         self.has_own_cache = 'enable_prefix_caching="True"' in self.get("/metrics")
         return self
-
-    def warnings(self) -> list[str]:
-        """Return the connector's other log lines, the first of each kind."""
-        lines = {re.sub(r"\S*\d\S*", "", line): line for line in _WARNING.findall(self.log)[::-1]}
-        return list(lines.values())[::-1]
 
     def probe(self, prompt: Sequence[int]) -> Completion:
         """Compute one token, with the logprobs of the likeliest ones."""
@@ -111,7 +149,7 @@ class Engine(Server):
         deadline = time.monotonic() + _SAVE_S_MAX
         while not self.total("audits") and time.monotonic() < deadline:
             time.sleep(_QUIET_S)
-        text = "".join(self._metrics())
+        text = "".join(self.metrics())
         audits, distances = "kvorum_client_audits_total", "kvorum_client_audit_distance_max"
         if metric(text, audits) == metric(text, audits, '"incomplete"'):
             return None
@@ -119,7 +157,7 @@ class Engine(Server):
 
     def saves(self) -> Saves:
         """Return the totals since the start."""
-        texts = self._metrics()
+        texts = self.metrics()
         durations = "kvorum_client_call_duration_seconds_sum"
         return Saves(
             sum(metric(text, "kvorum_client_stored_bytes_total") for text in texts),
@@ -129,13 +167,12 @@ class Engine(Server):
 
     def total(self, name: str) -> float:
         """Return a client metric, summed over the engine's processes."""
-        return math.fsum(metric(text, f"kvorum_client_{name}_total") for text in self._metrics())
+        return math.fsum(metric(text, f"kvorum_client_{name}_total") for text in self.metrics())
 
-    def _metrics(self) -> list[str]:
-        texts = []
-        for port in self._ports:
-            try:
-                texts.append(read_url(f"http://{LOOPBACK}:{port}/metrics"))
-            except OSError:  # a rank has a client from its first step, and only on the direct route
-                continue
-        return texts
+    def metrics(self) -> list[str]:
+        """Return the client metrics of each process, on all hosts."""
+        return [*super().metrics(), *self._call_hosts("metrics")]
+
+    def _is_healthy(self) -> bool:
+        self._call_hosts("metrics")  # raises if ranks have ended, for which vLLM would keep waiting
+        return super()._is_healthy()

@@ -28,7 +28,11 @@ _CLUSTER_OPTIONS: Final[Sequence[str]] = (
     "tls_key",
 )
 _ALIASES: Final = {"endpoint": "endpoints", "ttl": "ttl_s"}
-_OTHER_HOSTS: Final = ("headless", "nnodes", "data_parallel_address", "data_parallel_rank")
+_REMOTE_ENGINES: Final = ("data_parallel_address", "data_parallel_rank")
+_HOSTS_HINT: Final = (
+    "run the doctor on every host with --nnodes, --node-rank and --master-addr, "
+    "and with --headless on all but node rank 0"
+)
 _SHOWN: Final = re.compile(r".*(dtype|backend|quantization|mode|load_format|route|transport)")
 """Arguments and options whose text is safe to print. Numbers always are."""
 _SECRET: Final = re.compile(r"key|token$|secret|password", re.IGNORECASE)
@@ -99,10 +103,6 @@ class Setup:
 
         current = inspect([sys.executable])
         given = current.description.given
-        for name in _OTHER_HOSTS:
-            if name in given:
-                flag = "--" + name.replace("_", "-")
-                raise UsageError(f"{flag} is set, but the check runs on one host", field=flag)
         connectors = dict(_connectors(given.get("kv_transfer_config") or {}))
         options = {
             _ALIASES.get(name, name.replace("-", "_")): value
@@ -113,7 +113,28 @@ class Setup:
             connection = _connection(ConnectorSettings.parse(cluster), connection)
         earlier = inspect(earlier_python) if earlier_python else None
         others = [*connectors, *(["--kv-offloading-size"] if "kv_offloading_size" in given else ())]
-        return cls(arguments, current, earlier, options, connection, others)
+        setup = cls(arguments, current, earlier, options, connection, others)
+        _check_placement(setup)
+        return setup
+
+    @property
+    def hosts(self) -> int:
+        """The number of hosts, each of which runs a doctor."""
+        return int(self.current.description.given.get("nnodes", 1))
+
+    @property
+    def node_rank(self) -> int:
+        """This host's number. The first one serves the requests."""
+        return int(self.current.description.given.get("node_rank", 0))
+
+    @property
+    def ranks(self) -> int:
+        """The workers of one data-parallel engine, on all hosts."""
+        return self.count("tensor", "pipeline", "prefill_context")
+
+    def installation(self, *, is_writer: bool) -> Installation:
+        """Return the vLLM that stores, or the one that loads."""
+        return self.earlier if is_writer and self.earlier else self.current
 
     @property
     def model(self) -> str:
@@ -141,7 +162,7 @@ class Setup:
 
     def findings(self) -> Iterator[Finding]:
         """Describe the engine, without any text that could be a secret."""
-        release, device, given = self.current.description
+        release, device, given, _ = self.current.description
         yield Finding("vLLM", "ok", f"{release} on {device}, with {self.model}")
         others = {name: value for name, value in given.items() if name != "model"}
         options = f"; connector: {_summary(self.options)}" if self.options else ""
@@ -164,6 +185,45 @@ class Setup:
             if len(secret) >= _SECRET_CHARS_MIN:
                 text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", text)
         return _URL_CREDENTIALS.sub("", text)
+
+
+def _check_placement(setup: Setup) -> None:
+    """Refuse ranks on a host without a doctor, which writes their token and reads their metrics."""
+    _, _, given, gpus = setup.current.description
+    ranks = setup.ranks * setup.count("data")
+    needs_other_hosts = setup.hosts > 1 or (gpus is not None and ranks > gpus)
+    for name in ("distributed_executor_backend", "data_parallel_backend"):
+        if given.get(name) == "ray" and needs_other_hosts:
+            raise UsageError(
+                "the check cannot reach workers that Ray starts on other hosts",
+                field=_flag(name),
+                hint=f"leave out {_flag(name)}, and {_HOSTS_HINT}",
+            )
+    refused = [name for name in _REMOTE_ENGINES if name in given]
+    if setup.hosts > 1 and setup.count("data") > 1:
+        refused.append("data_parallel_size")
+    if refused:
+        raise UsageError(
+            f"{_flag(refused[0])} is set, but the check supports data parallelism only on one host",
+            field=_flag(refused[0]),
+            hint="leave out the --data-parallel flags, and set --nnodes to the hosts of one "
+            "engine; if the model then does not fit, raise --tensor-parallel-size",
+        )
+    if not 0 <= setup.node_rank < setup.hosts:
+        raise UsageError(
+            f"--node-rank is {setup.node_rank}, but --nnodes is {setup.hosts}",
+            field="--node-rank",
+            hint=_HOSTS_HINT,
+        )
+    if ("headless" in given) != (setup.node_rank > 0):
+        verb = "needs" if setup.node_rank else "cannot have"
+        raise UsageError(
+            f"node rank {setup.node_rank} {verb} --headless", field="--headless", hint=_HOSTS_HINT
+        )
+
+
+def _flag(name: str) -> str:
+    return "--" + name.replace("_", "-")
 
 
 def _connectors(config: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:

@@ -45,7 +45,8 @@ def describe(arguments: Sequence[str]) -> dict[str, Any]:
         if value != parser.get_default(name) and name not in ("subparser", "model_tag")
     }
     device = vllm.platforms.current_platform.device_type
-    return {"release": vllm.__version__, "device": device, "given": given}
+    gpus = vllm.platforms.current_platform.device_count() if device == "cuda" else None
+    return {"release": vllm.__version__, "device": device, "given": given, "gpus": gpus}
 
 
 def serve(arguments: Sequence[str], overrides: Mapping[str, Any]) -> None:

@@ -131,6 +131,11 @@ class ProcessGroup:
         error.add_note(f"Its log ends with:\n{self.log[-16_000:]}")
         raise error
 
+    def check_running(self) -> None:
+        """Raise `EngineError` if the launched process has exited."""
+        if self._child and (status := self._child.poll()) is not None:
+            raise EngineError(f"{self.name} exited with {status}: {self.errors()}")
+
     def errors(self) -> str:
         """Return the first distinct errors in the log, or else its last line."""
         log = _WARNING_LINE.sub("", self.log)

@@ -23,10 +23,12 @@ _ENVIRONMENT: Final = {
     "DO_NOT_TRACK": "1",
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "VLLM_NO_USAGE_STATS": "1",
+    "VLLM_API_KEY": "",
+}
+_ONE_HOST: Final = {
     "VLLM_HOST_IP": LOOPBACK,
     "GLOO_SOCKET_IFNAME": "lo",
     "NCCL_SOCKET_IFNAME": "lo",
-    "VLLM_API_KEY": "",
 }
 _PLAIN_HTTP: Final[Mapping[str, object]] = {
     "host": LOOPBACK,
@@ -62,6 +64,8 @@ class Description(NamedTuple):
     release: str
     device: str
     given: dict[str, Any]
+    gpus: int | None = None
+    """Those of this host; None on other platforms than CUDA and ROCm."""
 
 
 def kvorum_config(**options: object) -> dict[str, Any]:
@@ -100,7 +104,7 @@ def describe(
     python: Sequence[str | Path], arguments: Sequence[str], environment: Mapping[str, str]
 ) -> Description:
     """Let vLLM parse the arguments of `vllm serve`; raises `EngineError` if it rejects them."""
-    process = _Launcher(python, {"arguments": arguments}, environment)
+    process = _Launcher(python, {"arguments": arguments}, {**environment, **_ONE_HOST})
     line = re.compile(rf"^{launcher.DESCRIPTION_PREFIX}(.*)\n", re.MULTILINE)
     try:
         process.launch().wait_until(lambda: line.search(process.log))
@@ -116,6 +120,7 @@ class Server(_Launcher):
         python: the command that runs the Python of vLLM's environment.
         arguments: those of `vllm serve`.
         environment: its variables. Usage reports are turned off.
+        spans_hosts: whether ranks connect as `environment` says, instead of over loopback.
         overrides: values that replace parsed arguments, such as `kv_transfer_config`.
     """
 
@@ -124,8 +129,12 @@ class Server(_Launcher):
         python: Sequence[str | Path],
         arguments: Sequence[str],
         environment: Mapping[str, str],
+        *,
+        spans_hosts: bool = False,
         **overrides: object,
     ) -> None:
+        if not spans_hosts:
+            environment = {**environment, **_ONE_HOST}
         (port,) = free_ports(1)
         self.url = f"http://{LOOPBACK}:{port}"
         self.headers = {"Content-Type": "application/json"}

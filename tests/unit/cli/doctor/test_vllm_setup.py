@@ -3,6 +3,7 @@
 import pytest
 
 from kvorum.cli.doctor import vllm_setup
+from kvorum.cli.doctor.vllm_engine import Ranks
 from kvorum.cli.engine.server import Description, kvorum_config
 from kvorum.cli.errors import UsageError
 from kvorum.cli.main import run
@@ -23,7 +24,9 @@ DEFAULT = Connection(
 def read(monkeypatch):
     def call(arguments=("model",), *, has_endpoint_flag=False, **given):
         monkeypatch.setattr(vllm_setup, "find_spec", lambda name: name)
-        monkeypatch.setattr(vllm_setup, "describe", lambda *_: Description("1.0.0", "cpu", given))
+        monkeypatch.setattr(
+            vllm_setup, "describe", lambda *_: Description("1.0.0", "cuda", given, 8)
+        )
         return vllm_setup.Setup.read(arguments, (), DEFAULT, has_endpoint_flag=has_endpoint_flag)
 
     return call
@@ -64,9 +67,40 @@ def test_the_command_may_precede_its_arguments(read):
         read(("vllm", "serve"))
 
 
-def test_several_hosts_are_refused(read):
-    with pytest.raises(UsageError, match="--nnodes"):
-        read(nnodes=2)
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"headless": True}, "rank 0 cannot have --headless"),
+        ({"nnodes": 2, "node_rank": 1}, "rank 1 needs --headless"),
+        ({"nnodes": 2, "node_rank": 2, "headless": True}, "--node-rank is 2"),
+        ({"nnodes": 2, "data_parallel_size": 2}, "--data-parallel-size"),
+        ({"data_parallel_rank": 0}, "--data-parallel-rank"),
+        ({"data_parallel_address": "127.0.0.1"}, "--data-parallel-address"),
+        ({"distributed_executor_backend": "ray", "tensor_parallel_size": 16}, "Ray"),
+        ({"data_parallel_backend": "ray", "data_parallel_size": 16}, "Ray"),
+    ],
+)
+def test_unsupported_placements_are_refused_with_a_hint(read, given, message):
+    with pytest.raises(UsageError, match=message) as caught:
+        read(**given)
+    assert "--nnodes" in caught.value.hint
+
+
+def test_ray_on_one_host_is_accepted(read):
+    assert read(distributed_executor_backend="ray", tensor_parallel_size=8).hosts == 1
+
+
+def test_only_prefill_context_parallelism_adds_ranks(read):
+    sizes = {"prefill_context_parallel_size": 3, "decode_context_parallel_size": 2}
+    assert read(tensor_parallel_size=2, **sizes).ranks == 6
+
+
+@pytest.mark.parametrize(("hosts", "expected"), [(1, ("lo", "127.0.0.1")), (2, ("ib0", None))])
+def test_only_ranks_of_one_host_are_kept_on_loopback(read, monkeypatch, hosts, expected):
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "ib0")
+    monkeypatch.delenv("VLLM_HOST_IP", raising=False)
+    variables = Ranks(read(nnodes=hosts), {"namespace": "n"}, is_writer=True).environment
+    assert (variables["NCCL_SOCKET_IFNAME"], variables.get("VLLM_HOST_IP")) == expected
 
 
 def test_a_missing_separator_is_explained(capsys):
