@@ -5,7 +5,7 @@ import functools
 from pathlib import Path
 from typing import NamedTuple
 
-from vllm.config import VllmConfig
+import vllm
 
 from kvorum.cli import LocalCluster
 from tests.engines.vllm.models import tokens
@@ -225,10 +225,16 @@ def _cases(prefix, check, **deployments):
     return {f"{prefix}_{name}": (check, deployment) for name, deployment in deployments.items()}
 
 
-def _draft_case(deployment, cached, cached_before_0_33=None):
-    """`cached` has the hits of an equal and of a diverging prompt."""
-    if "num_hash_lookahead_tokens" not in dir(VllmConfig):
-        cached = cached_before_0_33 or cached
+def _draft_case(deployment, cached, *, until_0_34=None, until_0_32=None):
+    """`cached` has the hits of an equal and of a diverging prompt.
+
+    Since 0.35 a row's name covers the next token. Earlier releases leave out the last row instead.
+    """
+    release = vllm.__version_tuple__[:2]
+    if until_0_32 and release <= (0, 32):
+        cached = until_0_32
+    elif until_0_34 and release <= (0, 34):
+        cached = until_0_34
     return functools.partial(restores_with_draft, cached), deployment._replace(has_mtp=True)
 
 
@@ -297,10 +303,15 @@ CASES = {
     "mtp_sparse_dcp": _draft_case(_DIRECT, (896, 896)),
     "mtp_stages": _draft_case(_SPARSE_STAGES, (960, 960)),
     "mtp_stages_tier": _draft_case(
-        _SPARSE_STAGES._replace(route="tier"), (1024, 896), (1024, 1024)
+        _SPARSE_STAGES._replace(route="tier"),
+        (1024, 896),
+        until_0_34=(896, 896),
+        until_0_32=(1024, 1024),
     ),
-    "mtp_compressed": _draft_case(_COMPRESSED, (1024, 0), (768, 768)),
-    "mtp_state_dcp": _draft_case(_DIRECT._replace(model="latent_state"), (1024, 0), (896, 896)),
+    "mtp_compressed": _draft_case(_COMPRESSED, (1024, 0), until_0_34=(768, 768)),
+    "mtp_state_dcp": _draft_case(
+        _DIRECT._replace(model="latent_state"), (1024, 0), until_0_34=(896, 896)
+    ),
     **_cases(
         "splits",
         separates_token_splits,

@@ -6,6 +6,7 @@ import itertools
 import time
 from concurrent import futures
 from typing import NamedTuple
+from unittest import mock
 
 from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
@@ -27,7 +28,7 @@ from tests.engines.vllm.parallel.worker import Worker
 _SAMPLED = 9
 """Every generated token, so every draft is accepted."""
 _RUN_S_MAX = 90
-_IDLE_S = 0.01
+_IDLE_S = 0.02
 
 
 class Served(NamedTuple):
@@ -120,7 +121,10 @@ class Engine:
             taken.extend(pool.get_new_blocks(pool.get_num_free_blocks()))
             return len(taken) == pool.num_gpu_blocks - 1  # without the null page
 
-        self._step_until(has_taken_all)
+        # Its next lookup waits until then, and so follows the saves that hold its pages.
+        connector = self._scheduler.connector
+        with mock.patch.object(connector, "get_num_new_matched_tokens", return_value=(None, False)):
+            self._step_until(has_taken_all)
         assert request.num_preemptions, "the request was not preempted"
         self.on_all_ranks(Worker.erase, [page.block_id for page in taken])
         pool.free_blocks(taken)
@@ -202,7 +206,7 @@ class Engine:
             self._starts.setdefault((name, request.num_preemptions), end - count)
             tokens = prompt + [_SAMPLED] * (end + 1 - len(prompt))
             tables = self._scheduler.kv_cache_manager.get_block_ids(name)
-            chunks.append(Chunk(tokens, end - count, end, tables))
+            chunks.append(Chunk(tokens, end - count, end, tables, _checkpoints(step, name)))
             drafts = len(step.scheduled_spec_decode_tokens.get(name, ()))
             sampled[name] = [] if request.is_prefill_chunk else [_SAMPLED] * (1 + drafts)
         if not chunks:
@@ -213,3 +217,10 @@ class Engine:
             mover.drain()  # the scheduler's own loads end before the workers get this step
         outputs = self.on_all_ranks(Worker.execute, step, chunks, sampled)
         return self._aggregator.aggregate(outputs, output_rank=len(outputs) - 1)
+
+
+def _checkpoints(step, request_id):
+    if not hasattr(step, "mamba_prefill_checkpoints"):
+        return None
+    by_group = step.mamba_prefill_checkpoints or {}
+    return {group: by_request.get(request_id) for group, by_request in by_group.items()}

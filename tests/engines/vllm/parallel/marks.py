@@ -19,12 +19,28 @@ _SWAPPED_TOKENS = 256
 
 
 class Chunk(NamedTuple):
-    """The positions of one request in a step. `tokens` are all up to `end`, and the next one."""
+    """The positions of one request in a step.
+
+    Attributes:
+        tokens: all up to `end`, and the next one.
+        tables: the request's pages in each group.
+        checkpoints: by group, the result of `checkpoint`. None before 0.36.
+    """
 
     tokens: list[int]
     begin: int
     end: int
     tables: tuple[list[int], ...]
+    checkpoints: dict[int, tuple[int, int] | None] | None
+
+    def checkpoint(self, group, page_tokens):
+        """Return after how many of the step's tokens to keep a state, and its page; or None."""
+        if self.checkpoints is not None:
+            return self.checkpoints.get(group)
+        whole_pages = (self.end - 1) // page_tokens
+        count = whole_pages * page_tokens - self.begin
+        # This is the null page, unless the scheduler wants the state.
+        return (count, self.tables[group][whole_pages - 1]) if count > 0 else None
 
 
 class MarkingModel(torch.nn.Module):
@@ -56,10 +72,10 @@ class MarkingModel(torch.nn.Module):
         if self.swaps_blocks:
             both = prefixes[: 2 * _SWAPPED_TOKENS]
             both[:] = np.roll(both, _SWAPPED_TOKENS)
-        for group, table in zip(self._groups, chunk.tables, strict=True):
+        for index, group in enumerate(self._groups):
             for name in self._layers.keys() & group.layer_names:
                 run = self._recur if self._layers[name].kind == "state" else self._attend
-                run(name, group_spec(group), table, chunk, prefixes)
+                run(name, group_spec(group), index, chunk, prefixes)
 
     def erase(self, page_ids):
         for pages in self._pages.values():
@@ -69,9 +85,9 @@ class MarkingModel(torch.nn.Module):
         for pages in self._pages.values():
             pages[target] = pages[source]
 
-    def _attend(self, name, spec, table, chunk, prefixes):
+    def _attend(self, name, spec, group, chunk, prefixes):
         layer, pages = self._layers[name], self._pages[name]
-        slots = map_slots(chunk.end, table, spec, self._parallel, self.place.dcp)
+        slots = map_slots(chunk.end, chunk.tables[group], spec, self._parallel, self.place.dcp)
         first = max(0, chunk.begin - layer.window + 1) if layer.window else 0
         positions = np.arange(first, chunk.end)
         ends_an_entry = (positions + 1) % layer.entry_tokens == 0
@@ -85,20 +101,17 @@ class MarkingModel(torch.nn.Module):
         if _NULL_PAGE in page_ids or not np.array_equal(pages[page_ids, entries], marks):
             self.wrong_layers.add(name)
 
-    def _recur(self, name, spec, table, chunk, prefixes):
+    def _recur(self, name, spec, group, chunk, prefixes):
         """The state after a step is in the page of its last token."""
         pages, previous, last = self._pages[name], chunk.begin - 1, chunk.end - 1
+        table, checkpoint = chunk.tables[group], chunk.checkpoint(group, spec.block_size)
         before, after = self._marks(name, self.place.tp, prefixes[[previous, last]])
         if chunk.begin and (pages[table[previous // spec.block_size]] != before).any():
             self.wrong_layers.add(name)
         pages[table[last // spec.block_size]] = after
-        whole_pages = last // spec.block_size
-        boundary = whole_pages * spec.block_size
-        if self._layers[name].has_checkpoint and boundary > chunk.begin:
-            # This is the null page, unless the scheduler wants the checkpoint.
-            pages[table[whole_pages - 1]] = self._marks(
-                name, self.place.tp, prefixes[[boundary - 1]]
-            )
+        if checkpoint and self._layers[name].has_checkpoint:
+            count, page_id = checkpoint
+            pages[page_id] = self._marks(name, self.place.tp, prefixes[[previous + count]])
 
     def _marks(self, name, shard, prefixes):
         """Return the bytes of an entry for each prefix."""
