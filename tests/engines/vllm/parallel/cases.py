@@ -5,13 +5,14 @@ import functools
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
 import vllm
 
 from kvorum.cli import LocalCluster
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.parallel.deployments import PAGE_TOKENS, Deployment
 from tests.engines.vllm.parallel.engine import Engine, Served
-from tests.engines.vllm.parallel.processes import Forked
+from tests.engines.vllm.parallel.processes import Forked, RemoteError
 from tests.engines.vllm.parallel.worker import Worker
 
 HOSTS = ("host-0", "host-1")
@@ -104,6 +105,15 @@ def restores(rig, deployment):
         expect(reader(Engine.serve, FIRST), correct(STORED))
         swapped = reader(Engine.serve, SECOND)
     expect((swapped.cached, list(swapped.wrong)), ([STORED], swapped_ranks))
+
+
+def restores_state_of_last_stage(rig, deployment):
+    """The scheduler of 0.35 overlooks that state, so the connector refuses the engine."""
+    if vllm.__version_tuple__[:2] != (0, 35):
+        restores(rig, deployment)
+        return
+    with pytest.raises(RemoteError, match="first pipeline stage"):
+        rig.store(deployment)
 
 
 def restores_within_a_page(rig, deployment):
@@ -288,9 +298,13 @@ CASES = {
         window=_STAGES._replace(tp=2),
         state=Deployment("state", tp=2, pp=2, hosts=2),
         window_first=Deployment("window_first", tp=2, pp=2, hosts=2),
+        compressed=_COMPRESSED._replace(pp=2),
+    ),
+    **_cases(
+        "stages",
+        restores_state_of_last_stage,
         state_last=Deployment("state_last", pp=2, hosts=2),
         state_last_one_host=Deployment("state_last", pp=2),
-        compressed=_COMPRESSED._replace(pp=2),
     ),
     **_cases(
         "ray",

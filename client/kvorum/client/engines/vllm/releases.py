@@ -235,6 +235,15 @@ def offloads_pipeline_stages() -> bool:
     return not _missing("v1.kv_cache_interface:KVCacheConfig", "max_stage_bytes_per_block")
 
 
+def overlooks_state(vllm_config: Any, scheduler_caches: Any) -> bool:
+    """Return whether the scheduler would not end steps where recurrent state is cached.
+
+    That of 0.35 looks for such layers in the first pipeline stage only.
+    """
+    has_state = any("Mamba" in group.kinds for group in groups_of(vllm_config, scheduler_caches))
+    return has_state and not getattr(scheduler_caches, "has_mamba_layers", True)
+
+
 def tier_request_context(policy: Any) -> Any:
     """Return the result of a tier's `on_new_request`."""
     base = importlib.import_module("vllm.v1.kv_offload.tiering.base")

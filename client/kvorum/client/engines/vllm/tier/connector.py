@@ -68,6 +68,13 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
     """The connector of the tier route."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        is_scheduler = role is KVConnectorRole.SCHEDULER
+        if is_scheduler and releases.overlooks_state(vllm_config, kv_cache_config):
+            raise InvalidArgumentError(
+                "this vLLM cannot cache recurrent state if the first pipeline stage has none",
+                field="pipeline_parallel_size",
+                hint="use fewer stages, or vLLM 0.36",
+            )
         self._options = routes.Options.of(vllm_config)
         self._share: Share | None = None
         self._share_worker: ShareWorker | None = None
