@@ -30,7 +30,7 @@ def totals(ports, name):
     ("kind", "flag"),
     [
         ("gemma3_text", "--tensor-parallel-size=2"),
-        ("granitemoehybrid", "--pipeline-parallel-size=2"),
+        ("nemotron_h", "--pipeline-parallel-size=2"),
         ("llama", "--tensor-parallel-size=2"),
     ],
 )
