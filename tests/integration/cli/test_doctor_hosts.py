@@ -3,10 +3,12 @@
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 
-from kvorum.cli.doctor import peers, vllm_hosts
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.cli.doctor import peers, vllm_check, vllm_hosts
 from kvorum.cli.doctor.peers import Follower, Leader
 from kvorum.cli.doctor.vllm_setup import Installation, Setup
 from kvorum.cli.engine.process import EngineError
@@ -111,3 +113,14 @@ def test_a_missing_doctor_is_named(connection, monkeypatch, rank):
 def test_both_doctors_report_a_failure_of_the_second_host(connection, threads, fault, detail):
     second = threads.submit(failures, connection, 1, **fault)
     assert failures(connection, 0) == second.result() == [f"node rank 1: {detail}"]
+
+
+def test_the_prompts_are_sized_for_the_nodes_that_store_them(connection):
+    with LocalCluster(LocalSettings(zones=1, hosts=1, memory_bytes=256 << 20)) as cluster:
+        own, rooms = replace(connection, endpoints=cluster.endpoints), {}
+        for locality in ("auto", "spread"):
+            with own.files(locality, create=True, policy=NamespacePolicy(locality=locality)) as one:
+                one.connect()
+            rooms[locality] = vllm_check.room(own, locality)
+    assert rooms["auto"] == (256 << 20, "host node")
+    assert rooms["spread"][1] == "zone"

@@ -28,7 +28,7 @@ from kvorum.cli.doctor.vllm_engine import CallHosts, Engine
 from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.engine.process import EngineError
 from kvorum.cli.engine.server import Completion
-from kvorum.cli.options import run_admin
+from kvorum.cli.options import Connection, run_admin
 from kvorum.cli.output import format_size
 from kvorum.cli.plan.flags import flag_of, spelled
 from kvorum.client.engines.connector.audit import AuditMode
@@ -48,7 +48,7 @@ _TAIL_TOKENS: Final = 8
 _TOKEN_IDS: Final = range(32, 256)
 """Ordinary tokens in any vocabulary."""
 _ARENA_SHARE: Final = 0.25
-"""Of a zone's arenas, for the longest prompt, and again for all the others."""
+"""Of the `room`, for the longest prompt, and again for all the others."""
 _NOISE_FACTOR: Final = 3.0
 _SHARE_SAME_KERNELS: Final = 0.02
 _SHARE_OTHER_KERNELS: Final = 0.15
@@ -180,6 +180,21 @@ def temporary_options(
         findings.append(_delete(setup, namespace, progress))
 
 
+def room(connection: Connection, namespace: str) -> tuple[int, str]:
+    """Return the arena bytes that an engine's stores can use at least, and whose they are."""
+    policy = run_admin(connection, lambda admin: admin.namespace(namespace)).policy
+    if policy.locality == "host":
+        hosts = run_admin(connection, lambda admin: admin.hosts())
+        if arenas := [host.counters.get("arena_bytes", 0) for host in hosts if not host.problem]:
+            return min(arenas), "host node"
+    zones: dict[str, int] = {}
+    with connection.observer() as observer:
+        for node in observer.status():
+            if node.error is None:
+                zones[node.info.zone] = zones.get(node.info.zone, 0) + node.arena_bytes
+    return min(zones.values(), default=0), "zone"
+
+
 def _delete(setup: Setup, namespace: str, progress: Callable[[str], None]) -> Finding:
     try:
         run_admin(setup.connection, lambda admin: admin.delete(namespace))
@@ -269,7 +284,8 @@ class _Check:
         sample = store(1 << 30, sample_blocks)
         self._audited = sample.tokens
         block_bytes = max(engine.saves().size_bytes - warm.size_bytes, 1) / sample_blocks
-        room_blocks = int(_ARENA_SHARE * self._zone_bytes() / block_bytes)
+        room_bytes, place = room(self._setup.connection, str(self._options["namespace"]))
+        room_blocks = int(_ARENA_SHARE * room_bytes / block_bytes)
         count = _SINGLE_PROMPTS + _BURST_PROMPTS
         # Twice the minimum, because a hit loads only the last window or state.
         rate_blocks = math.ceil(2 * _RATE_BYTES_MIN / block_bytes)
@@ -286,7 +302,7 @@ class _Check:
             detail = f"the cluster limits the check to {count} prompts, and the longest to "
             detail += f"{longest * block_tokens} of {engine.max_model_len} tokens"
             needed = format_size(max(blocks_max, count) * block_bytes / _ARENA_SHARE)
-            self._add(Finding("room", "warn", detail, f"use arenas of {needed} in each zone"))
+            self._add(Finding("room", "warn", detail, f"use arenas of {needed} for each {place}"))
         self._progress(f"storing {count + 2} prompts, with a warm-up and a longest one")
         before = engine.saves()
         self._stored += [store(1 + at, blocks) for at in range(count)]
@@ -306,15 +322,6 @@ class _Check:
                 remedy="see `kvorum status`, and the tenant's quota",
             )
         )
-
-    def _zone_bytes(self) -> int:
-        """Return the arenas of the smallest zone."""
-        zones: dict[str, int] = {}
-        with self._setup.connection.observer() as observer:
-            for node in observer.status():
-                if node.error is None:
-                    zones[node.info.zone] = zones.get(node.info.zone, 0) + node.arena_bytes
-        return min(zones.values(), default=0)
 
     def _load(self, engine: Engine) -> list[Completion]:
         """Check the hits' lengths, and return a completion of each prompt that ran alone."""

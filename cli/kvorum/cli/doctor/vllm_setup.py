@@ -199,7 +199,7 @@ def _check_placement(setup: Setup) -> None:
                 field=_flag(name),
                 hint=f"leave out {_flag(name)}, and {_HOSTS_HINT}",
             )
-    refused = [name for name in _REMOTE_ENGINES if name in given]
+    refused: list[str] = [name for name in _REMOTE_ENGINES if name in given]
     if setup.hosts > 1 and setup.count("data") > 1:
         refused.append("data_parallel_size")
     if refused:
