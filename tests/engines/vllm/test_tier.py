@@ -308,13 +308,14 @@ def test_sliding_windows_take_the_direct_route_without_room_for_a_host_cache(
         engine.assert_restores(tokens(700, "no room"), 640)
 
 
+@pytest.mark.parametrize("config", [{"compress_ratios": [4]}, {"sconv_kernel_size": 4}])
 def test_a_model_whose_windows_cannot_be_widened_is_refused_with_the_cause(
-    cluster, tmp_path, monkeypatch
+    cluster, tmp_path, monkeypatch, config
 ):
     monkeypatch.setattr(routes, "_SHARED_MEMORY_BYTES_MIN", 1 << 62)
     model = save_family(tmp_path, "gemma3_text", seed=6)
     with (
         pytest.raises(InvalidArgumentError, match=f"{routes.SHARED_MEMORY} has"),
-        start(model, cluster, hf_overrides={"compress_ratios": [4]}),
+        start(model, cluster, hf_overrides=config),
     ):
         pass

@@ -159,6 +159,8 @@ def _may_widen_windows(vllm_config: Any) -> bool:
     # DeepSeek V4's compressor states are windows of a few tokens, and far larger than its KV.
     if getattr(config, "compress_ratios", None) or getattr(config, "compress_rates", None):
         return False
+    if getattr(config, "sconv_kernel_size", None):  # vLLM cannot widen Inkling's convolutions
+        return False
     return bool(
         model.get_sliding_window()
         or getattr(config, "attention_chunk_size", None)
