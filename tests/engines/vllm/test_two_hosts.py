@@ -27,19 +27,20 @@ def totals(ports, name):
 
 
 @pytest.mark.parametrize(
-    ("kind", "flag"),
+    ("kind", "flags"),
     [
-        ("gemma3_text", "--tensor-parallel-size=2"),
-        ("nemotron_h", "--pipeline-parallel-size=2"),
-        ("llama", "--tensor-parallel-size=2"),
+        ("gemma3_text", ["--tensor-parallel-size=2"]),
+        # On the CPU, later stages work only after the warm-up that eager mode leaves out.
+        ("nemotron_h", ["--pipeline-parallel-size=2", "--no-enforce-eager"]),
+        ("llama", ["--tensor-parallel-size=2"]),
     ],
 )
-def test_an_engine_on_other_hosts_restores_a_prompt(cluster, tmp_path, kind, flag):
+def test_an_engine_on_other_hosts_restores_a_prompt(cluster, tmp_path, kind, flags):
     model, route, ports = save_family(tmp_path, kind), FAMILIES[kind].route, free_ports(3)
     config = kvorum_config(endpoints=cluster.endpoints[0], metrics_port=ports[0])
     kept, lost = tokens(LENGTH, "kept"), tokens(LENGTH, "lost")
 
-    with spanning_server(model, kind, config, [flag], ["host-0", "host-1"]) as writer:
+    with spanning_server(model, kind, config, flags, ["host-0", "host-1"]) as writer:
         cold = [writer.generate(kept), writer.generate(lost)]
         writer.post("/reset_prefix_cache?reset_external=true", {}, str)  # waits for the saves
         scheduler_bytes, *rank_bytes = totals(ports, "stored_bytes")
@@ -47,7 +48,7 @@ def test_an_engine_on_other_hosts_restores_a_prompt(cluster, tmp_path, kind, fla
     assert scheduler_bytes == 0
     assert rank_bytes[0] == rank_bytes[1] > 0
 
-    with spanning_server(model, kind, config, [flag], ["host-2", "host-3"]) as reader:
+    with spanning_server(model, kind, config, flags, ["host-2", "host-3"]) as reader:
         reader.generate(tokens(LENGTH, "opens the connections"))
         warm = reader.generate(kept)
         eventually(lambda: totals(ports, "cached_tokens")[0] == 640, "the hit is counted")
