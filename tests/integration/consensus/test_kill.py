@@ -67,6 +67,9 @@ class Member:
             holds=lambda lost: not lost,
         )
 
+    def wait_for_acknowledged(self, count: int) -> None:
+        eventually(lambda: len(self.acknowledged) >= count, "writes are acknowledged", poll_s=0.001)
+
     def wait_done(self) -> None:
         assert "done" in self._replies.get(timeout=30)
 
@@ -138,7 +141,7 @@ def test_no_acknowledged_command_is_lost_to_a_kill(group: Group, victims: str) -
     for cycle in range(4):
         leader = group.leader()
         group.members[leader].send(op="write", prefix=f"c{cycle}", count=400)
-        time.sleep(0.02 + cycle * 0.03)
+        group.members[leader].wait_for_acknowledged(30 + cycle * 60)
         killed = (leader,) if victims == "leader" else NAMES
         group.kill(*killed)
         group.start(*killed)
