@@ -232,7 +232,12 @@ def test_full_arenas_exchange_prompts_from_their_disks(fleet):
             store(writer, prompt)
             fleet.wait_for_disk(0)
         wait_found(reader, prompts[-1])
-        assert [is_restored(reader, prompt) for prompt in prompts] == [True] * 6
+        for prompt in prompts:
+            hit = reader.lookup(prompt.tokens, budget_s=TIMEOUT_S)
+            assert hit.reason is None, len(hit.blocks)
+            fetched = reader.fetch(hit, deadline_s=TIMEOUT_S)
+            assert fetched.reason is None, (fetched.tokens, reader.stats.errors)
+            assert same_kv(fetched, prompt)
     assert fleet.counter(0, "cold_read_bytes")
 
 
