@@ -284,6 +284,7 @@ class Client:
         self._check_usable()
         blocks = self._stores.store(call)
         if blocks is None:
+            call.gather()
             return self.run(self.core.finish_store(call))
         return self.core.operations.record_store(call, blocks)
 

@@ -1,8 +1,9 @@
-"""Maps a memory file so that its huge pages are also huge in this process."""
+"""Gives a memory file huge pages, and maps it so that they are also huge in this process."""
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import mmap
 import os
 import weakref
@@ -11,6 +12,7 @@ from typing import Final
 HUGE_PAGE_BYTES: Final = 2 << 20
 _PROT_NONE: Final = 0
 _MAP_FIXED: Final = 0x10
+_MADV_COLLAPSE: Final = 25
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _LIBC.mmap.restype = ctypes.c_ssize_t
 
@@ -36,6 +38,27 @@ def map_aligned(file: int, size: int, *, writable: bool) -> memoryview:
     _map(address, size, protection, mmap.MAP_SHARED | _MAP_FIXED, file)
     view = memoryview(memory).cast("B")
     return view if writable else view.toreadonly()
+
+
+def advise(pages: memoryview, advice: int) -> bool:
+    """Return whether `madvise` succeeded. Unlike `mmap.madvise`, ctypes releases the GIL."""
+    return not _LIBC.madvise(ctypes.c_void_p(_address(pages)), ctypes.c_size_t(len(pages)), advice)
+
+
+def collapse(pages: memoryview) -> bool:
+    """Back aligned memory with huge pages, keeping its contents; return False if there are none.
+
+    From Linux 6.1 on this needs no privilege, and works even if `shmem_enabled` is `never`.
+    """
+    whole = pages[: len(pages) - len(pages) % HUGE_PAGE_BYTES]
+    whole[::HUGE_PAGE_BYTES].tobytes()  # the kernel skips a range without any page
+    if not whole or advise(whole, _MADV_COLLAPSE):
+        return True
+    return ctypes.get_errno() == errno.EAGAIN  # a page is busy, often with the other process's call
+
+
+def _address(pages: memoryview) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(pages))
 
 
 def _map(address: int, size: int, protection: int, flags: int, file: int) -> int:

@@ -6,6 +6,7 @@ A missing wait therefore gives wrong bytes every time.
 
 import contextlib
 import functools
+import threading
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
@@ -17,12 +18,15 @@ class Gpu(TorchDispatchMode):
     Attributes:
         waits: "sleep" or "spin" for each wait of a thread.
         skipped_wait: the position in `waits` of one that returns at once.
+        runtime: its registrations of host memory.
     """
 
     def __init__(self, monkeypatch, skipped_wait=None):
         super().__init__()
         self.waits, self.skipped_wait = [], skipped_wait
         self.current = self._default = self.new_stream()
+        self.runtime = Runtime()
+        monkeypatch.setattr(torch.cuda, "cudart", lambda: self.runtime)
         monkeypatch.setattr(torch.cuda, "Event", Event)
         monkeypatch.setattr(torch.cuda, "stream", self._use)
         monkeypatch.setattr(torch.cuda, "current_stream", lambda _device: self.current)
@@ -48,6 +52,31 @@ class Gpu(TorchDispatchMode):
             yield
         finally:
             self.current = previous
+
+
+class Runtime:
+    """`torch.cuda.cudart()`.
+
+    Attributes:
+        pinned: the size of each registered range, by its address.
+        error: what a registration returns.
+        failed_threads: those whose next kernel would raise that error.
+    """
+
+    def __init__(self):
+        self.pinned, self.error, self.failed_threads = {}, 0, []
+
+    def cudaHostRegister(self, address, size, _flags):  # noqa: N802  # CUDA's name
+        assert address not in self.pinned
+        if self.error:
+            self.failed_threads.append(threading.current_thread())
+        else:
+            self.pinned[address] = size
+        return self.error
+
+    def cudaHostUnregister(self, address):  # noqa: N802  # CUDA's name
+        del self.pinned[address]
+        return 0
 
 
 class Stream:

@@ -69,6 +69,7 @@ def test_wrong_hits_stop_an_engine_with_default_options(cluster, tmp_path, caplo
     options = {"weights_revision": f"audit of {fault}"}
     with pytest.MonkeyPatch.context() as patch:
         if fault == "layout":
+            # Reading the blocks gathers them, and the store then sends that memory.
             intercept(patch, "store", lambda _, blocks, **__: [*map(transpose, blocks)], Client)
             intercept(
                 patch, "put", lambda rows, *_: [transpose(x.runs[0]) for x in rows], KeyedStore

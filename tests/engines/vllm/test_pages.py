@@ -5,6 +5,7 @@ import gc
 import itertools
 import mmap
 import os
+import tempfile
 import weakref
 
 import numpy as np
@@ -20,8 +21,10 @@ from vllm.v1.kv_cache_interface import (
 )
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
+from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.vllm import shared_windows
 from kvorum.client.engines.vllm.pages import PagedKv, StagingBuffer
+from kvorum.client.engines.vllm.pinning import PinnedAreas
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from tests.engines.vllm import deferred_cuda
 
@@ -95,9 +98,16 @@ def buffer_of(layers, *, on_device):
     return StagingBuffer(kv, 4, 3)
 
 
+def new_stage(size):
+    with tempfile.TemporaryFile() as file:
+        file.truncate(size)
+        return StagingArea(file.fileno(), size)
+
+
 @pytest.mark.parametrize("on_device", [False, True])
 @pytest.mark.parametrize("model", MODELS)
-def test_every_layout_is_stored_as_layers_of_pages_and_restored(model, on_device):
+def test_every_layout_is_stored_as_layers_of_pages_and_restored(monkeypatch, model, on_device):
+    monkeypatch.setattr(PinnedAreas, "pin", lambda *_: True)
     torch.manual_seed(0)
     saved, checked = [7, 2, 11, 5, 1, 15, 3, 9, 8], 0
     for layout, kernel_tokens in itertools.product(KVCacheLayout, (32, 16)):
@@ -109,6 +119,9 @@ def test_every_layout_is_stored_as_layers_of_pages_and_restored(model, on_device
         saver.gather(saved, None)
         stored = b"".join(by_page(layer)[saved[3:6]].numpy().tobytes() for layer in source)
         assert bytes(saver.blocks[1]) == stored
+        stage, gap = new_stage(3 * len(stored)), bytes(len(stored))
+        saver.gather_to_stage(saved[3:6], stage, len(stored), None)
+        assert stage.array.tobytes() == gap + stored + gap
         for skipped, count in ((0, 9), (1, 7), (1, 1), (0, 2), (2, 4)):
             target, pages = (
                 random_layers(MODELS[model], layout, kernel_tokens),
@@ -184,18 +197,24 @@ def test_the_memory_of_layers_lives_as_long_as_their_stack():
     assert all(reference() is not None for reference in references)
 
 
-def copy_between_forward_passes(monkeypatch, **options):
+def copy_between_forward_passes(monkeypatch, target="buffer", **options):
     """Save and load pages that a busy stream still writes; return the GPU and if they are right."""
     layers = extensible_layers([(MODELS["bfloat16"][0], LAYERS)])
     computed = [torch.rand_like(layer[1:7]) for layer in layers]
     gpu, kv = deferred_cuda.Gpu(monkeypatch, **options), PagedKv(layers, PAGES)
     kv.uses_device_buffer, kv._stream = True, gpu.new_stream()
     saver, loader = StagingBuffer(kv, 2, 3), StagingBuffer(kv, 2, 3)
+    stage = new_stage(len(loader.memory))
+    gpu.runtime.error = 2 if target == "unpinned stage" else 0
+    gpu.saver = saver
     with gpu:
         for layer, values in zip(layers, computed, strict=True):
             layer[1:7].copy_(values)
-        saver.gather(range(1, 7), kv.record_event())
-        loader.memory[:] = saver.memory
+        if target == "buffer":
+            loader.memory[:] = b"".join(saver.gather(range(1, 7), kv.record_event()))
+        else:
+            saver.gather_to_stage(range(1, 7), stage, 0, kv.record_event())
+            loader.memory[:] = stage.array.data
         for layer in layers:
             layer[8:14].zero_()  # the last step of the request that had these pages
         loader.scatter(range(8, 14), 0, kv.record_event())
@@ -203,18 +222,49 @@ def copy_between_forward_passes(monkeypatch, **options):
     return gpu, all(map(torch.equal, (layer[8:14] for layer in layers), computed))
 
 
+TARGETS = ("buffer", "stage", "unpinned stage")
+
+
+@pytest.mark.parametrize("target", TARGETS)
 @pytest.mark.parametrize("hip", [None, "7.0"])
-def test_copies_are_ordered_with_forward_passes_and_no_thread_spins(monkeypatch, hip):
+def test_copies_are_ordered_with_forward_passes_and_no_thread_spins(monkeypatch, hip, target):
     monkeypatch.setattr(torch.version, "hip", hip)
-    gpu, is_right = copy_between_forward_passes(monkeypatch)
+    gpu, is_right = copy_between_forward_passes(monkeypatch, target)
     assert is_right
     assert gpu.waits == ["sleep"] * 4
+    assert len(gpu.runtime.pinned) == (target == "stage")
+    assert ("_host" in vars(gpu.saver)) == (target != "stage")
 
 
+@pytest.mark.parametrize("target", TARGETS)
 @pytest.mark.parametrize("skipped_wait", range(4))
-def test_deferred_streams_expose_each_missing_wait(monkeypatch, skipped_wait):
-    _, is_right = copy_between_forward_passes(monkeypatch, skipped_wait=skipped_wait)
+def test_deferred_streams_expose_each_missing_wait(monkeypatch, skipped_wait, target):
+    _, is_right = copy_between_forward_passes(monkeypatch, target, skipped_wait=skipped_wait)
     assert not is_right
+
+
+def test_an_area_is_pinned_once_and_stays_mapped_until_it_is_unpinned(monkeypatch):
+    runtime, areas = deferred_cuda.Gpu(monkeypatch).runtime, PinnedAreas(torch.device("cpu"))
+    first, second = new_stage(4_096), new_stage(8_192)
+    assert areas.pin(first)
+    assert areas.pin(first)
+    memory = weakref.ref(first.array)
+    del first
+    assert memory() is not None
+    assert areas.pin(second)
+    assert memory() is None
+    assert runtime.pinned == {second.array.ctypes.data: 8_192}
+    areas.close()
+    assert not runtime.pinned
+
+
+def test_a_failed_registration_is_not_repeated_and_leaves_no_error_behind(monkeypatch):
+    runtime, areas = deferred_cuda.Gpu(monkeypatch).runtime, PinnedAreas(torch.device("cpu"))
+    runtime.error, stage = 2, new_stage(4_096)
+    assert not areas.pin(stage)
+    assert not areas.pin(stage)
+    areas.close()
+    assert [thread.is_alive() for thread in runtime.failed_threads] == [False]
 
 
 @pytest.mark.parametrize(("free_bytes_min", "fetches"), [(0, 1), (1 << 62, 3)])

@@ -7,6 +7,7 @@ import pytest
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 from kvorum.client.engines.vllm import planner, scheduler
+from kvorum.client.engines.vllm.pages import StagingBuffer
 from tests.engines.vllm.engine import (
     FixedFetchTime,
     intercept,
@@ -48,6 +49,14 @@ def test_a_prompt_is_restored_in_whole_blocks(engine, length, cached):
     before = metric("kvorum_client_cached_tokens_total")
     engine.assert_restores(tokens(length, f"whole {length}"), cached)
     assert metric("kvorum_client_cached_tokens_total") - before == cached
+
+
+def test_a_save_copies_its_pages_only_to_the_staging_area(engine, monkeypatch):
+    staged, buffered = [], []
+    intercept(monkeypatch, "gather_to_stage", lambda pages, *_: staged.extend(pages), StagingBuffer)
+    intercept(monkeypatch, "gather", lambda pages, *_: buffered.extend(pages), StagingBuffer)
+    engine.assert_restores(tokens(700, "staged"), 640)
+    assert (len(staged), buffered) == (640 // 32, [])
 
 
 def test_loaded_tokens_are_priced_by_their_position_in_the_request(engine):

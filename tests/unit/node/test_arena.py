@@ -91,7 +91,7 @@ def test_prefault_uses_huge_pages_in_both_processes_and_keeps_the_contents() -> 
         eventually(lambda arena=arena: not arena.is_prefaulting)
     huge_kib = [resident_kib(span, "ShmemPmdMapped") for span in arena_mappings() - before]
     assert bytes(second.view(3 * MIB, 4)) == b"abcd"
-    is_supported = arena_module._collapse(first._mapping)
+    is_supported = arena_module.collapse(first._mapping)
     first.close()
     second.close()
     if not is_supported:
@@ -101,7 +101,7 @@ def test_prefault_uses_huge_pages_in_both_processes_and_keeps_the_contents() -> 
 
 def test_prefault_stops_asking_for_huge_pages_that_it_does_not_get(monkeypatch) -> None:
     attempts = []
-    monkeypatch.setattr(arena_module, "_collapse", attempts.append)
+    monkeypatch.setattr(arena_module, "collapse", attempts.append)
     monkeypatch.setattr(arena_module, "_PREFAULT_STEP_BYTES", PAGE)
     monkeypatch.setattr(arena_module, "_PREFAULT_THREADS_MAX", 1)
     before = arena_mappings()

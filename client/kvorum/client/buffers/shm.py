@@ -7,7 +7,6 @@ afterwards, as with a seqlock.
 
 from __future__ import annotations
 
-import mmap
 import os
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -19,7 +18,7 @@ from kvorum.client.buffers.tensors import Array
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, InternalError
 from kvorum.system import memfd
-from kvorum.system.huge_pages import map_aligned
+from kvorum.system.huge_pages import collapse, map_aligned
 from kvorum.v1.bulk import (
     ARENA_HEAD_BYTES,
     AuthResult,
@@ -100,7 +99,14 @@ class StagingArea:
             raise InternalError(
                 f"staging area is smaller than the announced {size} bytes", field="stage"
             )
-        self.array: Array = np.frombuffer(mmap.mmap(descriptor, size), dtype=np.uint8)
+        self.array: Array = np.frombuffer(map_aligned(descriptor, size, writable=True), np.uint8)
+        self._has_huge_pages = False
+
+    def use_huge_pages(self) -> None:
+        """Allocate all of it in huge pages, if there are any. Both sides then copy faster."""
+        if not self._has_huge_pages:
+            self._has_huge_pages = True
+            collapse(self.array.data)
 
 
 class ShmLocations:

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeGuard
 
 import numpy as np
 
+from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.tensors import (
     STORAGE_DTYPE,
     Array,
@@ -64,6 +65,11 @@ class BufferSource:
         # Not methods, which would cost a Python call for each block.
         self.frame_sizes: Callable[[int], tuple[int, ...]] = shapes.__getitem__
         self.runs: Callable[[int], Sequence[memoryview]] = blocks.__getitem__
+
+    @classmethod
+    def of(cls, buffers: Sequence[memoryview]) -> BufferSource:
+        """Return opaque blocks, each of which is one buffer of bytes."""
+        return cls(list(zip(map(len, buffers))), list(zip(buffers)))
 
 
 @dataclass(frozen=True)
@@ -152,14 +158,15 @@ def open_source(kv: Kv, fingerprint: Fingerprint, blocks: int) -> Source:
             field="kv",
             limit="one buffer for each full block from first_block on",
         )
+    if isinstance(kv, DeferredBlocks) and not shaped and kv.block_bytes <= limits.PART_BYTES_MAX:
+        return kv
     buffers = _byte_views(kv)
     sizes = None
     if shaped:
         layout = BlockLayout.of(fingerprint)
         sizes = (layout.frame_bytes,) * layout.layers
     _check_sizes(buffers, sum(sizes) if sizes else None)
-    shapes = [sizes] * blocks if sizes else list(zip(map(len, buffers)))
-    return BufferSource(shapes, list(zip(buffers)))
+    return BufferSource([sizes] * blocks, list(zip(buffers))) if sizes else BufferSource.of(buffers)
 
 
 def _byte_views(kv: Sequence[Any]) -> tuple[memoryview, ...]:

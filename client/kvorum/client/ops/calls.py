@@ -15,8 +15,9 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.destinations import Destination, open_destination
-from kvorum.client.buffers.sources import Source, open_source
+from kvorum.client.buffers.sources import BufferSource, Source, open_source
 from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.history.operation import Operation
 from kvorum.client.metadata import Prompt
@@ -165,6 +166,11 @@ class StoreCall(_Call):
         if not self.results:
             return list(positions)
         return [at for at in positions if at not in self.results]
+
+    def gather(self) -> None:
+        """Copy deferred blocks now, so that no other thread or connection waits for their owner."""
+        if isinstance(self.source, DeferredBlocks):
+            self.source = BufferSource.of(self.source.gathered())
 
 
 class ViewCall(NamedTuple):

@@ -6,10 +6,12 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import accumulate
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.buffers.sources import Source, checksums, positions_of
 from kvorum.client.metadata import ClusterMetadata
@@ -101,16 +103,21 @@ class PutContext(NamedTuple):
         indices: Sequence[int],
         handle: int,
         sent: Callable[[int], None],
+        stage_bytes: int = 0,
     ) -> PutBatch:
-        """Return the blocks as a bulk batch."""
+        """Return the blocks as a bulk batch, for a connection with this much staging area."""
         meta, positions = self.meta, positions_of(indices, self.first_block)
-        frames, runs = list(map(source.frame_sizes, positions)), list(map(source.runs, positions))
+        frames = list(map(source.frame_sizes, positions))
+        if isinstance(source, DeferredBlocks) and source.fits_stage(len(indices), stage_bytes):
+            runs, gather = [], partial(source.gather_to_stage, positions)
+        else:
+            runs, gather = list(map(source.runs, positions)), None
         items = put_items(
             chain, indices, frames, meta.segment_blocks, self.part, meta.parts, source.codec
         )
         condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
         writer = self._writer(indices)
-        return PutBatch(items, runs, writer, condition, handle, sent, not meta.strong)
+        return PutBatch(items, runs, writer, condition, handle, sent, not meta.strong, gather)
 
     def payload(
         self, source: Source, indices: Sequence[int]
@@ -148,6 +155,7 @@ class PutBatch:
 
     Attributes:
         sent: receives the number of bytes sent.
+        gather: instead of `runs`, writes the payload to an offset of the staging area.
         pieces: the buffers of all items, in order.
         frames: the sizes of the frames of all items, in order.
         size: total payload bytes.
@@ -160,6 +168,7 @@ class PutBatch:
     handle: int
     sent: Callable[[int], None] = field(default=lambda _: None)
     may_use_trailer: bool = True
+    gather: Callable[[StagingArea, int], None] | None = None
     pieces: list[memoryview] = field(init=False)
     frames: list[int] = field(init=False)
     size: int = field(init=False)
@@ -179,7 +188,12 @@ class PutBatch:
         """Copy the payload to `stage`; return the items with checksums and offsets filled in."""
         offsets = list(accumulate(map(_SIZE, self.items), initial=begin))
         sums, end = FrameSums(self.frames), offsets.pop()
-        sums.copy(self.pieces, (stage.array.data[begin:end],))
+        target = stage.array.data[begin:end]
+        if self.gather is None:
+            sums.copy(self.pieces, (target,))
+        else:
+            self.gather(stage, begin)
+            sums.update(target)
         return self._completed(sums.packed, offsets)
 
     def _completed(self, checksums: bytes, offsets: Sequence[int]) -> list[PutItem]:

@@ -8,7 +8,6 @@ which validates the locations returned by lookups.
 
 from __future__ import annotations
 
-import mmap
 import os
 from collections.abc import Sequence
 from typing import Final
@@ -17,6 +16,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import PartSpan
 from kvorum.node.engine.memory.allocator import generation_index
 from kvorum.system import memfd
+from kvorum.system.huge_pages import map_aligned
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.frame_sizes import equal_size
 
@@ -39,7 +39,7 @@ def shared_file(name: str, size: int, *, writable: bool) -> tuple[int, memoryvie
         raise _no_memory(name, size, error) from error
     try:
         os.ftruncate(fd, size)
-        mapping = memoryview(mmap.mmap(fd, size))
+        mapping = map_aligned(fd, size, writable=True)
         seals = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_SEAL
         memfd.add_seals(fd, seals if writable else seals | memfd.SEAL_FUTURE_WRITE)
     except OSError as error:

@@ -1,8 +1,8 @@
-"""Copies between vLLM's paged KV tensors and a host buffer.
+"""Copies between vLLM's paged KV tensors and a host buffer or a connection's staging area.
 
-In the buffer a block is [layer, page, the page's elements]. On a GPU, a window of blocks takes one
-DMA between pinned memory and a device buffer, and one indexed copy over all layers, because each
-call into torch competes with the engine's thread for the GIL. A CPU needs only the indexed copy.
+There a block is [layer, page, the page's elements]. On a GPU, a window of blocks takes one DMA
+between pinned memory and a device buffer, and one indexed copy over all layers, because each call
+into torch competes with the engine's thread for the GIL. A CPU needs only the indexed copy.
 
 Threads wait for a GPU only on blocking events. Every other wait spins a core: on a default event,
 on a stream, and inside a copy from memory that is not pinned.
@@ -13,10 +13,13 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from typing import Any
 
 import torch
 
+from kvorum.client.buffers.shm import StagingArea
+from kvorum.client.engines.vllm.pinning import PinnedAreas
 from kvorum.core.errors import InvalidArgumentError
 
 
@@ -28,6 +31,7 @@ class PagedKv:
             range, so there is one stack unless they differ in shape.
         layer_bytes: the size of each layer's page, by its address and in the order of a block.
         uses_device_buffer: whether indexed copies cannot reach host memory.
+        pinned_areas: the staging areas that the device writes to.
 
     Raises:
         InvalidArgumentError: the tensors have an unknown shape or device.
@@ -47,6 +51,7 @@ class PagedKv:
         self.device = self.stacks[0].device
         self.page_bytes = sum(stack[:, 0].nbytes for stack in self.stacks)
         self.uses_device_buffer = self.device.type == "cuda"
+        self.pinned_areas = PinnedAreas(self.device)
         self._stream = torch.cuda.Stream(self.device) if self.device.type == "cuda" else None
         self._lock = threading.Lock()
         self._device_buffer: torch.Tensor | None = None
@@ -132,33 +137,45 @@ def _stack(run: Sequence[torch.Tensor]) -> torch.Tensor:
 class StagingBuffer:
     """Host memory for `blocks` blocks of `block_pages` pages. One thread uses it at a time.
 
-    Attributes:
-        memory: all of it.
-        blocks: a view of each block.
+    It is allocated on first use, so a thread that only saves to staging areas has none.
     """
 
     def __init__(self, kv: PagedKv, blocks: int, block_pages: int) -> None:
         self._kv = kv
         self._block_pages = block_pages
-        is_cuda = kv.device.type == "cuda"
-        with torch.cuda.device(kv.device) if is_cuda else contextlib.nullcontext():
-            shape = (blocks, block_pages * kv.page_bytes)
-            self._host = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=is_cuda)
-            self._pages = torch.empty(
-                blocks * block_pages, dtype=torch.int64, device="cpu", pin_memory=is_cuda
-            )
-        self.memory: memoryview = self._host.numpy().reshape(-1).data
-        self.blocks: list[memoryview] = [row.data for row in self._host.numpy()]
+        self._shape = (blocks, block_pages * kv.page_bytes)
+        self._pages = self._allocate((blocks * block_pages,), torch.int64)
 
-    def gather(self, pages: Sequence[int], after: Any) -> None:
+    @cached_property
+    def memory(self) -> memoryview:
+        """All of it."""
+        return memoryview(self._host.numpy().reshape(-1))
+
+    @cached_property
+    def blocks(self) -> list[memoryview]:
+        """A view of each block."""
+        return [row.data for row in self._host.numpy()]
+
+    @cached_property
+    def _host(self) -> torch.Tensor:
+        return self._allocate(self._shape, torch.uint8)
+
+    def gather(self, pages: Sequence[int], after: Any) -> list[memoryview]:
         """Copy the pages of whole blocks into the buffer, once the event `after` has passed."""
-        host = self._host[: len(pages) // self._block_pages]
-        with self._kv.on_device(host, after) as window:
-            index = self._index(pages).view(len(host), -1)
-            for stack, staged in self._stacks(window):
-                torch.ops.aten.index.Tensor_out(stack, [None, index], out=staged)
-            if window is not host:
-                host.copy_(window, non_blocking=True)
+        blocks = len(pages) // self._block_pages
+        self._gather(pages, self._host[:blocks], after)
+        return self.blocks[:blocks]
+
+    def gather_to_stage(
+        self, pages: Sequence[int], stage: StagingArea, offset: int, after: Any
+    ) -> None:
+        """Like `gather`, but to an offset of a staging area."""
+        target = stage.array[offset : offset + len(pages) * self._kv.page_bytes]
+        if self._kv.uses_device_buffer and not self._kv.pinned_areas.pin(stage):
+            self.gather(pages, after)  # a DMA to memory that is not pinned would spin
+            target[:] = self.memory[: len(target)]
+        else:
+            self._gather(pages, torch.from_numpy(target.reshape(-1, self._shape[1])), after)
 
     def scatter(self, pages: Sequence[int], skipped: int, after: Any) -> None:
         """Copy from the buffer into `pages`, without the buffer's first `skipped` pages."""
@@ -177,6 +194,19 @@ class StagingBuffer:
                         block, page = divmod(skipped + begin, size)
                         rows = index[begin:end].view(-1, width)
                         stack[:, rows] = staged[:, block : block + len(rows), page : page + width]
+
+    def _allocate(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+        is_cuda = self._kv.device.type == "cuda"
+        with torch.cuda.device(self._kv.device) if is_cuda else contextlib.nullcontext():
+            return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=is_cuda)
+
+    def _gather(self, pages: Sequence[int], host: torch.Tensor, after: Any) -> None:
+        with self._kv.on_device(host, after) as window:
+            index = self._index(pages).view(len(host), -1)
+            for stack, staged in self._stacks(window):
+                torch.ops.aten.index.Tensor_out(stack, [None, index], out=staged)
+            if window is not host:
+                host.copy_(window, non_blocking=True)
 
     def _index(self, pages: Sequence[int]) -> torch.Tensor:
         """Return `pages` on the device; `torch.tensor` would wait for the stream."""

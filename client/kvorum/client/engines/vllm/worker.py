@@ -5,6 +5,7 @@ After each forward pass, vLLM's calls lead to `start_load`, `give_up_loads`, `dr
 
 A transfer is split into windows that fit a staging buffer. Each thread has one buffer, which bounds
 the memory. The windows of a load are fetched in parallel, and those of a save are stored in order.
+A save to a node on this host bypasses the buffer: its pages go to the connection's staging area.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -24,6 +25,8 @@ from typing import Any, Final
 from vllm.logger import init_logger
 
 from kvorum.client import Client, Fingerprint, Hit
+from kvorum.client.buffers.deferred import DeferredBlocks
+from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.connector.kv_distance import FloatFormat, Sample, Span
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.messages import (
@@ -198,6 +201,7 @@ class Worker:
         self._shared.close()
         self._saver.shutdown()
         _close(self._client)
+        self._kv.pinned_areas.close()
 
     def _buffer(self) -> StagingBuffer:
         if not hasattr(self._local, "buffer"):
@@ -314,16 +318,26 @@ class Worker:
             return False
         pages = save.pages[window.start * self._block_pages : window.stop * self._block_pages]
         blocks, first_block = len(window), save.first_block + window.start
-        buffer = self._buffer()
-        buffer.gather(pages, after)
         result = self._client.result().store(
             save.tokens[: (first_block + blocks) * self._block_tokens],
-            buffer.blocks[:blocks],
+            self._deferred_blocks(pages, after),
             extras=save.extras,
             first_block=first_block,
             deadline_s=_remaining_s(deadline),
         )
         return bool(result)
+
+    def _deferred_blocks(self, pages: list[int], after: Any) -> DeferredBlocks:
+        buffer, size = self._buffer(), self._block_pages
+
+        def gather_to_stage(positions: Sequence[int], stage: StagingArea, offset: int) -> None:
+            selected = [page for at in positions for page in pages[at * size : (at + 1) * size]]
+            buffer.gather_to_stage(selected, stage, offset, after)
+
+        gather = functools.partial(buffer.gather, pages, after)
+        return DeferredBlocks(
+            len(pages) // size, size * self._kv.page_bytes, gather, gather_to_stage
+        )
 
 
 def finish_saves(_vllm_worker: object, writer: str, dropped: list[int]) -> int:

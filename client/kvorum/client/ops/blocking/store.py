@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Sequence
 
+from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.sources import Source
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
@@ -67,7 +68,10 @@ class BlockingStores:
         is_striped = is_large_store(source, indices, call.first_block)
         if requests := planner.announcements(meta, chain, is_striped=is_striped):
             lookup_all(self._bulk, requests, call.deadline, QUIET_S)
-        member, start = replicas[0], time.monotonic()
+        member = replicas[0]
+        if isinstance(source, DeferredBlocks) and not self._has_stage(meta, member):
+            source.gathered()  # before it holds a connection, and not in the thread of a stripe
+        start = time.monotonic()
         deadline = planner.store_deadline(meta, call.deadline, len(replicas), start)
         is_hung = self._driver.hangs.checker(member, replicas, strong=meta.strong)
         context = self._driver.put_context(meta, call)
@@ -87,6 +91,10 @@ class BlockingStores:
         if source is not call.source or meta.codec is CodecPolicy.AUTO:
             self._driver.record_sent(call, source, indices, start)
         return self._finish_store(call, member, indices, results or ())
+
+    def _has_stage(self, meta: ClusterMetadata, member: Member) -> bool:
+        pool = self._bulk.pool(member)
+        return pool is not None and pool.is_mapped and not meta.strong
 
     def _finish_store(
         self, call: StoreCall, member: Member, indices: Sequence[int], results: Sequence[PutResult]

@@ -18,6 +18,7 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
+from kvorum.system.huge_pages import HUGE_PAGE_BYTES
 from kvorum.v1.bulk import (
     LAST,
     TRAILER,
@@ -34,7 +35,7 @@ PENDING_MAX: Final = 8
 """Batches in flight; the node accepts 32 requests at once."""
 
 STAGE_BYTES: Final = 16 << 20
-"""Size of the staging area that a connection requests."""
+"""Size of the staging area that a connection requests, unless one block is larger."""
 
 TRAILER_BYTES_MIN: Final = 512 << 10
 """Below this size, checksumming first is cheaper than the two extra system calls."""
@@ -55,14 +56,16 @@ def put(
     conn: Connection,
     batches: Callable[[int], Iterable[PutBatch]],
     timeouts: Timeouts,
+    block_bytes: int = 0,
 ) -> list[PutResult]:
     """Store items in pipelined batches and return one result per item.
 
     `batches` takes the size of the staging area, or 0. It is consumed lazily, so the client
     prepares one batch while the node processes the previous ones. A batch uses the staging area if
-    it fits. Raises the error of the first rejected batch.
+    it fits, and a new area has room for `block_bytes`. Raises the error of the first rejected
+    batch.
     """
-    stage = _stage(conn, timeouts)
+    stage = _stage(conn, timeouts, block_bytes)
     pipeline = _PutPipeline(conn, stage, timeouts)
     for batch in batches(0 if stage is None else stage.array.nbytes):
         pipeline.put(batch)
@@ -121,6 +124,8 @@ class _PutPipeline:
             request = _send(self._conn, batch, size, self._timeouts, before_end)
             self._pending[request] = (_PUT, count)
             return
+        if size >= HUGE_PAGE_BYTES:
+            stage.use_huge_pages()
         if self._stage_offset + size > stage.array.nbytes:
             while self._pending:  # the area is reusable once all its batches are acknowledged
                 self._receive()
@@ -249,7 +254,7 @@ def _commit(
     return conn.request_id
 
 
-def _stage(conn: Connection, timeouts: Timeouts) -> StagingArea | None:
+def _stage(conn: Connection, timeouts: Timeouts, block_bytes: int = 0) -> StagingArea | None:
     """Return the connection's staging area, or None to send payload over the socket.
 
     Exhausted staging memory is no reason to fail over, which would split a block's parts across
@@ -257,7 +262,8 @@ def _stage(conn: Connection, timeouts: Timeouts) -> StagingArea | None:
     """
     if conn.shared is None:
         return None
+    is_large = STAGE_BYTES < block_bytes <= conn.welcome.stage_bytes_max
     try:
-        return conn.open_stage(STAGE_BYTES, timeouts)
+        return conn.open_stage(block_bytes if is_large else STAGE_BYTES, timeouts)
     except OverloadedError:
         return None

@@ -7,6 +7,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
+from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.sources import Source, block_sizes
 from kvorum.client.results import StoreOutcome
 from kvorum.client.transport.bulk.connection import Connection
@@ -96,9 +97,11 @@ class BulkPut:
 
         def batches(stage_bytes: int) -> Iterator[PutBatch]:
             for window in self._requests(conn, source, indices, stage_bytes):
-                yield context.batch(chain, source, indices[window], handle, self._count_sent)
+                blocks = indices[window]
+                yield context.batch(chain, source, blocks, handle, self._count_sent, stage_bytes)
 
-        return put(conn, batches, timeouts)
+        block_bytes = sum(source.frame_sizes(indices[0] - context.first_block))
+        return put(conn, batches, timeouts, block_bytes)
 
     def _requests(
         self, conn: Connection, source: Source, indices: Sequence[int], stage_bytes: int
@@ -109,6 +112,8 @@ class BulkPut:
         sizes = block_sizes(source, indices, self._context.first_block)
         if conn.supports_batch_trailers and not stage_bytes:
             return windows_of(sizes, window_bytes(sum(sizes), 1, self._flight_bytes(conn)))
+        if stage_bytes and isinstance(source, DeferredBlocks):
+            return windows_of(sizes, stage_bytes)  # each gather waits for the GPU and the GIL
         # The node gets a request only after a pass over its bytes, so the first ones are smaller.
         bytes_max = min(stage_bytes or limits.BULK_WINDOW_BYTES, limits.BULK_WINDOW_BYTES)
         return windows_of(sizes, bytes_max, _FIRST_BYTES)

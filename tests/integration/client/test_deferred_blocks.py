@@ -1,0 +1,153 @@
+"""Blocks that are gathered during their store reach real nodes by the fewest copies."""
+
+import secrets
+import threading
+from contextlib import contextmanager
+
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client import Client, ClientSettings, NamespacePolicy
+from kvorum.client.buffers.deferred import DeferredBlocks
+from kvorum.client.transport.bulk import put
+from kvorum.core.errors import InvalidArgumentError, OverloadedError
+from tests.integration.support.clusters import MIB
+from tests.integration.support.prompts import TIMEOUT_S, load
+from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with LocalCluster(LocalSettings(memory_bytes=128 * MIB)) as running:
+        yield running
+
+
+@contextmanager
+def connected(nodes, transport="auto", **policy):
+    with Client(
+        nodes.endpoints,
+        namespace=secrets.token_hex(4),
+        fingerprint=OPAQUE,
+        zone="a",
+        policy=NamespacePolicy(**policy),
+        settings=ClientSettings(transport=transport, stall_s=TIMEOUT_S),
+    ) as client:
+        client.connect(TIMEOUT_S)
+        yield client
+
+
+class Pages:
+    """The owner of some blocks. `copies` has the positions of each staged copy, or "buffer"."""
+
+    def __init__(self, count, block_bytes):
+        self.tokens = draw_tokens(count * OPAQUE.block_tokens, count)
+        self.data = [draw_bytes(block_bytes, at) for at in range(count)]
+        self.copies, self.threads = [], set()
+
+    def gather(self):
+        self.copies.append("buffer")
+        self.threads.add(threading.current_thread())
+        return [memoryview(block) for block in self.data]
+
+    def gather_to_stage(self, positions, stage, offset):
+        self.copies.append(list(positions))
+        self.threads.add(threading.current_thread())
+        data = b"".join(self.data[at] for at in positions)
+        stage.array.data[offset : offset + len(data)] = data
+
+    def deferred(self):
+        return DeferredBlocks(len(self.data), len(self.data[0]), self.gather, self.gather_to_stage)
+
+    def check_store(self, client, blocks=None):
+        result = client.store(self.tokens, blocks or self.deferred(), deadline_s=TIMEOUT_S)
+        assert result.stored == len(self.data), result.errors
+        assert [bytes(block) for block in load(client, self.tokens).blocks] == self.data
+        assert self.threads == {threading.current_thread()}
+
+
+@pytest.mark.parametrize(
+    ("count", "block_bytes", "copies"),
+    [(1, 100, [[0]]), (4, 5 * MIB, [[0, 1, 2], [3]]), (2, 20 * MIB, [[0], [1]])],
+)
+def test_blocks_go_straight_to_the_staging_area(nodes, count, block_bytes, copies):
+    pages = Pages(count, block_bytes)
+    with connected(nodes) as client:
+        pages.check_store(client)
+        assert client.stats.stored_bytes_by_transport == {"shm": count * block_bytes}
+    assert pages.copies == copies
+
+
+def test_positions_start_at_the_first_block(nodes):
+    whole, tail = Pages(5, 1_000), Pages(3, 1_000)
+    tail.data = whole.data[2:]
+    with connected(nodes) as client:
+        assert client.store(whole.tokens[: 2 * OPAQUE.block_tokens], whole.data[:2])
+        assert client.store(whole.tokens, tail.deferred(), first_block=2)
+        assert [bytes(block) for block in load(client, whole.tokens).blocks] == whole.data
+        with pytest.raises(InvalidArgumentError, match="3 buffers for 5 blocks"):
+            client.store(whole.tokens, tail.deferred())
+    assert tail.copies == [[0, 1, 2]]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"transport": "tcp"}, {"transport": "unix"}, {"transport": "grpc"}, {"tier": "strong"}],
+    ids=lambda options: next(iter(options.values())),
+)
+def test_other_routes_gather_once_in_the_callers_thread(nodes, options):
+    pages = Pages(5, 2 * MIB)  # enough to be striped
+    with connected(nodes, **options) as client:
+        pages.check_store(client)
+    assert pages.copies == ["buffer"]
+
+
+def test_blocks_use_the_socket_while_staging_memory_is_full(nodes, monkeypatch):
+    def refuse(*_):
+        raise OverloadedError("staging memory is full")
+
+    monkeypatch.setattr(put.Connection, "open_stage", refuse)
+    pages = Pages(3, MIB)
+    with connected(nodes) as client:
+        pages.check_store(client)
+    assert pages.copies == ["buffer"]
+
+
+def test_gathered_blocks_are_not_gathered_to_the_staging_area(nodes):
+    """That may reuse the memory of the gathered blocks, which a retry would then send."""
+    pages = Pages(3, 1_000)
+    blocks = pages.deferred()
+    assert blocks[2] == pages.data[2]
+    with connected(nodes) as client:
+        pages.check_store(client, blocks)
+    assert pages.copies == ["buffer"]
+
+
+def test_a_store_continues_when_its_connection_breaks(nodes, monkeypatch):
+    commit = put._commit
+
+    def break_second_batch(conn, *arguments):
+        if len(pages.copies) == 1:
+            conn.abort()
+        return commit(conn, *arguments)
+
+    monkeypatch.setattr(put, "_commit", break_second_batch)
+    pages = Pages(4, 5 * MIB)
+    with connected(nodes) as client:
+        assert client.store(pages.tokens, pages.deferred(), deadline_s=TIMEOUT_S)
+        assert [bytes(block) for block in load(client, pages.tokens).blocks] == pages.data
+    assert pages.copies == [[0, 1, 2], [3], "buffer"]
+    assert pages.threads == {threading.current_thread()}
+
+
+def test_a_failed_gather_stores_nothing_and_leaves_the_client_usable(nodes):
+    def fail(*_):
+        raise RuntimeError("device lost")
+
+    pages = Pages(2, 1_000)
+    with connected(nodes) as client:
+        with pytest.raises(RuntimeError, match="device lost"):
+            client.store(pages.tokens, DeferredBlocks(2, 1_000, fail, fail))
+        assert not client.lookup(pages.tokens, budget_s=TIMEOUT_S).tokens
+        pages.check_store(client)
