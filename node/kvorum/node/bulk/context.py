@@ -74,6 +74,7 @@ class ServerContext:
         board: generation counters in shared memory; None without a Unix socket and
             without one-sided reads.
         copy_pool: threads that copy from staging buffers.
+        copies: how many copies those are running or have queued.
         cold_tier: None if there is no cold tier.
         granted: arena bytes held by reads, writes and views.
         staged: bytes of staging buffers.
@@ -100,6 +101,7 @@ class ServerContext:
     )
     background: set[asyncio.Future[Any]] = field(default_factory=set)
     one_sided: bool = False
+    copies: int = 0
     pins: SendfilePins = field(init=False)
     tenants: TenantConnections = field(init=False)
     poller: BusyPoller = field(init=False)
@@ -129,7 +131,7 @@ class ServerContext:
         for connection, frame in self.reactor.poll():
             connection.on_event(frame)
         self.driver.catch_up()
-        if not self.reactor.offloaded:  # the threads need the CPUs more
+        if not self.reactor.offloaded and not self.copies:  # the threads need the CPUs more
             self.poller.on_request()
 
     def observe(self, opcode: int, started_s: float) -> None:

@@ -2,7 +2,8 @@
 
 Memory is reserved only when a window's first bytes are due, so a stalled writer holds at most one
 window. A window has about 4 MiB. A PUT whose checksums follow its payload is a single window, which
-may be larger; each response says how large the writer should make them.
+may be larger; each response says how large the writer should make them. The windows of a COMMIT
+grow to that size too, since no writer can stall them.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class BatchWrite:
         ns: NamespaceHandle,
         put: bulk.PutArgs,
         *,
-        has_trailer: bool = False,
+        window_bytes: int = WINDOW_BYTES,
     ) -> None:
         self.items = put.items
         self.spans: dict[int, WriteSpan] = {}
@@ -91,7 +92,7 @@ class BatchWrite:
         self._freed = 0
         self._positions: dict[int, int] = {}
         self._starts = [0, *accumulate(map(_SIZE, put.items))]
-        self._window_bytes = put.size if has_trailer else WINDOW_BYTES
+        self._window_bytes = window_bytes
 
     @property
     def is_waiting(self) -> bool:

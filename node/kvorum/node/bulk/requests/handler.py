@@ -263,7 +263,8 @@ class RequestHandler:
         if not trailer_bytes and self._forwarder is not None and self._is_strong(ns):
             source = StrongPutReceiver(request.size)
             return forward_write(context, self._forwarder, ns, request, header, source)
-        write = BatchWrite(context, ns, request, has_trailer=trailer_bytes > 0)
+        window_bytes = request.size if trailer_bytes else limits.BULK_WINDOW_BYTES
+        write = BatchWrite(context, ns, request, window_bytes=window_bytes)
         return put(context, write, header.request_id, trailer_bytes)
 
     def _stage(self, header: bulk.Header, body: bytes) -> Response:
@@ -287,7 +288,10 @@ class RequestHandler:
         context.counters.shared_bytes_in += put.size
         if self._forwarder is not None and self._is_strong(ns):
             return forward_write(context, self._forwarder, ns, put, header, self._staging)
-        return commit(context, self._staging, BatchWrite(context, ns, put), number)
+        store_bytes = context.granted.store_bytes(ns.namespace.tenant)
+        window_bytes = max(store_bytes, limits.BULK_WINDOW_BYTES)
+        write = BatchWrite(context, ns, put, window_bytes=window_bytes)
+        return commit(context, self._staging, write, number)
 
     def _is_strong(self, ns: NamespaceHandle) -> bool:
         record = self._context.driver.engine.namespace(ns.namespace)

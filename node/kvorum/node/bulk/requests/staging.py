@@ -184,10 +184,16 @@ def _copy_in_thread(
     sums: FrameSums,
 ) -> Job:
     """Copy in a thread, keeping both buffers alive even if the connection closes."""
-    staging.retain()
+
+    def release(_: object) -> None:
+        context.copies -= 1
+        staging.release()
+
     task = context.loop.run_in_executor(context.copy_pool, sums.copy, *copies)
+    context.copies += 1
+    staging.retain()
     context.track(task)
-    task.add_done_callback(lambda _: staging.release())
+    task.add_done_callback(release)
     try:
         yield task
     except GeneratorExit:

@@ -56,6 +56,25 @@ async def test_staged_items_are_stored(count: int, size: int) -> None:
         client.close()
 
 
+@pytest.mark.parametrize(("limit_mib", "windows"), [(64, [6]), (8, [4, 2])])
+async def test_commit_is_one_window_if_the_grant_limit_has_room(monkeypatch, limit_mib, windows):
+    copied, copy = [], FrameSums.copy
+
+    def record(sums, sources, targets):
+        copied.append(len(sources))
+        copy(sums, sources, targets)
+
+    async with running(128 * MIB, granted_bytes_max=limit_mib * MIB) as rig:
+        client = await rig.client("unix")
+        area = await rig.call(staged, client, len(DATA))
+        area[:] = DATA
+        items = [item(DATA[at : at + MIB], offset=at) for at in range(0, len(DATA), MIB)]
+        monkeypatch.setattr(FrameSums, "copy", record)
+        assert refused(await rig.call(committed, client, *items)) == [None] * 6
+        assert copied == windows
+        client.close()
+
+
 @pytest.mark.parametrize("size", [1_000, 2 * MIB])
 async def test_corrupt_staged_item_is_refused_without_affecting_the_others(size: int) -> None:
     async with running() as rig:
