@@ -45,6 +45,11 @@ class ReplicationServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_replication__pb2.ReplicateRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_replication__pb2.ReplicateResponse.FromString,
                 _registered_method=True)
+        self.ListVersions = channel.unary_unary(
+                '/kvorum.v1.ReplicationService/ListVersions',
+                request_serializer=kvorum_dot_v1_dot_replication__pb2.ListVersionsRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_replication__pb2.ListVersionsResponse.FromString,
+                _registered_method=True)
         self.Digest = channel.unary_unary(
                 '/kvorum.v1.ReplicationService/Digest',
                 request_serializer=kvorum_dot_v1_dot_replication__pb2.DigestRequest.SerializeToString,
@@ -95,6 +100,14 @@ class ReplicationServiceServicer(object):
 
     def Replicate(self, request_iterator, context):
         """Carries blocks and tombstones in order. One stream for each pair of members and direction.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListVersions(self, request, context):
+        """Returns a version of each namespace, so that the caller can skip those that have not changed.
+        Releases up to 0.4.0 do not implement it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -165,6 +178,11 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
                     servicer.Replicate,
                     request_deserializer=kvorum_dot_v1_dot_replication__pb2.ReplicateRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_replication__pb2.ReplicateResponse.SerializeToString,
+            ),
+            'ListVersions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListVersions,
+                    request_deserializer=kvorum_dot_v1_dot_replication__pb2.ListVersionsRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_replication__pb2.ListVersionsResponse.SerializeToString,
             ),
             'Digest': grpc.unary_unary_rpc_method_handler(
                     servicer.Digest,
@@ -257,6 +275,33 @@ class ReplicationService(object):
             '/kvorum.v1.ReplicationService/Replicate',
             kvorum_dot_v1_dot_replication__pb2.ReplicateRequest.SerializeToString,
             kvorum_dot_v1_dot_replication__pb2.ReplicateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListVersions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.ReplicationService/ListVersions',
+            kvorum_dot_v1_dot_replication__pb2.ListVersionsRequest.SerializeToString,
+            kvorum_dot_v1_dot_replication__pb2.ListVersionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,6 +37,10 @@ class ReplicationServiceStub:
     """Checks that both nodes have the same cluster map. Repeated every second as the heartbeat."""
     Replicate: _grpc.StreamStreamMultiCallable[_replication_pb2.ReplicateRequest, _replication_pb2.ReplicateResponse]
     """Carries blocks and tombstones in order. One stream for each pair of members and direction."""
+    ListVersions: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ListVersionsRequest, _replication_pb2.ListVersionsResponse]
+    """Returns a version of each namespace, so that the caller can skip those that have not changed.
+    Releases up to 0.4.0 do not implement it.
+    """
     Digest: _grpc.UnaryUnaryMultiCallable[_replication_pb2.DigestRequest, _replication_pb2.DigestResponse]
     """Returns per-bucket digests of a namespace's blocks, which the caller compares with its own."""
     Outline: _grpc.UnaryUnaryMultiCallable[_replication_pb2.OutlineRequest, _replication_pb2.OutlineResponse]
@@ -69,6 +73,10 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     """Checks that both nodes have the same cluster map. Repeated every second as the heartbeat."""
     Replicate: _aio.StreamStreamMultiCallable[_replication_pb2.ReplicateRequest, _replication_pb2.ReplicateResponse]  # type: ignore[assignment]
     """Carries blocks and tombstones in order. One stream for each pair of members and direction."""
+    ListVersions: _aio.UnaryUnaryMultiCallable[_replication_pb2.ListVersionsRequest, _replication_pb2.ListVersionsResponse]  # type: ignore[assignment]
+    """Returns a version of each namespace, so that the caller can skip those that have not changed.
+    Releases up to 0.4.0 do not implement it.
+    """
     Digest: _aio.UnaryUnaryMultiCallable[_replication_pb2.DigestRequest, _replication_pb2.DigestResponse]  # type: ignore[assignment]
     """Returns per-bucket digests of a namespace's blocks, which the caller compares with its own."""
     Outline: _aio.UnaryUnaryMultiCallable[_replication_pb2.OutlineRequest, _replication_pb2.OutlineResponse]  # type: ignore[assignment]
@@ -110,6 +118,16 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_replication_pb2.ReplicateResponse], _abc.AsyncIterator[_replication_pb2.ReplicateResponse]]:
         """Carries blocks and tombstones in order. One stream for each pair of members and direction."""
+
+    @_abc_1.abstractmethod
+    def ListVersions(
+        self,
+        request: _replication_pb2.ListVersionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_replication_pb2.ListVersionsResponse, _abc.Awaitable[_replication_pb2.ListVersionsResponse]]:
+        """Returns a version of each namespace, so that the caller can skip those that have not changed.
+        Releases up to 0.4.0 do not implement it.
+        """
 
     @_abc_1.abstractmethod
     def Digest(

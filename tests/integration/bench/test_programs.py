@@ -31,6 +31,9 @@ RESULTS = {
         f"unlike 0 sketch_bytes {POSITIVE} merkle_bytes 8",
         f"unlike 10,000 sketch_bytes {POSITIVE} merkle_bytes {POSITIVE}",
     ],
+    "idle --namespaces 3 --seconds 2 --rounds 1": [
+        f"kvorum 3 namespaces: member {POSITIVE} %, host node {POSITIVE} %"
+    ],
     "index --keys 2000": [
         "keys 2000",
         f"allocated_bytes_per_key {POSITIVE}",

@@ -11,8 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvorum.node.replication import settled
 from kvorum.node.replication.comparison import ReplicaComparer
-from kvorum.node.replication.zone_copies import ZoneCopies
+from kvorum.node.replication.handoff import Handoff
+from kvorum.node.replication.pins import PinSender
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import MIB, Caller, Part, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, callers, holds
@@ -93,9 +95,8 @@ async def test_repair_sends_only_what_fits_in_the_quota(monkeypatch: pytest.Monk
                 patched.setattr(node._replicator.streams[peer], "offer", lambda _: None)
             for caller, parts in zip(both, own, strict=True):
                 await caller.put(parts)
-        digests = Mock(wraps=ReplicaComparer._fetch_digest)
-        monkeypatch.setattr(ReplicaComparer, "_fetch_digest", lambda *args: digests(*args))  # noqa: PLW0108  # a method
-        await eventually_async(lambda: digests.call_count > 60)
+        rounds = count_calls(monkeypatch, ReplicaComparer, "versions")
+        await eventually_async(lambda: rounds.call_count > 30)
         for caller, parts in zip(both, own, strict=True):
             assert await reads(caller, parts, [DATA] * 2)
             assert (await caller.status()).peers[0].payload_bytes == MIB
@@ -117,10 +118,56 @@ async def test_idle_zone_stops_offering_blocks_that_the_other_evicts(
         await other.on_blocks("Pin", pinned)
         for block in used * 40:
             await one.lookup([block.key])
-        offers = Mock(wraps=ZoneCopies.offer)
-        monkeypatch.setattr(ZoneCopies, "offer", lambda *args: offers(*args))  # noqa: PLW0108  # a method
+        rounds = count_calls(monkeypatch, ReplicaComparer, "versions")
         sent = []
         for count in (20, 40):
-            await eventually_async(lambda count=count: offers.call_count > count)
+            await eventually_async(lambda count=count: rounds.call_count > count)
             sent.append((await one.status()).peers[0].payload_bytes)
         assert sent[0] == sent[1] > 0
+
+
+@pytest.mark.parametrize("policy", [{"replicas": 2}, LOCAL], ids=["spread", "local"])
+async def test_idle_namespace_is_not_compared_until_it_changes(monkeypatch, policy) -> None:
+    """Method: the queues lose everything, so only anti-entropy carries a delete or a pin."""
+    async with running(local_file(2), NAMES[:2], repair_s=0.05) as nodes, callers(nodes) as both:
+        await eventually_async(lambda: not any(node.health.checks().not_ready for node in nodes))
+        monkeypatch.setattr(settled, "RECHECK_ROUNDS", 1 << 30)
+        one, other = both
+        await one.create(**policy, quota_bytes=MIB)
+        other.namespace = one.namespace
+        deleted, pinned = part(b"deleted"), part(b"pinned")
+        for node, peer in zip(nodes, NAMES[1::-1], strict=True):
+            monkeypatch.setattr(node._replicator.streams[peer], "offer", lambda _: None)
+        await other.put([pinned, part(DATA[: MIB - 4_096])])  # too full for repair
+        await one.put([deleted, pinned, part(DATA[: MIB - 4_096])])
+        rounds = count_calls(monkeypatch, ReplicaComparer, "versions")
+        steps = [
+            count_calls(monkeypatch, *step)
+            for step in (
+                (ReplicaComparer, "_fetch_digest"),
+                (PinSender, "send"),
+                (Handoff, "run_once"),
+            )
+        ]
+
+        async def is_settled() -> bool:
+            before, start = [step.call_count for step in steps], rounds.call_count
+            await eventually_async(lambda: rounds.call_count > start + 10)
+            return before == [step.call_count for step in steps]
+
+        async def is_pinned() -> bool:
+            return (await one.on_blocks("Stat", [pinned])).stats[0].pinned
+
+        await eventually_async(is_settled)
+        await other.on_blocks("Delete", [deleted])  # it has never had this block
+        await eventually_async(lambda: reads(one, [deleted], [b""]))
+        await eventually_async(is_settled)
+        await other.on_blocks("Pin", [pinned])
+        await eventually_async(is_pinned)
+        await eventually_async(is_settled)
+
+
+def count_calls(monkeypatch, cls, method):
+    calls = Mock(wraps=getattr(cls, method))
+    monkeypatch.setattr(cls, method, lambda *args, **options: calls(*args, **options))  # noqa: PLW0108  # a method
+    return calls

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import groupby, islice
 from typing import Final
 
@@ -62,10 +62,6 @@ class HostEngine(LeasedEngine):
             DropOlder: self._drop_older,
             ListLocations: self._list_locations,
         }
-
-    def watch_keys(self, listener: Callable[[Namespace, Sequence[bytes], bool], None]) -> None:
-        """Add one of `EngineContext.key_listeners`."""
-        self._state.context.key_listeners.append(listener)
 
     def _add_tally(self, event: AddTally) -> None:
         self._lookups.add_tally(event)

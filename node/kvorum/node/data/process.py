@@ -56,7 +56,13 @@ from kvorum.node.engine.events import (
     Tick,
 )
 from kvorum.node.engine.events.base import ReadAhead
-from kvorum.node.engine.events.cluster import GetDigest, Invalidate, NamespaceDigest
+from kvorum.node.engine.events.cluster import (
+    GetDigest,
+    Invalidate,
+    ListVersions,
+    NamespaceDigest,
+    NamespaceVersion,
+)
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones
@@ -245,6 +251,7 @@ class DataProcess:
             PromoteCold: self._fetch_cold,
             FlushCold: self._flush_cold,
             GetDigest: self._digest,
+            ListVersions: self._versions,
             TakeSnapshot: self._snapshot,
             PullReplicas: self._puller.pull,
             WritePayloads: self._write_payloads,
@@ -331,6 +338,11 @@ class DataProcess:
         if self._tiers is not None and self._tiers.is_full:
             return digest._replace(has_room=False, room_bytes=0)
         return digest
+
+    def _versions(self, _: ListVersions) -> tuple[NamespaceVersion, ...]:
+        tiers = self._tiers
+        disk_state = () if tiers is None else (tiers.is_full, tiers.repair_room_bytes > 0)
+        return self._driver.apply(ListVersions(disk_state))
 
     async def _fetch_cold(self, request: PromoteCold) -> None:
         if self._tiers is not None:

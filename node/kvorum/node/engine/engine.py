@@ -12,7 +12,7 @@ has the same outcome.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar
 
 from kvorum.core.errors import InternalError
@@ -38,6 +38,7 @@ from kvorum.node.engine.events.cluster import (
     Invalidate,
     ListLastUse,
     ListMostUsed,
+    ListVersions,
     SetLastUse,
     SetMirroredSlots,
 )
@@ -192,6 +193,10 @@ class Engine:
         A move is not an effect, because it must also happen if its event is then rejected.
         """
         self._state.parts.allocator.copy = copy
+
+    def watch_keys(self, listener: Callable[[Namespace, Sequence[bytes], bool], None]) -> None:
+        """Add one of `EngineContext.key_listeners`."""
+        self._state.context.key_listeners.append(listener)
 
     def catch_up(self) -> None:
         """Apply the policy updates that the last event deferred; see `AccessBuffer`."""
@@ -355,6 +360,7 @@ class Engine:
             reads.BeginScrub: self._scrub.begin,
             reads.EndScrub: self._scrub.end,
             events.GetFilter: self._get_filter,
+            ListVersions: anti_entropy.versions,
             events.GetDigest: anti_entropy.digest,
             events.GetSketch: anti_entropy.sketch,
             events.FindMissing: anti_entropy.compare,

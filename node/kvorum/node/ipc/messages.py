@@ -24,7 +24,7 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
-from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed
+from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed, ListVersions
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc import change_messages, host_messages
@@ -236,6 +236,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     GetTimings,
     GetOneSided,
     ListMostUsed,
+    ListVersions,
     AddTally,
     TakeSnapshot,
     PullReplicas,

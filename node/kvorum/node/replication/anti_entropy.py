@@ -3,6 +3,8 @@
 A member misses blocks when a replication queue overflows or when it restarts. Each node therefore
 compares its contents with every peer periodically and sends what the peer lacks. Audits resolve
 missed deletes and conflicts, even with a peer that is too full to accept repairs.
+
+A round starts by listing the namespaces' versions, and each step skips the settled ones.
 """
 
 from __future__ import annotations
@@ -10,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from functools import partial
 from typing import Final, NoReturn
 
 from kvorum.core import limits
@@ -20,12 +23,14 @@ from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.engine.events import NamespaceRecord, Replicate
 from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.cluster import ListVersions
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
 from kvorum.node.replication.handoff import Handoff
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.replication.settled import SettledNamespaces, Versions
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.throttle import BackfillThrottle
 from kvorum.node.replication.zone_copies import ALL_SLOTS, ZoneCopies
@@ -39,6 +44,51 @@ _ABSENCE_CHECK_S: Final = 0.5
 _DELIVERY_POLL_S: Final = 0.05
 _DISK_REST_RATIO: Final = 19
 """A disk has millions of blocks, so comparing it with a peer's gets a twentieth of the time."""
+
+
+class _Audit:
+    """One kind of audit against one peer."""
+
+    def __init__(
+        self, stream: ReplicationStream, comparer: ReplicaComparer, driver: EngineClient
+    ) -> None:
+        self._stream = stream
+        self._auditor = DeleteAuditor(comparer, driver)
+        self._settled = SettledNamespaces(self._auditor.is_midway)
+
+    async def run(
+        self,
+        records: Sequence[NamespaceRecord],
+        versions: Versions,
+        slots_of: Callable[[NamespaceRecord], Collection[int]],
+    ) -> AsyncIterator[Replicate]:
+        """Apply the peer's deletes; yield the blocks for which it holds a losing group."""
+        self._auditor.retain([record.id for record in records if record.id in versions])
+        for record in self._settled.due(records, versions):
+            if not self._stream.connected:
+                return
+            with _unless_deleted(record):
+                has_conflict = False
+                async for block in self._auditor.audit_pages(record.id, slots_of(record)):
+                    has_conflict = True
+                    yield block
+                if not has_conflict:
+                    self._settled.found_nothing(record.id)
+
+
+class _Peer:
+    """Another member of the shard, and the progress of each step with it."""
+
+    def __init__(
+        self, stream: ReplicationStream, comparer: ReplicaComparer, driver: EngineClient
+    ) -> None:
+        self.stream = stream
+        self.comparer = comparer
+        self.repair = SettledNamespaces(comparer.pins.is_midway)
+        self.copies = SettledNamespaces(comparer.pins.is_midway)
+        self.shared_audit = _Audit(stream, comparer, driver)
+        self.hot_audit = _Audit(stream, comparer, driver)  # so that it waits for no full pass
+        self.local_audit = _Audit(stream, comparer, driver)
 
 
 class AntiEntropy:
@@ -64,16 +114,12 @@ class AntiEntropy:
         self._absences = replicator.absences
         self._absence_found = asyncio.Event()
         self._hot = replicator.hot
-        self._peers = [
+        comparers = [
             (stream, ReplicaComparer(stream.peer, channels, driver, lifecycle))
             for stream in replicator.streams.values()
         ]
-        # Hot slots get a second auditor, so that they do not wait for a full pass. The third is for
-        # local placement.
-        self._auditors = {
-            stream.peer.name: tuple(DeleteAuditor(comparer, driver) for _ in range(3))
-            for stream, comparer in self._peers
-        }
+        self._peers = [_Peer(stream, comparer, driver) for stream, comparer in comparers]
+        self._handed_off = SettledNamespaces()
         self._repaired = dict.fromkeys(replicator.streams, 0)
         self._rest_ratio = _DISK_REST_RATIO if config.cold_dir else 0
         self._rest_until_s: dict[str, float] = {}
@@ -81,7 +127,7 @@ class AntiEntropy:
         self._handoff = (
             None
             if self._throttle is None
-            else Handoff(served_slots, own, self._peers, replicator.hot, self._throttle)
+            else Handoff(served_slots, own, comparers, replicator.hot, self._throttle)
         )
 
     def counters(self) -> dict[str, int]:
@@ -117,33 +163,49 @@ class AntiEntropy:
             # A new absence starts a round early.
             await wait_for_event(self._absence_found, self._interval_s)
             self._absence_found.clear()
-            for stream, comparer in self._peers:
+            for peer in self._peers:
                 try:
-                    await self._repair(stream, comparer, throttle)
-                    await self._audit(stream, throttle)
-                    await self._share_local(stream, comparer, throttle)
+                    versions = await self._versions_with(peer)
+                    await self._repair(peer, versions, throttle)
+                    await self._audit(peer, versions, throttle)
+                    await self._share_local(peer, versions, throttle)
                 except KvorumError as error:
-                    _LOG.info("anti-entropy round failed: peer=%s: %s", stream.peer.name, error)
+                    name = peer.stream.peer.name
+                    _LOG.info("anti-entropy round failed: peer=%s: %s", name, error)
             if not self._absences.names and not self._lifecycle.draining:
                 await self._hand_off()
+
+    async def _own_versions(self) -> Versions:
+        """Return the versions of the namespaces that have anything to send, with the placement."""
+        served = self._served_slots
+        placement = served.map.epoch, served.unserved(), self._absences.names, self._hot.slots
+        listed = await self._driver.apply(ListVersions())
+        return {one.namespace: (one.version, placement) for one in listed if not one.is_empty}
+
+    async def _versions_with(self, peer: _Peer) -> Versions:
+        """Like `_own_versions`, combined with a peer's."""
+        ours = await self._own_versions()
+        theirs = await peer.comparer.versions() if ours and peer.stream.connected else {}
+        return {name: (ours[name], theirs[name]) if name in theirs else None for name in ours}
 
     async def _hand_off(self) -> None:
         """Hand off the blocks that this node holds on behalf of other members."""
         if self._handoff is None:
             return
-        records = [record for record in self._driver.records() if is_spread(record)]
-        self._handoff.retain([record.id for record in records])
         try:
-            for record in records:
+            versions = await self._own_versions()
+            records = [record for record in self._driver.records() if is_spread(record)]
+            self._handoff.retain([record.id for record in records if record.id in versions])
+            for record in self._handed_off.due(records, versions):
                 with _unless_deleted(record):
-                    await self._handoff.run_once(self._driver, record)
+                    if await self._handoff.run_once(self._driver, record):
+                        self._handed_off.found_nothing(record.id)
         except KvorumError as error:
             _LOG.info("handoff failed: %s", error)
 
-    async def _repair(
-        self, stream: ReplicationStream, comparer: ReplicaComparer, throttle: BackfillThrottle
-    ) -> None:
+    async def _repair(self, peer: _Peer, versions: Versions, throttle: BackfillThrottle) -> None:
         """Send one peer the blocks that it lacks."""
+        stream, comparer = peer.stream, peer.comparer
         loop, name = asyncio.get_running_loop(), stream.peer.name
         if loop.time() < self._rest_until_s.get(name, 0.0):
             return
@@ -157,10 +219,8 @@ class AntiEntropy:
             comparing_s -= loop.time() - began_s
             return has_arrived
 
-        comparer.pins.retain([record.id for record in self._driver.records()])
-        for record in self._driver.records():
-            if not is_spread(record):
-                continue
+        comparer.pins.retain(versions)
+        for record in peer.repair.due(filter(is_spread, self._driver.records()), versions):
             if not stream.connected or throttle.is_congested(stream):
                 return
             # Queued blocks also look missing, so skip anything newer than the oldest entry.
@@ -168,15 +228,18 @@ class AntiEntropy:
             queued_since_ms = now_ms - stream.queue.lag(now_ms).ms
             count, slots = 0, self._shared_slots(stream, record)
             with _unless_deleted(record):
-                resumed_s = loop.time()
+                resumed_s, lacking = loop.time(), 0
                 missing = comparer.missing(record.id, slots, periodic=True, delivered=delivered)
                 async for found in missing:
                     comparing_s += loop.time() - resumed_s
+                    lacking += len(found)
                     for block in found:
                         if block.clock >> COUNTER_BITS < queued_since_ms and self._owns(block.slot):
                             await throttle.offer(stream, block)
                             count += 1
                     resumed_s = loop.time()
+                if not lacking:
+                    peer.repair.found_nothing(record.id)
             if count:
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
         self._repaired[name] = lost
@@ -193,35 +256,33 @@ class AntiEntropy:
                 return True
         return False
 
-    async def _audit(self, stream: ReplicationStream, throttle: BackfillThrottle) -> None:
+    async def _audit(self, peer: _Peer, versions: Versions, throttle: BackfillThrottle) -> None:
         """Apply a peer's deletes, and send it the part groups that win over its own."""
         records = [record for record in self._driver.records() if is_spread(record)]
-        shared, hot, _ = self._auditors[stream.peer.name]
-        for auditor in (hot, shared):
-            auditor.retain([record.id for record in records])
-            for record in records:
-                if not stream.connected:
-                    return
-                slots = self._hot.slots if auditor is hot else self._shared_slots(stream, record)
-                with _unless_deleted(record):
-                    async for block in auditor.audit_pages(record.id, slots):
-                        if self._served_slots.serves(block.slot):
-                            await throttle.offer(stream, block)
+        hot = peer.hot_audit.run(records, versions, lambda _: self._hot.slots)
+        shared = peer.shared_audit.run(records, versions, partial(self._shared_slots, peer.stream))
+        for winners in (hot, shared):
+            async for block in winners:
+                if self._served_slots.serves(block.slot):
+                    await throttle.offer(peer.stream, block)
 
     async def _share_local(
-        self, stream: ReplicationStream, comparer: ReplicaComparer, throttle: BackfillThrottle
+        self, peer: _Peer, versions: Versions, throttle: BackfillThrottle
     ) -> None:
         """For local placement, apply a peer's deletes, and send it overwrites and copies."""
+        stream = peer.stream
+        if stream.is_draining:
+            return
         records = [one for one in self._driver.records() if one.policy.local and not one.deleted]
-        *_, auditor = self._auditors[stream.peer.name]
-        auditor.retain([record.id for record in records])
-        for record in records:
-            if stream.connected and not stream.is_draining:
-                with _unless_deleted(record):
-                    async for block in auditor.audit_pages(record.id, ALL_SLOTS):
-                        if block.overwrite:
-                            stream.offer(DropOverwritten.of(block))
-                    await self._zone_copies.offer(record, stream, comparer, throttle)
+        async for block in peer.local_audit.run(records, versions, lambda _: ALL_SLOTS):
+            if block.overwrite:
+                stream.offer(DropOverwritten.of(block))
+        for record in peer.copies.due(records, versions):
+            if not stream.connected or stream.is_draining:
+                return
+            with _unless_deleted(record):
+                if await self._zone_copies.offer(record, stream, peer.comparer, throttle):
+                    peer.copies.found_nothing(record.id)
 
     def _owns(self, slot: int) -> bool:
         """Whether this shard owns a slot.

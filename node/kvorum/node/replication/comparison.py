@@ -227,6 +227,18 @@ class ReplicaComparer:
         ours = (await self._driver.apply(GetDigest(namespace))).sums
         return {at for at in range(BUCKETS) if theirs[at] not in (0, ours[at])}
 
+    async def versions(self) -> dict[NamespaceId, tuple[int, int]]:
+        """Return the peer's run and version for each namespace; none if its release has none."""
+        request = replication_pb2.ListVersionsRequest(context=self._request_context)
+        try:
+            response = await self._peer.call(self._service.ListVersions, request, CALL_S)
+        except ProtocolVersionError:
+            return {}
+        return {
+            NamespaceId(one.tenant, one.namespace): (response.incarnation, one.version)
+            for one in response.versions
+        }
+
     async def announce_drain(self) -> bool:
         """Send a heartbeat that says that this node drains; return whether the peer does too."""
         request = replication_pb2.HelloRequest(
@@ -323,6 +335,7 @@ class DeleteAuditor:
     ) -> AsyncIterator[Replicate]:
         """Audit the next pages of `slots`; yield blocks for which the peer holds a losing group."""
         if not slots or not (differing := await self._comparer.differing_slots(namespace, slots)):
+            self._cursors.pop(namespace, None)
             return
         for _ in range(PAGES_MAX):
             start = self._cursors.pop(namespace, 0)
@@ -334,6 +347,10 @@ class DeleteAuditor:
                     yield page.blocks[at]
             if not page.following:
                 return
+
+    def is_midway(self, namespace: NamespaceId) -> bool:
+        """Return whether the next audit continues a pass over a namespace."""
+        return namespace in self._cursors
 
     def retain(self, namespaces: Collection[NamespaceId]) -> None:
         """Drop the cursors of all other namespaces."""

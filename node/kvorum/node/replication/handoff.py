@@ -150,12 +150,12 @@ class Handoff:
         """Forget the rejections in all other namespaces."""
         self._rejections.retain_namespaces(namespaces)
 
-    async def run_once(self, driver: EngineClient, record: NamespaceRecord) -> int:
-        """Hand off one namespace and return the number of blocks dropped."""
+    async def run_once(self, driver: EngineClient, record: NamespaceRecord) -> bool:
+        """Hand off one namespace; return whether it certainly had no block of other members."""
         contents = await driver.apply(GetDigest(record.id))
         left = deque([self._foreign_slots(record, contents.sums)])
         kept = list[Replicate]()
-        dropped = 0
+        dropped = foreign = 0
         # A draining peer is about to lose its blocks, and has sent some here for that reason.
         while left and all(one.connected and not one.is_draining for one in self._streams):
             batch = left.popleft()
@@ -168,6 +168,7 @@ class Handoff:
                 half = len(batch) // 2
                 left.extendleft((batch[half:], batch[:half]) if half else ())
                 continue
+            foreign += len(found)
             taken = await self._hand_off(record, found)
             kept += self._rejections.rejected(found)  # only these: `found` may total millions
             if taken:
@@ -176,7 +177,7 @@ class Handoff:
             self._rejections.retain(record.id, kept)
         if dropped:
             _LOG.info("handoff completed: namespace=%s blocks=%d", record.id.name, dropped)
-        return dropped
+        return not left and not foreign
 
     async def _hand_off(
         self, record: NamespaceRecord, found: Sequence[Replicate]

@@ -6,7 +6,7 @@ Pins go ahead of their blocks, so that a full peer pins a copy as it arrives ins
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
@@ -28,13 +28,24 @@ OLD_PAGES_MAX: Final = 2
 Merge: TypeAlias = "Callable[[NamespaceRecord, Sequence[PinMark]], Awaitable[PinResults]]"
 
 
+class _Cursor(NamedTuple):
+    """The serials after which the changed and the repeated marks continue, and if more changed."""
+
+    new: int = 0
+    old: int = 0
+    more: bool = False
+
+
+_START: Final = _Cursor()
+
+
 class PinSender:
     """Sends marks to one peer through `merge`, which raises `KvorumError` if it fails."""
 
     def __init__(self, driver: EngineClient, merge: Merge) -> None:
         self._driver = driver
         self._merge = merge
-        self._cursors: dict[NamespaceId, tuple[int, int]] = {}
+        self._cursors: dict[NamespaceId, _Cursor] = {}
 
     async def send(
         self, namespace: NamespaceId, slots: Collection[int], *, periodic: bool
@@ -45,7 +56,7 @@ class PinSender:
         rotation. Otherwise all marks are sent.
         """
         record, wanted = self._driver.namespace(namespace), tuple(slots)
-        new, old = self._cursors.get(namespace, (0, 0)) if periodic else (0, 0)
+        new, old, _ = self._cursors.get(namespace, _START) if periodic else _START
         for _ in range(OLD_PAGES_MAX if new else 0):
             page = await self._driver.apply(ListPins(namespace, wanted, old))
             yield await self._send(record, page.marks)
@@ -57,7 +68,12 @@ class PinSender:
             yield await self._send(record, marks)
             pages += 1
         if periodic and new:
-            self._cursors[namespace] = new, old
+            self._cursors[namespace] = _Cursor(new, old, more)
+
+    def is_midway(self, namespace: NamespaceId) -> bool:
+        """Return whether the next periodic round continues a pass over a namespace's marks."""
+        cursor = self._cursors.get(namespace, _START)
+        return cursor.more or cursor.old > 0
 
     def retain(self, namespaces: Collection[NamespaceId]) -> None:
         """Drop the cursors of all other namespaces."""

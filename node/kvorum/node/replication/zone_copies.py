@@ -73,8 +73,11 @@ class ZoneCopies:
         stream: ReplicationStream,
         comparer: ReplicaComparer,
         throttle: BackfillThrottle,
-    ) -> None:
+    ) -> bool:
         """Send a peer the pinned and the most used blocks that it lacks, while the budget lasts.
+
+        Returns:
+            Whether there was nothing to send.
 
         Raises:
             KvorumError: the comparison failed.
@@ -88,15 +91,17 @@ class ZoneCopies:
                 await throttle.offer(stream, block)
             return fits
 
+        lacks_pinned = False
         async for pinned in comparer.pins.send(record.id, ALL_SLOTS, periodic=True):
             for block in pinned:
+                lacks_pinned = True
                 self._refused_pins += not await send(block, is_pinned=True)
         hits = {one.id: one.lookup_hits for one in status.namespaces}
         self._offered = {name: self._offered.get(name, {}) for name in hits}
         offered = self._offered.get(record.id, {})
         state = stream.peer_incarnation, hits.get(record.id, 0)
         if offered.get(stream.peer.name) == state:
-            return  # a full peer evicts copies, and would get them again in every round
+            return not lacks_pinned  # a full peer evicts copies, and would get them in every round
         used = await self._driver.apply(ListMostUsed(record.id))
         if used and self._budget.allows(used[0].size_bytes, is_pinned=False):
             await stream.wait_acknowledged()  # queued blocks would look missing
@@ -104,8 +109,9 @@ class ZoneCopies:
             keys = {block.key async for found in lacking for block in found}
             for block in used:
                 if block.key in keys and not await send(block, is_pinned=False):
-                    return
+                    return False
             offered[stream.peer.name] = state
+        return not lacks_pinned and not used
 
     def _charge(self, size_bytes: int) -> None:
         self._budget.spend(size_bytes)

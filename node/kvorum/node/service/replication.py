@@ -63,6 +63,7 @@ from kvorum.node.engine.events import (
     slots_of,
 )
 from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.cluster import ListVersions
 from kvorum.node.ipc.messages import PullReplicas, SyncDeletes
 from kvorum.node.replication.stream import LOST
 from kvorum.node.rpc.context import ServiceContext
@@ -536,6 +537,18 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         hot = self._membership.hot
         hot.loads[self._peer(request.caller)] = time.monotonic(), ReadLoad(request.reads, (*slots,))
         return replication_pb2.ReportReadsResponse(mirrors=hot.published.mirrors)
+
+    async def ListVersions(
+        self, request: replication_pb2.ListVersionsRequest, context: Context
+    ) -> replication_pb2.ListVersionsResponse:
+        """Return the version of each namespace."""
+        self._node.authorizer.peer(request.context, context)
+        lifecycle = self._node.lifecycle
+        response = replication_pb2.ListVersionsResponse(incarnation=lifecycle.identity.incarnation)
+        if not lifecycle.restoring:  # `Digest` reports no room meanwhile
+            for name, version, _ in await self._node.driver.apply(ListVersions()):
+                response.versions.add(tenant=name.tenant, namespace=name.name, version=version)
+        return response
 
     async def Digest(
         self, request: replication_pb2.DigestRequest, context: Context

@@ -208,6 +208,7 @@ class Tiers:
         """Start the reads that an engine effect asks for, or delete the copies that it outdates."""
         if isinstance(effect, DropCold):
             self._drives.drop(effect.handle)
+            self.demoter.wake()
         elif isinstance(effect, ReadAhead):
             self.promoter.read_ahead(effect.namespace, effect.keys, Purpose.LOOKUP)
         elif self._remote is not None and (

@@ -86,7 +86,7 @@ class TieringSettings:
     Attributes:
         demote_bytes_max: payload per demotion round of one drive.
         daily_bytes_max: bytes written to all drives in any 24 hours; 0 for no limit.
-        period_s: interval between checks for unwritten blocks.
+        period_s: shortest interval between checks for unwritten blocks.
         reads_max: reads per drive beyond which none is started ahead of its reader.
         read_bytes_max: the same in bytes.
         promote_s_max: how long a read waits for memory and for the drive.

@@ -15,6 +15,7 @@ import pytest
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.engine.events import NamespaceDigest, NamespaceId, Policy, Replicate
+from kvorum.node.engine.events.cluster import NamespaceVersion
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.replication import anti_entropy
 from kvorum.node.replication.anti_entropy import AntiEntropy
@@ -31,7 +32,10 @@ class EndlessComparer:
 
     def __init__(self, *_: object) -> None:
         """Compare nothing."""
-        self.pins = SimpleNamespace(retain=lambda _: None)
+        self.pins = SimpleNamespace(retain=lambda _: None, is_midway=lambda _: False)
+
+    async def versions(self):
+        return {}
 
     async def missing(self, *_: object, **__: object) -> AsyncIterator[tuple[()]]:
         while True:
@@ -46,7 +50,7 @@ async def repairing(
     """Repair at a node that owns the lower slots and serves all; yield what its peer is offered."""
     stream = SimpleNamespace(peer=MEMBERS[1], connected=True, queue=ReplicationQueue(100, 1 << 20))
     offered: asyncio.Queue[Replicate] = asyncio.Queue()
-    stream.offer = offered.put_nowait
+    stream.offer, stream.is_draining = offered.put_nowait, False
     record = SimpleNamespace(id=NamespaceId("default", "ns"), deleted=False, policy=Policy(2))
     gone = SimpleNamespace(id=DELETED, deleted=False, policy=Policy(2))
     limits: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
@@ -55,7 +59,9 @@ async def repairing(
         cast(
             "Any",
             SimpleNamespace(
-                map=ClusterMap("c", 1, (*MEMBERS, OTHER), SlotMap.even(2)), serves=lambda _: True
+                map=ClusterMap("c", 1, (*MEMBERS, OTHER), SlotMap.even(2)),
+                serves=lambda _: True,
+                unserved=tuple,
             ),
         ),
         cast(
@@ -70,7 +76,11 @@ async def repairing(
         cast(
             "Any",
             SimpleNamespace(
-                records=lambda: (gone, record), clock=SimpleNamespace(now_ms=lambda: 1)
+                records=lambda: (gone, record),
+                clock=SimpleNamespace(now_ms=lambda: 1),
+                apply=AsyncMock(
+                    return_value=[NamespaceVersion(one.id, 1, False) for one in (gone, record)]
+                ),
             ),
         ),
         cast("Any", None),

@@ -66,6 +66,24 @@ class NamespaceDigest(NamedTuple):
     room_bytes: int = 0
 
 
+class NamespaceVersion(NamedTuple):
+    """A hash of all that decides a comparison of one namespace, and whether it has nothing to send.
+
+    Versions of different nodes or runs cannot be compared.
+    """
+
+    namespace: NamespaceId
+    version: int
+    is_empty: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ListVersions(Event["tuple[NamespaceVersion, ...]"]):
+    """Return the version of every namespace. `disk_state` changes with the cold tier's room."""
+
+    disk_state: tuple[bool, ...] = ()
+
+
 @dataclass(frozen=True, slots=True)
 class GetDigest(Event[NamespaceDigest]):
     """Return the digest of a namespace. `disk_room_bytes` is what the cold tier can take now."""

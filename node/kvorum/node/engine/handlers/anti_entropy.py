@@ -44,6 +44,8 @@ from kvorum.node.engine.events.cluster import (
     Invalidate,
     ListLastUse,
     ListMostUsed,
+    ListVersions,
+    NamespaceVersion,
     SetLastUse,
 )
 from kvorum.node.engine.index.namespaces import Namespace, block_hashes
@@ -54,6 +56,7 @@ from kvorum.node.engine.state import State
 _REPAIR_USAGE_PERCENT: Final = 90
 """Usage of the arena, the index and each quota up to which a node accepts repair."""
 _REPAIR_SHARES: Final = 4
+_VERSION_MASK: Final = (1 << 64) - 1
 
 
 class MigrationHandler:
@@ -207,6 +210,38 @@ class AntiEntropyHandler:
         self._index_bytes_max = state.settings.index_bytes_max
         self._tombstone_ttl_ms = state.settings.tombstone_ttl_ms
         self._mirrored = state.context.mirrored
+        self._pins = state.pins
+
+    def versions(self, event: ListVersions) -> tuple[NamespaceVersion, ...]:
+        """Return the version of every namespace, in a few microseconds each."""
+        node_room = (
+            _is_full(self._reservations.index_bytes_total, self._index_bytes_max),
+            _is_full(self._parts.allocator.used_bytes, self._capacity_bytes),
+            self._retention.pinnable_bytes,
+            event.disk_state,
+        )
+        quota_room = self._quota_room()
+        found = []
+        for namespace in self._namespaces.live():
+            record, pins = namespace.record, self._pins.version(namespace)
+            # With local placement, the most used blocks are copied to other zones.
+            hits = namespace.lookup_hits if record.policy.local else 0
+            contents = sum(namespace.sums.buckets), namespace.deletes, pins, hits
+            room = node_room, quota_room.get(namespace.number, ())
+            version = hash((namespace.number, record.revision, contents, room)) & _VERSION_MASK
+            found.append(NamespaceVersion(record.id, version, not namespace.rows and not pins))
+        return tuple(found)
+
+    def _quota_room(self) -> dict[int, tuple[bool, ...]]:
+        """Return, by namespace number, whether each of its quotas is full in memory and on disk."""
+        room: dict[int, tuple[bool, ...]] = {}
+        for quota in self._reservations.quotas.all():
+            used_bytes = sum(one.used_bytes for one in quota.namespaces)
+            in_memory = _is_full(used_bytes, quota.limit_bytes)
+            on_disk = _is_full(quota.disk_bytes, quota.disk_limit_bytes)
+            for namespace in quota.namespaces:
+                room[namespace.number] = (*room.get(namespace.number, ()), in_memory, on_disk)
+        return room
 
     def digest(self, event: GetDigest) -> NamespaceDigest:
         """Return the digest of a namespace."""

@@ -115,6 +115,7 @@ class Namespace:
         copied_rows: the rows that have a cold copy, in no order.
         disk_bytes: what those copies take in the cold tier.
         staged_bytes: arena bytes of writes in progress.
+        deletes: how many tombstones it has received.
     """
 
     __slots__ = (
@@ -122,6 +123,7 @@ class Namespace:
         "blocks_per_segment",
         "copied_rows",
         "deleted",
+        "deletes",
         "digest",
         "disk_bytes",
         "frame_sizes",
@@ -166,6 +168,7 @@ class Namespace:
         self.copied_rows = array("i")
         self.disk_bytes = 0
         self.staged_bytes = 0
+        self.deletes = 0
         self.lookup_hits = 0
         self.lookup_misses = 0
         self.deleted = False

@@ -264,6 +264,11 @@ class PinTable:
         rows = (namespace.rows[mark.key] for mark in marks.by_key.values() if mark.pinned)
         return sum(self._parts.arena_bytes(self._rows.run[row]) for row in rows)
 
+    def version(self, namespace: Namespace) -> tuple[int, ...]:
+        """Return numbers that change with a namespace's marks; none if it has no mark."""
+        marks = self._marks.get(namespace.number)
+        return () if marks is None else (marks.log[-1].serial, len(marks.by_key))
+
     def page(self, namespace: Namespace, slots: Collection[int], after: int) -> PinPage:
         """Return the marks in `slots` among the next `PINS_MAX` changes after serial `after`."""
         marks = self._marks.get(namespace.number) or _Marks()

@@ -66,6 +66,7 @@ class Tombstones:
 
     def record(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
         """Record a delete at HLC timestamp `hlc`; the latest delete wins."""
+        namespace.deletes += 1
         self._insert(namespace.tag + key, slot, hlc, self._clock.now_ms)
 
     def record_remote(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
@@ -78,6 +79,7 @@ class Tombstones:
         """Load persisted tombstones and watermarks."""
         for slot, hlc in event.forgotten:
             self._forget(slot, hlc)
+        namespace.deletes += len(event.tombstones)
         for one in event.tombstones:
             self._clock.advance_past(one.clock)
             self._insert(namespace.tag + one.key, one.slot, one.clock, one.noted_ms)

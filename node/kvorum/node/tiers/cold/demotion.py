@@ -95,6 +95,7 @@ class Demoter:
         self._round_ended: asyncio.Future[bool] | None = None
         self._is_final = False
         self._closing = asyncio.Event()
+        self._changed = asyncio.Event()
 
     @property
     def is_over_budget(self) -> bool:
@@ -109,6 +110,11 @@ class Demoter:
     def start(self) -> None:
         """Start to look for unwritten blocks."""
         self._poller = asyncio.get_running_loop().create_task(self._poll(), name="cold-demotion")
+        self._driver.engine.watch_keys(lambda *_: self.wake())
+
+    def wake(self) -> None:
+        """Look for unwritten blocks soon, because a block has arrived or has lost its copy."""
+        self._changed.set()
 
     def next_round(self) -> asyncio.Future[bool] | None:
         """Return a future for the next round that copies blocks; None if nothing can be written.
@@ -140,6 +146,7 @@ class Demoter:
     async def close(self) -> None:
         """Stop once the running rounds have ended."""
         self._closing.set()
+        self.wake()
         if self._poller is not None:
             await asyncio.wait([self._poller, *self._writers.values()])
 
@@ -154,15 +161,12 @@ class Demoter:
         return await self._copy(self._driver.apply(request))
 
     async def _poll(self) -> None:
-        loop = asyncio.get_running_loop()
-        backlog, retry_s = 0, 0.0
         while not self._closing.is_set():
-            # An unchanged backlog is mostly blocks that cannot be written, so it is scanned rarely.
-            if self._driver.engine.unwritten_blocks != backlog or loop.time() >= retry_s:
-                backlog = self._driver.engine.unwritten_blocks
-                retry_s = loop.time() + _RETRY_S
-                self._start_writers()
+            self._changed.clear()
+            self._start_writers()
             await wait_for_event(self._closing, min(self._settings.period_s, _RETRY_S))
+            # An unchanged backlog is mostly blocks that cannot be written, so it is scanned rarely.
+            await wait_for_event(self._changed, _RETRY_S)
 
     def _start_writers(self) -> None:
         if self._closing.is_set():

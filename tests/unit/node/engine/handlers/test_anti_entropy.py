@@ -25,6 +25,7 @@ from kvorum.node.engine.events import (
     SetQuota,
     Touch,
 )
+from kvorum.node.engine.events.cluster import ListVersions
 from kvorum.node.engine.handlers import anti_entropy
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, words
 from tests.unit.node.engine.steps import define, put
@@ -168,3 +169,49 @@ def test_pinned_block_is_not_requested_if_pins_fill_the_quota() -> None:
     record = made.namespace(CHAT)
     assert record is not None
     assert made.handle(MergePins(CHAT, record.created, marks), 1)[0].lacking == [0]
+
+
+def versions(one, disk_state=()):
+    return {x.namespace.name: x for x in one.handle(ListVersions(disk_state), 0)[0]}
+
+
+def on_block(kind, word, *fields):
+    return kind(CHAT, fingerprint().digest(), (key_of(word),), *fields, (item(word).slot,))
+
+
+CHANGES = {
+    "store": lambda one: put(one, "chat", "x"),
+    "overwrite": lambda one: put(one, "chat", "a", content=2, condition=Condition.OVERWRITE),
+    "delete": lambda one: one.handle(on_block(Delete, "ab"), 0),
+    "delete of an absent block": lambda one: one.handle(on_block(Delete, "x"), 0),
+    "pin": lambda one: one.handle(on_block(Pin, "a", True), 0),
+    "unpin of an absent block": lambda one: one.handle(on_block(Pin, "x", False), 0),
+    "full arena": lambda one: [put(one, "other", word) for word in words("pqrstu")],
+    "full tenant quota": lambda one: one.handle(SetQuota("t", 2 * PAGE), 0),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_version_changes_with_everything_that_a_comparison_reads(change):
+    one = engine("ab", pages=8)
+    define(one, "other")
+    before = versions(one)["chat"]
+    CHANGES[change](one)
+    assert versions(one)["chat"].version != before.version
+
+
+def test_version_ignores_reads_and_the_stores_of_other_namespaces():
+    one = engine("ab")
+    define(one, "other")
+    before = versions(one)
+    assert (before["chat"].is_empty, before["other"].is_empty) == (False, True)
+    one.handle(Touch(CHAT, fingerprint().digest(), (key_of("a"),), 1_000), 0)
+    put(one, "other", "x")
+    assert versions(one)["chat"] == before["chat"]
+    assert versions(one, (True,))["chat"] != before["chat"]
+
+
+def test_namespace_with_only_an_unpin_is_not_empty():
+    one = engine()
+    one.handle(on_block(Pin, "x", False), 0)
+    assert not versions(one)["chat"].is_empty

@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from kvorum.node.engine.events import BeginDemote, Cold, EndRead, Pin
+from kvorum.node.engine.events import BeginDemote, Cold, Condition, EndRead, Pin
+from kvorum.node.tiers.cold import demotion
 from kvorum.node.tiers.cold.demotion import WriteBudget
 from kvorum.node.tiers.settings import TieringSettings
 from tests.integration.support.settling import eventually_async
@@ -63,6 +64,18 @@ async def test_next_turn_of_a_conversation_is_written_before_new_prompts(tmp_pat
     tiered.look_up(range(2))
     tiered.put(2, index=2)
     assert write_order(tiered) == [2, 10, 11]
+    await tiered.tiers.close()
+
+
+async def test_idle_demoter_sleeps_until_a_store_or_an_overwrite(tmp_path, monkeypatch):
+    monkeypatch.setattr(demotion, "_RETRY_S", 3_600.0)
+    tiered = await open_tiered(tmp_path)
+    await eventually_async(lambda: tiered.tiers.demoter._changed._waiters)
+    tiered.put(1)
+    await eventually_async(lambda: tiered.count("demotion_copied_blocks") == 1)
+    await eventually_async(lambda: tiered.tiers.demoter._changed._waiters)
+    tiered.put(1, Condition.OVERWRITE, salt=1)
+    await eventually_async(lambda: tiered.count("demotion_copied_blocks") == 2)
     await tiered.tiers.close()
 
 

@@ -1,0 +1,107 @@
+"""CPU time of idle nodes, with and without namespaces: `python -m bench.idle`.
+
+Every case has its own cluster with mutual TLS: three members, and a host node with a disk.
+All run at once, so that they are measured in the same seconds. Each namespace has a few blocks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+import numpy as np
+import psutil
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.cli.bench.certificates import Certificates
+from kvorum.cli.bench.clients.kvorum import FINGERPRINT
+from kvorum.cli.bench.installation import CURRENT, Installation
+from kvorum.client import Client, NamespacePolicy
+
+_LOCALITIES: Final = ("spread", "local", "host")
+_BLOCKS: Final = 4
+_START_S: Final = 120.0
+_SETTLE_S: Final = 25.0
+"""Two rounds of anti-entropy, which compares the new blocks."""
+
+
+@contextlib.contextmanager
+def idle_cluster(installation: Installation, namespaces: int) -> Iterator[LocalCluster]:
+    """Start a cluster, and store a prompt in each of its namespaces."""
+    with tempfile.TemporaryDirectory() as directory:
+        certificates = Certificates(Path(directory))
+        settings = LocalSettings(
+            hosts=1,
+            memory_bytes=64 << 20,
+            disk_bytes=1 << 30,
+            node_flags=certificates.flags,
+            start_s=_START_S,
+            drain_s=0.1,
+            wrap=installation.node,
+        )
+        with LocalCluster(settings) as cluster:
+            for number in range(namespaces):
+                with Client(
+                    cluster.endpoints,
+                    namespace=f"idle-{number}",
+                    fingerprint=FINGERPRINT,
+                    zone="a",
+                    tls=certificates.tls,
+                    policy=NamespacePolicy(locality=_LOCALITIES[number % len(_LOCALITIES)]),
+                ) as client:
+                    client.connect(_START_S)
+                    tokens = np.arange(_BLOCKS * FINGERPRINT.block_tokens)
+                    if not client.store(tokens, [bytes(4_096)] * _BLOCKS):
+                        raise click.ClickException(f"a store failed in {client.namespace}")
+            yield cluster
+
+
+def cpu_s(cluster: LocalCluster) -> np.ndarray:
+    """Return the mean CPU time of the members so far, and that of the host node."""
+
+    def of_node(name: str) -> float:
+        node = psutil.Process(cluster.process(name).pid)
+        return sum(sum(one.cpu_times()[:2]) for one in (node, *node.children(recursive=True)))
+
+    groups = cluster.members, cluster.hosts
+    return np.array([statistics.mean(of_node(one.name) for one in nodes) for nodes in groups])
+
+
+@click.command(help=__doc__)
+@click.option("--namespaces", type=click.IntRange(0, 1_000), multiple=True, default=(0, 100))
+@click.option("--seconds", type=click.FloatRange(1), default=60.0, help="Length of a round.")
+@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
+@click.option(
+    "--baseline",
+    type=click.Path(path_type=Path, exists=True),
+    metavar="PYTHON",
+    help="Also measure the nodes of this interpreter or virtual environment.",
+)
+def main(namespaces: Sequence[int], seconds: float, rounds: int, baseline: Path | None) -> None:
+    """Run the benchmark, and print each case's medians in percent of a core."""
+    installations = {"kvorum": CURRENT}
+    if baseline:
+        installations["baseline"] = Installation.at(baseline)
+    cases = [(name, count) for name in installations for count in namespaces]
+    with contextlib.ExitStack() as stack:
+        clusters = [
+            stack.enter_context(idle_cluster(installations[name], count)) for name, count in cases
+        ]
+        time.sleep(_SETTLE_S)
+        totals = [[*map(cpu_s, clusters)]]
+        for _ in range(rounds):
+            time.sleep(seconds)
+            totals.append([*map(cpu_s, clusters)])
+    percents = np.median(np.diff(totals, axis=0), axis=0) * 100 / seconds
+    for (name, count), (member, host) in zip(cases, percents, strict=True):
+        print(f"{name:8} {count:4} namespaces: member {member:5.2f} %, host node {host:5.2f} %")
+
+
+if __name__ == "__main__":
+    main()
