@@ -32,9 +32,11 @@ _HEAD_BYTES: Final = 2 * 128 * 2  # keys and values of one token, in bfloat16
 _PAGE_TOKENS: Final = 16
 _BLOCK_TOKENS: Final = 128
 _SAVE_TOKENS: Final = 2_048
+"""One step of a chunked prefill."""
+_PROMPT_SAVES: Final = 4
 _GPU_CACHE_BYTES: Final = 1 << 30
-_ARENA_BYTES: Final = 1 << 30
-_ROUND_BYTES: Final = 2 << 30
+_ARENA_BYTES: Final = 2 << 30
+_ROUND_BYTES: Final = 3 << 30
 _SAVE_S: Final = 60.0
 _RESULT: Final = "result "
 
@@ -89,9 +91,12 @@ def serve(endpoints: str, model: str) -> None:
     for _ in sys.stdin:
         cpu_s, started_s = time.process_time(), time.perf_counter()
         for save_id in itertools.islice(ids, saves):
-            tokens = random.integers(50_000, size=_SAVE_TOKENS, dtype=np.uint32)
+            start = save_id % _PROMPT_SAVES * _SAVE_TOKENS
+            if not start:
+                prompt = random.integers(50_000, size=_PROMPT_SAVES * _SAVE_TOKENS, dtype=np.uint32)
+            tokens, first_block = prompt[: start + _SAVE_TOKENS], start // _BLOCK_TOKENS
             chosen = random.choice(count, _SAVE_TOKENS // _PAGE_TOKENS, replace=False).tolist()
-            saver.start_save(messages.Save(save_id, tokens, None, 0, chosen, _SAVE_S))
+            saver.start_save(messages.Save(save_id, tokens, None, first_block, chosen, _SAVE_S))
             saver.finish_saves()
         figures = saves * save_bytes, time.process_time() - cpu_s, time.perf_counter() - started_s
         if not all(result.is_stored for result in saver.take_results()[0].saves):

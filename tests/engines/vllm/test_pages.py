@@ -23,7 +23,7 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.vllm import shared_windows
-from kvorum.client.engines.vllm.pages import PagedKv, StagingBuffer
+from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.pinning import PinnedAreas
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from tests.engines.vllm import deferred_cuda
@@ -136,6 +136,20 @@ def test_every_layout_is_stored_as_layers_of_pages_and_restored(monkeypatch, mod
             assert all(map(torch.equal, map(by_page, target), expected))
         checked += 1
     assert checked >= len(KVCacheLayout)
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_staging_area_takes_more_blocks_than_the_buffer(monkeypatch, is_pinned):
+    monkeypatch.setattr(PinnedAreas, "pin", lambda *_: is_pinned)
+    layers = random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC)
+    pages = [*range(15, 0, -1)]
+    blocks = buffer_of(layers, on_device=True).defer(pages, None)
+    stage = new_stage(5 * blocks.block_bytes)
+    blocks.gather_to_stage(range(5), stage, 0)
+    stored = (by_page(layer)[pages[at : at + 3]] for at in range(0, 15, 3) for layer in layers)
+    assert stage.array.tobytes() == b"".join(part.numpy().tobytes() for part in stored)
+    with pytest.raises(BufferTooSmallError):
+        blocks.gathered()
 
 
 class Calls(TorchDispatchMode):

@@ -1,13 +1,18 @@
 """What happens to requests in one engine with chunked prefill and four pages per block."""
 
 import threading
+import time
 from decimal import Decimal
 
+import numpy as np
 import pytest
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 from kvorum.client.engines.vllm import planner, scheduler
+from kvorum.client.engines.vllm.messages import Save
 from kvorum.client.engines.vllm.pages import StagingBuffer
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.core.errors import OverloadedError
 from tests.engines.vllm.engine import (
     FixedFetchTime,
     intercept,
@@ -57,6 +62,21 @@ def test_a_save_copies_its_pages_only_to_the_staging_area(engine, monkeypatch):
     intercept(monkeypatch, "gather", lambda pages, *_: buffered.extend(pages), StagingBuffer)
     engine.assert_restores(tokens(700, "staged"), 640)
     assert (len(staged), buffered) == (640 // 32, [])
+
+
+def test_a_save_continues_in_small_windows_when_it_loses_its_staging_area(engine, monkeypatch):
+    def refuse(*_):
+        raise OverloadedError("staging memory is full")
+
+    engine.generate(tokens(200, "a staged store"))
+    worker, windows = get_kv_transfer_group()._worker, []
+    monkeypatch.setattr(worker, "_is_staged", True)
+    monkeypatch.setattr(Connection, "open_stage", refuse)
+    intercept(monkeypatch, "store", lambda _, blocks, **__: windows.append(len(blocks)))
+    save = Save(-2, np.array(tokens(640, "unstaged"), np.uint32), None, 0, [*range(1, 21)], 60.0)
+    assert worker._store(save, range(5), None, time.monotonic() + 60)
+    assert windows == [5, 2, 2, 1]
+    assert engine.client.lookup(save.tokens, budget_s=30).tokens == 640
 
 
 def test_loaded_tokens_are_priced_by_their_position_in_the_request(engine):

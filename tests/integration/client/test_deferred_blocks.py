@@ -2,14 +2,15 @@
 
 import secrets
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 from kvorum.client.buffers.deferred import DeferredBlocks
-from kvorum.client.transport.bulk import put
+from kvorum.client.transport.bulk import connection, put
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S, load
@@ -77,6 +78,40 @@ def test_blocks_go_straight_to_the_staging_area(nodes, count, block_bytes, copie
         pages.check_store(client)
         assert client.stats.stored_bytes_by_transport == {"shm": count * block_bytes}
     assert pages.copies == copies
+
+
+@pytest.mark.parametrize("has_node_checksums", [True, False], ids=["current node", "older node"])
+def test_only_one_side_computes_the_checksums(nodes, monkeypatch, has_node_checksums):
+    sent, pack_put = [], put.pack_put
+
+    def record(items, *arguments):
+        sent.extend(item.frame_crc32c for item in items)
+        return pack_put(items, *arguments)
+
+    monkeypatch.setattr(put, "pack_put", record)
+    if not has_node_checksums:
+        monkeypatch.setattr(connection, "NODE_CHECKSUMS", 0)
+    pages = Pages(3, MIB)
+    with connected(nodes) as client:
+        pages.check_store(client)  # whose fetch verifies them
+        assert client.store(pages.tokens, pages.deferred()).already_stored == 3
+    assert [one == bytes(4) for one in sent] == [has_node_checksums] * 6
+
+
+def test_the_ranks_of_an_engine_store_their_parts(nodes):
+    fingerprint, namespace = replace(OPAQUE, tp_size=2), secrets.token_hex(4)
+    ranks = [Pages(3, 1_000), Pages(3, 2_000)]
+    with ExitStack() as stack:
+        options = {"namespace": namespace, "fingerprint": fingerprint, "zone": "a", "writer": "w"}
+        clients = [
+            stack.enter_context(Client(nodes.endpoints, part=at, **options)) for at in (0, 1)
+        ]
+        for client, pages in zip(clients, ranks, strict=True):
+            client.connect(TIMEOUT_S)
+            assert client.store(pages.tokens, pages.deferred(), deadline_s=TIMEOUT_S)
+        for client, pages in zip(clients, ranks, strict=True):
+            assert [bytes(block) for block in load(client, pages.tokens).blocks] == pages.data
+            assert pages.copies == [[0, 1, 2]]
 
 
 def test_positions_start_at_the_first_block(nodes):

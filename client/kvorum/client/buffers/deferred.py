@@ -23,7 +23,8 @@ class DeferredBlocks(Sequence[memoryview]):
     Args:
         count: the number of blocks.
         block_bytes: the size of each.
-        gather: copies all blocks to the owner's memory, and returns them.
+        gather: copies all blocks to the owner's memory, and returns them. If it raises, so does the
+            store, which may have stored some of them.
         gather_to_stage: copies the blocks at some positions to an offset of a staging area.
     """
 
@@ -53,9 +54,14 @@ class DeferredBlocks(Sequence[memoryview]):
     def __getitem__(self, position: int | slice) -> memoryview | Sequence[memoryview]:
         return self.gathered()[position]
 
+    @property
+    def is_gathered(self) -> bool:
+        """Whether the blocks were copied to the owner's memory."""
+        return self._blocks is not None
+
     def fits_stage(self, count: int, stage_bytes: int) -> bool:
         """Return whether `gather_to_stage` can take `count` blocks to an area of this size."""
-        return self._blocks is None and count * self.block_bytes <= stage_bytes
+        return not self.is_gathered and count * self.block_bytes <= stage_bytes
 
     def gathered(self) -> Sequence[memoryview]:
         """Return the blocks in the owner's memory. Only the first call copies them."""

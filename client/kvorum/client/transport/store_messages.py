@@ -184,8 +184,13 @@ class PutBatch:
         sums.update(*self.pieces)
         return self._completed(sums.packed, [0] * len(self.items))
 
-    def copy_to_stage(self, stage: StagingArea, begin: int) -> list[PutItem]:
-        """Copy the payload to `stage`; return the items with checksums and offsets filled in."""
+    def copy_to_stage(
+        self, stage: StagingArea, begin: int, *, with_checksums: bool
+    ) -> list[PutItem]:
+        """Copy the payload to `stage`; return the items with offsets and checksums filled in.
+
+        Without `with_checksums`, those of a gathered payload stay zeros.
+        """
         offsets = list(accumulate(map(_SIZE, self.items), initial=begin))
         sums, end = FrameSums(self.frames), offsets.pop()
         target = stage.array.data[begin:end]
@@ -193,6 +198,8 @@ class PutBatch:
             sums.copy(self.pieces, (target,))
         else:
             self.gather(stage, begin)
+            if not with_checksums:
+                return self._completed(bytes(CRC_BYTES * len(self.frames)), offsets)
             sums.update(target)
         return self._completed(sums.packed, offsets)
 

@@ -77,6 +77,8 @@ class Flag(enum.IntFlag):
             miss or restored byte. In the response: the node supports this.
         REPEATED: in LOOKUP: another replica was sent these blocks for the same prompt.
         UNLEASE: in LOOKUP with the mode `PEEK`: the mode is `RELEASE` instead.
+        NODE_CHECKSUMS: in COMMIT of the eventual tier: the node computes the checksums as it
+            copies. In the AUTH response: the node supports this.
     """
 
     REPLY = 1
@@ -95,6 +97,7 @@ class Flag(enum.IntFlag):
     TALLIES = 16384
     REPEATED = TALLIES
     UNLEASE = 32768
+    NODE_CHECKSUMS = UNLEASE
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -114,6 +117,7 @@ BATCH_TRAILERS: Final = int(Flag.BATCH_TRAILERS)
 TALLIES: Final = int(Flag.TALLIES)
 REPEATED: Final = int(Flag.REPEATED)
 UNLEASE: Final = int(Flag.UNLEASE)
+NODE_CHECKSUMS: Final = int(Flag.NODE_CHECKSUMS)
 
 
 class Header(NamedTuple):

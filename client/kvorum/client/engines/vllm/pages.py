@@ -13,14 +13,19 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 
+from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.vllm.pinning import PinnedAreas
 from kvorum.core.errors import InvalidArgumentError
+
+
+class BufferTooSmallError(Exception):
+    """More blocks were gathered than a `StagingBuffer` holds."""
 
 
 class PagedKv:
@@ -145,6 +150,8 @@ class StagingBuffer:
         self._block_pages = block_pages
         self._shape = (blocks, block_pages * kv.page_bytes)
         self._pages = self._allocate((blocks * block_pages,), torch.int64)
+        self._page_numbers = self._pages.numpy()
+        self._stack_bytes = [block_pages * stack[:, 0].nbytes for stack in kv.stacks]
 
     @cached_property
     def memory(self) -> memoryview:
@@ -160,8 +167,25 @@ class StagingBuffer:
     def _host(self) -> torch.Tensor:
         return self._allocate(self._shape, torch.uint8)
 
+    def defer(self, pages: Sequence[int], after: Any) -> DeferredBlocks:
+        """Return the pages of whole blocks for a store, which copies them once it has a target."""
+        size = self._block_pages
+
+        def gather_to_stage(positions: Sequence[int], stage: StagingArea, offset: int) -> None:
+            selected = [page for at in positions for page in pages[at * size : (at + 1) * size]]
+            self.gather_to_stage(selected, stage, offset, after)
+
+        gather = partial(self.gather, pages, after)
+        return DeferredBlocks(len(pages) // size, self._shape[1], gather, gather_to_stage)
+
     def gather(self, pages: Sequence[int], after: Any) -> list[memoryview]:
-        """Copy the pages of whole blocks into the buffer, once the event `after` has passed."""
+        """Copy the pages of whole blocks into the buffer, once the event `after` has passed.
+
+        Raises:
+            BufferTooSmallError: they do not fit.
+        """
+        if len(pages) > len(self._page_numbers):
+            raise BufferTooSmallError
         blocks = len(pages) // self._block_pages
         self._gather(pages, self._host[:blocks], after)
         return self.blocks[:blocks]
@@ -169,13 +193,19 @@ class StagingBuffer:
     def gather_to_stage(
         self, pages: Sequence[int], stage: StagingArea, offset: int, after: Any
     ) -> None:
-        """Like `gather`, but to an offset of a staging area."""
-        target = stage.array[offset : offset + len(pages) * self._kv.page_bytes]
-        if self._kv.uses_device_buffer and not self._kv.pinned_areas.pin(stage):
-            self.gather(pages, after)  # a DMA to memory that is not pinned would spin
-            target[:] = self.memory[: len(target)]
-        else:
-            self._gather(pages, torch.from_numpy(target.reshape(-1, self._shape[1])), after)
+        """Like `gather`, but to an offset of a staging area, and for any number of blocks."""
+        # A DMA to memory that is not pinned would spin.
+        is_direct = not self._kv.uses_device_buffer or self._kv.pinned_areas.pin(stage)
+        step = len(self._page_numbers)  # which also limits the device's buffer
+        for start in range(0, len(pages), step):
+            some = pages[start : start + step]
+            begin = offset + start * self._kv.page_bytes
+            target = stage.array[begin : begin + len(some) * self._kv.page_bytes]
+            if is_direct:
+                self._gather(some, torch.from_numpy(target.reshape(-1, self._shape[1])), after)
+            else:
+                self.gather(some, after)
+                target[:] = self.memory[: len(target)]
 
     def scatter(self, pages: Sequence[int], skipped: int, after: Any) -> None:
         """Copy from the buffer into `pages`, without the buffer's first `skipped` pages."""
@@ -210,13 +240,12 @@ class StagingBuffer:
 
     def _index(self, pages: Sequence[int]) -> torch.Tensor:
         """Return `pages` on the device; `torch.tensor` would wait for the stream."""
-        index = self._pages[: len(pages)]
-        index.numpy()[:] = pages
-        return index.to(self._kv.device, non_blocking=True)
+        self._page_numbers[: len(pages)] = pages
+        return self._pages[: len(pages)].to(self._kv.device, non_blocking=True)
 
     def _stacks(self, window: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yield each stack with its part of a window, as [layer, block, page, ...]."""
-        sizes = [self._block_pages * stack[:, 0].nbytes for stack in self._kv.stacks]
-        for stack, piece in zip(self._kv.stacks, window.split(sizes, dim=1), strict=True):
-            shape = (len(stack), self._block_pages, *stack.shape[2:])
-            yield stack, piece.view(stack.dtype).unflatten(1, shape).transpose(0, 1)
+        pieces = window.split_with_sizes(self._stack_bytes, dim=1)
+        for stack, piece in zip(self._kv.stacks, pieces, strict=True):
+            shape = (-1, stack.shape[0], self._block_pages, *stack.shape[2:])
+            yield stack, piece.view(stack.dtype).view(shape).transpose(0, 1)

@@ -16,7 +16,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -25,8 +25,6 @@ from typing import Any, Final
 from vllm.logger import init_logger
 
 from kvorum.client import Client, Fingerprint, Hit
-from kvorum.client.buffers.deferred import DeferredBlocks
-from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.connector.kv_distance import FloatFormat, Sample, Span
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.messages import (
@@ -37,7 +35,7 @@ from kvorum.client.engines.vllm.messages import (
     SaveResult,
     Session,
 )
-from kvorum.client.engines.vllm.pages import PagedKv, StagingBuffer
+from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.routes import SHARED_MEMORY
@@ -49,6 +47,8 @@ _LOG: Final = init_logger("vllm.kvorum")
 
 _WINDOW_BYTES_MAX: Final = 64 << 20
 """Larger windows are no faster, and leave threads idle on short prompts."""
+_STAGED_WINDOW_BYTES: Final = 256 << 20
+"""Of a save that bypasses the buffer. A save ends after the first window with a refused block."""
 _IDLE_WAIT_S: Final = 0.005
 """Also the longest delay of a request that arrives meanwhile."""
 _WORKERS: Final[weakref.WeakValueDictionary[str, Worker]] = weakref.WeakValueDictionary()
@@ -99,6 +99,9 @@ class Worker:
         self._threads = min(settings.transfer_threads, settings.memory_bytes // (2 * block_bytes))
         window_bytes = min(_WINDOW_BYTES_MAX, settings.memory_bytes // (2 * self._threads))
         self._window = window_bytes // block_bytes
+        self._staged_window = max(_STAGED_WINDOW_BYTES // block_bytes, self._window)
+        self._is_staged = False
+        """Whether the latest store bypassed its buffer."""
         distinct, replica = divmod(position.shard, session.replicas)
         self._is_writer = replica == position.copy == 0
         part = position.stage * fingerprint.tp_size * fingerprint.cp_size + distinct
@@ -276,8 +279,8 @@ class Worker:
         distances = None
         try:
             if save.stored is None:
-                windows = self._save_windows(save, deadline)
-                is_stored = all(self._store(save, one, after, deadline) for one in windows)
+                order = self._save_order(save, deadline)
+                is_stored = all(self._store(save, blocks, after, deadline) for blocks in order)
             else:
                 distances = self._compare(save.pages, save.stored, after)
                 is_stored = distances is not None
@@ -287,8 +290,8 @@ class Worker:
         self._saved.append(SaveResult(save.save_id, is_stored, seconds, distances or ()))
         self._ended.set()
 
-    def _save_windows(self, save: Save, deadline: float) -> Iterator[range]:
-        """Yield the blocks of a save, a window at a time.
+    def _save_order(self, save: Save, deadline: float) -> Iterator[range]:
+        """Yield the blocks of a save in the order in which to store them.
 
         A full node first evicts a block whose predecessor in the segment is absent. So those that
         continue a segment of the previous save go last, once that has ended.
@@ -296,10 +299,10 @@ class Worker:
         blocks, head = range(len(save.pages) // self._block_pages), 0
         if previous := self._saves.get(save.previous_id):
             head = -save.first_block % blocks_per_segment(self._block_tokens)
-        yield from _windows(blocks[head:], self._window)
+        yield blocks[head:]
         if previous and head:
             wait([previous], _remaining_s(deadline))
-            yield from _windows(blocks[:head], self._window)
+            yield blocks[:head]
 
     def _compare(self, pages: list[int], stored: Hit, after: Any) -> list[float] | None:
         """Return each layer's distance from a stored block; None if that cannot be fetched."""
@@ -311,33 +314,34 @@ class Worker:
         theirs.add(buffer.blocks[0], self._spans)
         return ours.distances(theirs)
 
-    def _store(self, save: Save, window: range, after: Any, deadline: float) -> bool:
-        """Store one window of a save; return whether all of it was accepted."""
-        if not _remaining_s(deadline):
-            _LOG.warning("Kvorum save dropped: its time limit has passed")
-            return False
-        pages = save.pages[window.start * self._block_pages : window.stop * self._block_pages]
-        blocks, first_block = len(window), save.first_block + window.start
-        result = self._client.result().store(
-            save.tokens[: (first_block + blocks) * self._block_tokens],
-            self._deferred_blocks(pages, after),
-            extras=save.extras,
-            first_block=first_block,
-            deadline_s=_remaining_s(deadline),
-        )
-        return bool(result)
+    def _store(self, save: Save, blocks: range, after: Any, deadline: float) -> bool:
+        """Store consecutive blocks of a save, a window at a time; return whether all were accepted.
 
-    def _deferred_blocks(self, pages: list[int], after: Any) -> DeferredBlocks:
-        buffer, size = self._buffer(), self._block_pages
-
-        def gather_to_stage(positions: Sequence[int], stage: StagingArea, offset: int) -> None:
-            selected = [page for at in positions for page in pages[at * size : (at + 1) * size]]
-            buffer.gather_to_stage(selected, stage, offset, after)
-
-        gather = functools.partial(buffer.gather, pages, after)
-        return DeferredBlocks(
-            len(pages) // size, size * self._kv.page_bytes, gather, gather_to_stage
-        )
+        Much of the CPU time is spent per store. So while stores need no buffer, windows exceed it.
+        """
+        while blocks:
+            if not _remaining_s(deadline):
+                _LOG.warning("Kvorum save dropped: its time limit has passed")
+                return False
+            window = blocks[: self._staged_window if self._is_staged else self._window]
+            pages = save.pages[window.start * self._block_pages : window.stop * self._block_pages]
+            source = self._buffer().defer(pages, after)
+            try:
+                result = self._client.result().store(
+                    save.tokens[: (save.first_block + window.stop) * self._block_tokens],
+                    source,
+                    extras=save.extras,
+                    first_block=save.first_block + window.start,
+                    deadline_s=_remaining_s(deadline),
+                )
+            except BufferTooSmallError:
+                self._is_staged = False
+                continue
+            self._is_staged = not source.is_gathered
+            if not result:
+                return False
+            blocks = blocks[len(window) :]
+        return True
 
 
 def finish_saves(_vllm_worker: object, writer: str, dropped: list[int]) -> int:
@@ -346,10 +350,6 @@ def finish_saves(_vllm_worker: object, writer: str, dropped: list[int]) -> int:
         return -1
     worker.drop_saves(dropped)
     return worker.finish_saves()
-
-
-def _windows(blocks: range, size: int) -> list[range]:
-    return [blocks[start : start + size] for start in range(0, len(blocks), size)]
 
 
 def _block_spans(kv: PagedKv, block_pages: int, formats: Mapping[int, FloatFormat]) -> list[Span]:

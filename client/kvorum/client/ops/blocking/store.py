@@ -65,11 +65,13 @@ class BlockingStores:
         replicas = planner.single_store_target(meta, chain, indices, time.monotonic())
         if not replicas:
             return None
-        is_striped = is_large_store(source, indices, call.first_block)
+        member = replicas[0]
+        pool = self._bulk.pool(member)
+        is_local = pool is not None and pool.is_mapped
+        is_striped = not is_local and is_large_store(source, indices, call.first_block)
         if requests := planner.announcements(meta, chain, is_striped=is_striped):
             lookup_all(self._bulk, requests, call.deadline, QUIET_S)
-        member = replicas[0]
-        if isinstance(source, DeferredBlocks) and not self._has_stage(meta, member):
+        if isinstance(source, DeferredBlocks) and (meta.strong or not is_local):
             source.gathered()  # before it holds a connection, and not in the thread of a stripe
         start = time.monotonic()
         deadline = planner.store_deadline(meta, call.deadline, len(replicas), start)
@@ -91,10 +93,6 @@ class BlockingStores:
         if source is not call.source or meta.codec is CodecPolicy.AUTO:
             self._driver.record_sent(call, source, indices, start)
         return self._finish_store(call, member, indices, results or ())
-
-    def _has_stage(self, meta: ClusterMetadata, member: Member) -> bool:
-        pool = self._bulk.pool(member)
-        return pool is not None and pool.is_mapped and not meta.strong
 
     def _finish_store(
         self, call: StoreCall, member: Member, indices: Sequence[int], results: Sequence[PutResult]

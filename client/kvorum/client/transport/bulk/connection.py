@@ -44,7 +44,14 @@ from kvorum.v1.bulk import (
     parse_stage,
     parse_welcome,
 )
-from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS, TALLIES, parse_frame
+from kvorum.v1.bulk.header import (
+    BATCH_TRAILERS,
+    NODE_CHECKSUMS,
+    STRIPES,
+    STRONG_PUTS,
+    TALLIES,
+    parse_frame,
+)
 from kvorum.v1.bulk.stream import RawFrame
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
@@ -100,7 +107,7 @@ class Connection:
         self.node_error: KvorumError | None = None
         self.supports_trailers = self.supports_modes = self.supports_calls = False
         self.allows_stripes = self.supports_strong_puts = self.supports_batch_trailers = False
-        self.supports_tallies = False
+        self.supports_tallies = self.supports_node_checksums = False
         self.store_bytes = 0
         self.shared: SharedMemory | None = None
         self.remote: RemoteArena | None = None
@@ -509,6 +516,7 @@ class Connection:
             self.allows_stripes = bool(header.flags & STRIPES)
             self.supports_strong_puts = bool(header.flags & STRONG_PUTS)
             self.supports_tallies = bool(header.flags & TALLIES)
+            self.supports_node_checksums = bool(header.flags & NODE_CHECKSUMS)
             if self.welcome.node != self.node:
                 self.fail(
                     IncarnationError(

@@ -29,6 +29,7 @@ from kvorum.v1.bulk import (
     parse_results,
 )
 from kvorum.v1.bulk.frame_sizes import CRC_BYTES
+from kvorum.v1.bulk.header import NODE_CHECKSUMS
 from kvorum.v1.bulk.writes import store_bytes_of
 
 PENDING_MAX: Final = 8
@@ -246,9 +247,11 @@ def _commit(
     conn: Connection, batch: PutBatch, stage: StagingArea, at: int, timeouts: Timeouts
 ) -> int:
     """Copy a batch to the staging area, send COMMIT and return the request id."""
-    items, count = batch.copy_to_stage(stage, at), len(batch.items)
+    # After a gather, checksums would be one more pass over the very memory that the node reads.
+    flags = NODE_CHECKSUMS if batch.gather is not None and conn.supports_node_checksums else 0
+    items = batch.copy_to_stage(stage, at, with_checksums=not flags)
     body = pack_put(items, batch.writer, batch.condition)
-    frame = conn.frame(_COMMIT, 0, batch.handle, count, body, timeouts.deadline)
+    frame = conn.frame(_COMMIT, flags, batch.handle, len(items), body, timeouts.deadline)
     conn.stream.send((frame,), timeouts)
     batch.sent(batch.size)
     return conn.request_id

@@ -37,7 +37,7 @@ from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import BATCH_TRAILERS, STRIPES, STRONG_PUTS, TALLIES
+from kvorum.v1.bulk.header import BATCH_TRAILERS, NODE_CHECKSUMS, STRIPES, STRONG_PUTS, TALLIES
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
 from kvorum.v1.bulk.tallies import parse_tally
 
@@ -177,7 +177,7 @@ class RequestHandler:
             zone=role.zone,
         )
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
-        flags = bulk.TRAILER | BATCH_TRAILERS | bulk.MODE | TALLIES
+        flags = bulk.TRAILER | BATCH_TRAILERS | bulk.MODE | TALLIES | NODE_CHECKSUMS
         if self._calls is not None:
             flags |= bulk.CALLS
         if self._forwarder is not None:
@@ -291,7 +291,8 @@ class RequestHandler:
         store_bytes = context.granted.store_bytes(ns.namespace.tenant)
         window_bytes = max(store_bytes, limits.BULK_WINDOW_BYTES)
         write = BatchWrite(context, ns, put, window_bytes=window_bytes)
-        return commit(context, self._staging, write, number)
+        verify = not header.flags & NODE_CHECKSUMS
+        return commit(context, self._staging, write, number, verify=verify)
 
     def _is_strong(self, ns: NamespaceHandle) -> bool:
         record = self._context.driver.engine.namespace(ns.namespace)

@@ -1,7 +1,8 @@
 """Serves STAGE and COMMIT: writes from a local client's shared-memory buffer.
 
 The node copies from the buffer into the arena and verifies the copy, so a client that modifies the
-buffer concurrently can only get its own item rejected.
+buffer concurrently can only get its own item rejected. With `NODE_CHECKSUMS`, the checksums of the
+copy become the item's.
 """
 
 from __future__ import annotations
@@ -131,9 +132,14 @@ class StagingBuffer:
 
 
 def commit(
-    context: ServerContext, staging: StagingBuffer, write: BatchWrite, request_id: int
+    context: ServerContext,
+    staging: StagingBuffer,
+    write: BatchWrite,
+    request_id: int,
+    *,
+    verify: bool,
 ) -> Job:
-    """Serve COMMIT: copy, verify and store each window.
+    """Serve COMMIT, a window at a time. Without `verify`, the items have no checksums yet.
 
     Pipelined commits run in order: a block that overtook its predecessor would be an orphan, which
     a full arena evicts first.
@@ -160,7 +166,7 @@ def commit(
                 sums.copy(*copies)
             else:
                 yield from _copy_in_thread(context, staging, write, copies, sums)
-            write.commit(sums.packed)
+            write.commit(sums.packed, b"" if verify else sums.packed)
             start = end
             if start < len(write.items):
                 yield None
