@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 
 import pytest
@@ -95,11 +96,14 @@ def test_a_callers_deadline_ends_its_call(narrow: Wire, name: str, seed: int) ->
     scope = narrow.create(name, OPAQUE)
     block = Block(draw_bytes(64, seed), draw_bytes(SIZE, seed))
 
+    is_over = threading.Event()
+
     def standing() -> Iterator[cache_pb2.PutRequest]:
         yield from first_bytes(put_messages(scope, [block]), SIZE - 1)
-        eventually(call.done, "the call is over")
+        eventually(is_over.is_set, "the call is over")
 
     call = narrow.cache.Put.future(standing(), timeout=0.5)
+    call.add_done_callback(lambda _: is_over.set())
     with pytest.raises(DeadlineError), typed(narrow.address):
         call.result(timeout=0.5 + SLACK_S)
     eventually(lambda: narrow.status().staged_bytes == 0, "memory comes back")

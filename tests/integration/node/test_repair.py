@@ -96,10 +96,14 @@ async def test_repair_sends_only_what_fits_in_the_quota(monkeypatch: pytest.Monk
             for caller, parts in zip(both, own, strict=True):
                 await caller.put(parts)
         rounds = count_calls(monkeypatch, ReplicaComparer, "versions")
-        await eventually_async(lambda: rounds.call_count > 30)
-        for caller, parts in zip(both, own, strict=True):
+        sent = []  # a round may repeat a block that is still on its way
+        for count in (20, 30):
+            await eventually_async(lambda count=count: rounds.call_count > count)
+            sent.append([(await caller.status()).peers[0].payload_bytes for caller in both])
+        assert sent[0] == sent[1]
+        for caller, parts, others in zip(both, own, own[::-1], strict=True):
             assert await reads(caller, parts, [DATA] * 2)
-            assert (await caller.status()).peers[0].payload_bytes == MIB
+            assert sorted(len(got.data) for got in await caller.get_parts(others)) == [0, MIB]
 
 
 async def test_idle_zone_stops_offering_blocks_that_the_other_evicts(
