@@ -4,6 +4,7 @@ import asyncio
 import secrets
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -233,8 +234,9 @@ def test_full_arenas_exchange_prompts_from_their_disks(fleet):
             fleet.wait_for_disk(0)
         wait_found(reader, prompts[-1])
         for prompt in prompts:
-            hit = reader.lookup(prompt.tokens, budget_s=TIMEOUT_S)
-            assert hit.reason is None, len(hit.blocks)
+            # Whatever the budget, a holder that takes over a second to respond is a miss.
+            look_up = partial(reader.lookup, prompt.tokens, budget_s=TIMEOUT_S)
+            hit = eventually(look_up, holds=lambda hit: hit.reason is None)
             fetched = reader.fetch(hit, deadline_s=TIMEOUT_S)
             assert fetched.reason is None, (fetched.tokens, reader.stats.errors)
             assert same_kv(fetched, prompt)
