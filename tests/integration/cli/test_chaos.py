@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from kvorum.cli import LocalCluster
 from kvorum.cli.chaos.faults import drives
 from kvorum.cli.chaos.runner import RunPlan, run_on_local_cluster
 from kvorum.cli.chaos.scenarios import SCENARIOS
+from kvorum.core.errors import UnavailableError
 from tests.integration.cli.commands import Kvorum, nodes_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone]
@@ -101,3 +103,24 @@ def test_no_deleted_block_returns_from_a_host_node(scenario, disk_bytes, tmp_pat
     report = run_on_local_cluster(SCENARIOS[scenario], RunPlan(20.0, 1, tmp_path), 1, disk_bytes)
     assert not [one for one in report.criteria if one.at_least and not one.passed]
     assert report.measured["wrong_bytes"] == report.measured["deletes_undone"] == 0, report.troubles
+
+
+@pytest.mark.timeout(400)
+def test_recovery_is_awaited_while_the_watcher_has_not_reconnected(tmp_path):
+    refusals = [UnavailableError("Connection refused")] * 20
+
+    async def disconnect_watcher(fault):
+        status = fault.watcher.status
+
+        async def refused_at_first():
+            if refusals:
+                raise refusals.pop()
+            return await status()
+
+        fault.begin()
+        fault.watcher.status = refused_at_first
+
+    scenario = replace(SCENARIOS["all-at-once"], act=disconnect_watcher)
+    measured = run_on_local_cluster(scenario, RunPlan(2.0, 1, tmp_path), 1).measured
+    assert not refusals
+    assert measured["replication_restored_s"] is not None

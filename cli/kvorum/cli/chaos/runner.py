@@ -39,7 +39,7 @@ from kvorum.cli.local.cluster import LocalSettings
 from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
 from kvorum.cli.options import read_cluster_file
 from kvorum.client import AsyncAdmin, NamespacePolicy, Tls, environment
-from kvorum.core.errors import DeadlineError, ErrorCode
+from kvorum.core.errors import DeadlineError, ErrorCode, UnavailableError
 from kvorum.node.config import MEMORY_MIN
 from kvorum.placement import DEFAULT_TENANT
 from kvorum.placement.credentials import ANONYMOUS, Credential, effective, token_digest
@@ -154,7 +154,7 @@ class ScenarioRun:
         """Run the scenario.
 
         Raises:
-            KvorumError: the cluster is unavailable before the fault, or stays so after it.
+            KvorumError: the cluster is unavailable before the fault.
             UnsupportedError: the cluster or this machine does not support the fault.
         """
         async with self._replicas:
@@ -296,7 +296,11 @@ class ScenarioRun:
         return await self._wait(is_restored)
 
     async def _under_replicated(self) -> int:
-        nodes = await self._watcher.status()
+        try:
+            nodes = await self._watcher.status()
+        except (UnavailableError, DeadlineError):
+            # After all nodes were down, the watcher may reconnect later than the other clients.
+            return len(self._target.members)
         return sum(
             1 if node.error else node.counters.get("strong_under_replicated", 0) for node in nodes
         )
