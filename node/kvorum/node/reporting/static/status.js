@@ -5,6 +5,7 @@ const REFRESH_MS = 2500;
 const TIMEOUT_MS = 12000;
 const RECENT_SAMPLES = 12; // one minute
 const GAP_S = 7.5; // samples further apart are not joined
+const DOT_RADIUS = 4; // of a sample that no line joins
 const LEVEL_TONES = { 1: "good", 2: "info", 3: "warn" };
 const TONES = {
   up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn", "drive suspended": "warn",
@@ -58,6 +59,18 @@ function table(heads, rows, empty) {
 }
 
 // `lines` map a sample to a value, or to null where there is none.
+// Splits samples at each gap in time.
+function unbrokenRuns(samples) {
+  const runs = [];
+  let last = -Infinity;
+  for (const sample of samples) {
+    if (sample.unix_s - last > GAP_S) runs.push([]);
+    runs.at(-1).push(sample);
+    last = sample.unix_s;
+  }
+  return runs;
+}
+
 function chart(samples, lines, format, top) {
   const values = samples.flatMap((sample) => lines.map((line) => line(sample))).filter((v) => v !== null);
   if (!values.length) return el("p", "muted", "No traffic in the last 15 minutes.");
@@ -83,12 +96,15 @@ function chart(samples, lines, format, top) {
     );
   }
   lines.forEach((line, index) => {
-    let [path, last] = ["", -Infinity];
-    for (const sample of samples.filter((one) => line(one) !== null)) {
-      path += `${sample.unix_s - last > GAP_S ? "M" : "L"}${x(sample.unix_s)} ${y(line(sample))}h0`;
-      last = sample.unix_s;
+    const className = `line${index}`;
+    for (const run of unbrokenRuns(samples.filter((one) => line(one) !== null))) {
+      const points = run.map((sample) => [x(sample.unix_s), y(line(sample))]);
+      if (points.length === 1) {
+        parts.push(svg("circle", { cx: points[0][0], cy: points[0][1], r: DOT_RADIUS, class: className }));
+      } else {
+        parts.push(svg("path", { d: `M${points.join("L")}`, class: className }));
+      }
     }
-    parts.push(svg("path", { d: path, class: `line${index}` }));
   });
   const label = `Latest value: ${format(values.at(-1))}`;
   return svg("svg", { viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": label }, ...parts);
