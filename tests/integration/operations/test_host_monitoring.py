@@ -6,6 +6,7 @@ import re
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvorum.cli.errors import ExitCode
 from kvorum.cli.main import run
 from tests.integration.operations.observed import http_get, observed_cluster
 from tests.integration.operations.test_monitoring import WAIT_S, dashboard_queries, prometheus
@@ -87,6 +88,15 @@ def test_doctor_and_selftest_name_the_host_node_and_its_transport(kvorum):
     checks = {one["check"]: one for one in kvorum("doctor")["checks"]}
     assert checks["host nodes"]["detail"] == "2 of 2 serve"
     assert checks["shared memory"]["status"] == checks["bulk port"]["status"] == "ok"
+
+
+def test_health_checks_the_host_nodes_that_are_named(kvorum):
+    nodes = kvorum("health", "host-1", "kvorum-a-0", "host-0", "--wait", "1m")["nodes"]
+    assert [node["node"] for node in nodes] == ["host-1", "kvorum-a-0", "host-0"]
+    assert all(node["live"] and node["ready"] for node in nodes)
+    assert nodes[0]["safe_to_stop"]
+    assert len(kvorum("health")["nodes"]) == 3
+    assert run(["health", "host-0", "host-2"]) == ExitCode.USAGE
 
 
 def test_explain_finds_another_hosts_blocks_and_is_uncertain_of_a_miss(observed, kvorum, tmp_path):

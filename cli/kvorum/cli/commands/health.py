@@ -91,8 +91,9 @@ def command(
 ) -> int:
     """Show whether nodes are live, ready and safe to stop, and why not.
 
-    Checks every node unless some are named. Exits with 1 if a selected check fails; without a
-    flag, shows all three checks and selects readiness. For a rolling restart, for each NODE:
+    Checks every member, or the members and host nodes that are named. Exits with 1 if a selected
+    check fails; without a flag, shows all three checks and selects readiness. For a rolling
+    restart, for each NODE:
 
     \b
       kvorum health NODE --safe-to-stop --wait 10m

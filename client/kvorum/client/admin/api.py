@@ -263,14 +263,19 @@ class AsyncAdmin:
         return await node_statuses(self._rpc, cluster_map, digest, self._timeout_s)
 
     async def health(self, *nodes: str) -> list[NodeHealth]:
-        """Return the checks of the named nodes, or of all. Any valid token is accepted.
+        """Return the checks of the named members and host nodes, or of all members.
+
+        Any valid token is accepted.
 
         Raises:
             InvalidArgumentError: a node does not exist.
         """
         cluster_map, digest = await self._discovery.current(None)
-        members = [_member(cluster_map, name) for name in nodes] or cluster_map.members
-        checks = (node_health(self._rpc, one, digest, self._timeout_s) for one in members)
+        known = list(cluster_map.members)
+        if not set(nodes) <= {member.name for member in known}:
+            known += [Member(one.name, one.zone, 0, one.address) for one in await self.hosts()]
+        selected = [_member(known, name) for name in nodes] or known
+        checks = (node_health(self._rpc, one, digest, self._timeout_s) for one in selected)
         return await asyncio.gather(*checks)
 
     async def drain(self, node: str, *, timeout_s: float = 0.0) -> int:
@@ -291,7 +296,7 @@ class AsyncAdmin:
         """
         wait_s = calls.check_seconds(timeout_s, 0.0, "timeout_s")
         cluster_map, digest = await self._discovery.current(None)
-        member = _member(cluster_map, node)
+        member = _member(cluster_map.members, node)
         stub, context = self._rpc.link(member).cluster, request_context(digest)
         # A drain cannot be undone, and a stale DNS record can lead to another node.
         probe = cluster_pb2.GetTopologyRequest(context=context)
@@ -318,7 +323,7 @@ class AsyncAdmin:
         """
         check_integer(incarnation, 0, _UINT64_MAX, "incarnation")
         cluster_map, digest = await self._discovery.current(None)
-        _member(cluster_map, node)
+        _member(cluster_map.members, node)
         nodes = await node_statuses(self._rpc, cluster_map, digest, self._timeout_s)
         roles = {
             status.info.name: replica.role
@@ -335,7 +340,7 @@ class AsyncAdmin:
         request = cluster_pb2.ReadmitVoterRequest(
             context=request_context(digest), group=group, node=node, incarnation=incarnation
         )
-        method = self._rpc.link(_member(cluster_map, leader)).cluster.ReadmitVoter
+        method = self._rpc.link(_member(cluster_map.members, leader)).cluster.ReadmitVoter
         await self._rpc.unary_untracked(leader, method, request, self._timeout_s)
 
     async def _call(
@@ -346,11 +351,11 @@ class AsyncAdmin:
         )
 
 
-def _member(cluster_map: ClusterMap, name: str) -> Member:
-    for member in cluster_map.members:
+def _member(members: Sequence[Member], name: str) -> Member:
+    for member in members:
         if member.name == name:
             return member
-    names = ", ".join(member.name for member in cluster_map.members)
+    names = ", ".join(member.name for member in members)
     raise InvalidArgumentError(f"unknown node {name!r}", field=error_fields.NODE, limit=names)
 
 

@@ -42,7 +42,7 @@ from kvorum.node.service.blocks.eventual import CacheReads
 from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.placement import ClusterMap, Member, SlotMap, split_address
-from kvorum.v1 import bulk_pb2, cache_pb2, cluster_pb2, frames
+from kvorum.v1 import bulk_pb2, cache_pb2, cluster_pb2, frames, node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -261,6 +261,9 @@ class NonVotingNode(abc.ABC):
             "ClusterService": {
                 "GetTopology": unary(status.GetTopology, cluster_pb2.GetTopologyRequest),
                 "GetNodeStatus": unary(status.GetNodeStatus, cluster_pb2.GetNodeStatusRequest),
+            },
+            "NodeHealthService": {
+                "GetHealth": unary(status.GetHealth, node_health_pb2.GetHealthRequest)
             },
         }
         for name, methods in own_services.items():

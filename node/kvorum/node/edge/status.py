@@ -25,7 +25,7 @@ from kvorum.node.rpc.interceptor import Context
 from kvorum.node.service.cluster import resident_bytes
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.system.exposition import Metric, families
-from kvorum.v1 import cluster_pb2, load_pb2
+from kvorum.v1 import cluster_pb2, load_pb2, node_health_pb2
 from kvorum.v1.zone_traffic import restored_bytes, traffic_of
 
 _VERSION: Final = version("kvorum")
@@ -149,6 +149,19 @@ class BaseStatus(abc.ABC):
         if reasons := self.not_serving():
             raise UnavailableError(reasons[0], field="node")
         return cluster_pb2.GetTopologyResponse(answerer=self._node.lifecycle.answerer())
+
+    async def GetHealth(
+        self, request: node_health_pb2.GetHealthRequest, context: Context
+    ) -> node_health_pb2.GetHealthResponse:
+        """Return the checks."""
+        self._node.authorizer.caller(request.context, context)
+        checks = self.checks()
+        return node_health_pb2.GetHealthResponse(
+            answerer=self._node.lifecycle.answerer(),
+            not_live=checks.not_live,
+            not_ready=checks.not_ready,
+            not_safe_to_stop=checks.not_safe_to_stop,
+        )
 
     async def GetNodeStatus(
         self, request: cluster_pb2.GetNodeStatusRequest, context: Context
