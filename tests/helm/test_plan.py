@@ -3,9 +3,11 @@
 import json
 
 import pytest
+import yaml
 
 from deploy.helm.generate import CHART
 from kvorum.cli.main import run
+from kvorum.node.config import load_config
 from tests.helm.support import NEEDS_HELM, ZONES, environment, render
 
 pytestmark = NEEDS_HELM
@@ -36,3 +38,29 @@ def test_planned_values_for_gpu_hosts_give_the_planned_arena_and_disk(capsys):
     assert int(variables["KVORUM_NODE_MEMORY"]) * plan["hosts"] == hosts["arena_bytes"]
     assert int(variables["KVORUM_NODE_COLD_MAX"]) == hosts["disk_bytes"] // plan["hosts"] * 9 // 10
     assert variables["KVORUM_NODE_COLD_DAILY_MAX"] == values["host"]["drives"]["size"]
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [["--host-disk=16TiB"], ["--host-memory=0", "--node-disk=8TiB"]],
+    ids=["host nodes", "own nodes"],
+)
+def test_printed_settings_are_those_that_the_chart_derives(flags, capsys):
+    model = CHART.parents[2] / "examples/models/deepseek-v3.json"
+    agents = ["--gpu=h200", "--prompt-tokens=32k", "--reuse=90%", "--reuse-after=20m"]
+    assert run(["plan", str(model), *agents, *flags]) == 0
+    *_, settings, helm, _, _ = capsys.readouterr().out.split("\n\n")
+    values = yaml.safe_load(helm.partition(":\n")[2])
+    if "host" in values:
+        values["host"]["nodeSelector"] = {"gpu": "true"}
+        values["host"]["drives"]["paths"] = ["/mnt/nvme"]
+        objects = render(values, f"--values={CHART / 'values-host-nodes.yaml'}")
+        (workload,) = (objects[key] for key in objects if key.startswith("DaemonSet/"))
+    else:
+        workload = render(values)[f"StatefulSet/kv-kvorum-{ZONES[0]}"]
+    of_kv_nodes = settings.rpartition("# ")[2].partition("\n")[2]
+    config = load_config({"name": "n", "cold_dir": "/mnt/nvme"}, {}, of_kv_nodes)
+    variables = environment(workload)
+    assert config.memory == int(variables["KVORUM_NODE_MEMORY"])
+    assert config.cold_max == pytest.approx(int(variables["KVORUM_NODE_COLD_MAX"]), abs=1 << 20)
+    assert config.cold_daily_max > config.cold_max

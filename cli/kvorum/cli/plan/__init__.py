@@ -1,1 +1,1 @@
-"""`kvorum plan`: estimates whether a cache pays, and its size; see docs/guides/sizing.md."""
+"""`kvorum plan`: estimates whether a cache pays, and its size; see docs/reference/plan.md."""

@@ -130,15 +130,15 @@ class _Flag(NamedTuple):
 
 _MODEL: Final = {
     "kv_bits": _Flag(
-        _BITS, None, 8, 32, "Of an element of KV, or a type such as fp8; by default the model's."
+        _BITS, None, 8, 32, "Bits of a KV element, or a type such as fp8; by default the model's."
     ),
     "kv_bytes_per_token": _Flag(
-        _SIZE, None, 0, 1 << 30, "Replaces that of the full-attention layers."
+        _SIZE, None, 0, 1 << 30, "KV per token of the full-attention layers, if known."
     ),
     "state_size": _Flag(
-        _SIZE, None, 0, 1 << 40, "Replaces the window and recurrent state of a prompt."
+        _SIZE, None, 0, 1 << 40, "A prompt's window and recurrent state, if known."
     ),
-    "weight_size": _Flag(_SIZE, None, 0, 1 << 50, "Replaces the size of the weights."),
+    "weight_size": _Flag(_SIZE, None, 0, 1 << 50, "Size of the weights, if known."),
     "block_tokens": _Flag(
         _TOKENS, None, 1, 1 << 20, "Tokens of a cached block; by default the connector's."
     ),
@@ -154,11 +154,13 @@ _ENGINES: Final = {
         _WHOLE, 1, 1, 1_024, "Ranks that divide the tokens: vLLM's decode context-parallel size."
     ),
     "engines": _Flag(
-        _WHOLE, None, 1, 1_000_000, "By default, prefill takes up to half of their time."
+        _WHOLE, None, 1, 1_000_000, "Number of engines; by default they prefill half of the time."
     ),
-    "gpu_price": _Flag(_HOURLY, None, 1e-6, 1e9, "Of one GPU for an hour; by default by --gpu."),
+    "gpu_price": _Flag(
+        _HOURLY, None, 1e-6, 1e9, "Price of a GPU for an hour; the default depends on --gpu."
+    ),
     "gpu_utilization": _Flag(
-        _SHARE, None, 0.01, 1, "Of the peak FLOPS in prefill; by default 50%, or 30% with experts."
+        _SHARE, None, 0.01, 1, "Share of peak FLOPS in prefill; by default 50%, 30% with experts."
     ),
     "prefill_rate": _Flag(_COUNT, None, 1, 1e9, "Tokens per second of one engine, if measured."),
     "engine_cache": _Flag(
@@ -174,7 +176,7 @@ _ENGINES: Final = {
 }
 _TRAFFIC: Final = {
     "requests_per_s": _Flag(
-        _FREQUENCY, None, 1e-6, 1e9, "Of all engines; by default a log's, or 10."
+        _FREQUENCY, None, 1e-6, 1e9, "Request rate of all engines; by default a log's, or 10."
     ),
     "prompt_tokens": _Flag(_TOKENS, "8k", 1, limits.PROMPT_TOKENS_MAX, "Mean length of a prompt."),
     "reuse": _Flag(_SHARE, "70%", 0, 1, "Share of prompt tokens that an earlier request had."),
@@ -194,27 +196,45 @@ _HOSTS: Final = {
     "host_disk": _Flag(_DISKS, "0", 0, 1 << 50, "Spare disk space of a GPU host."),
     "host_cpus": _Flag(_COUNT, "4", 0.1, 1_024, "CPUs of a host node."),
     "local_rate": _Flag(
-        _LINK_RATE, None, 1e6, 1e12, "Its stores through shared memory; by default by --host-cpus."
+        _LINK_RATE,
+        None,
+        1e6,
+        1e12,
+        "A host node's rate of local stores; by default from --host-cpus.",
     ),
     "remote_rate": _Flag(
-        _LINK_RATE, None, 1e6, 1e12, "Its traffic with other hosts; by default by --host-cpus."
+        _LINK_RATE, None, 1e6, 1e12, "Its rate with other hosts; by default from --host-cpus."
     ),
-    "cpu_price": _Flag(_HOURLY, 0.1, 0, 1e9, "Of one CPU core for an hour, on any machine."),
+    "cpu_price": _Flag(_HOURLY, 0.1, 0, 1e9, "Price of a CPU core for an hour, on any machine."),
 }
 _NODES: Final = {
-    "shards": _Flag(_WHOLE, None, 1, limits.SHARDS_MAX, "Of three pods each; by default the best."),
+    "shards": _Flag(
+        _WHOLE,
+        None,
+        1,
+        limits.SHARDS_MAX,
+        "Number of shards, of three pods each; by default the best.",
+    ),
     "node_memory": _Flag(
         _SIZE, "64Gi", POD_BYTES_MIN, 1 << 50, "Memory limit of a cache pod on its own node."
     ),
     "node_disk": _Flag(_DISKS, "0", 0, 1 << 50, "Disk space that such a pod can have."),
     "node_cpus": _Flag(_COUNT, "2", 0.1, 1_024, "CPUs of such a pod."),
     "node_price": _Flag(
-        _HOURLY, None, 0, 1e9, "Of such a pod for an hour, without memory; by default its CPUs'."
+        _HOURLY,
+        None,
+        0,
+        1e9,
+        "Price of such a pod for an hour, without memory; by default its CPUs'.",
     ),
     "memory_price": _Flag(
-        _HOURLY, CostSettings().storage_per_gib_hour, 0, 1e9, "Of 1 GiB of its memory for an hour."
+        _HOURLY,
+        CostSettings().storage_per_gib_hour,
+        0,
+        1e9,
+        "Price of 1 GiB of its memory for an hour.",
     ),
-    "cross_zone_price": _Flag(_PER_GB, "0.02", 0, 1e9, "Of 1 GB between its zones."),
+    "cross_zone_price": _Flag(_PER_GB, "0.02", 0, 1e9, "Price of 1 GB between zones."),
     "node_rate": _Flag(
         _LINK_RATE,
         None,
@@ -223,9 +243,9 @@ _NODES: Final = {
         "Network traffic of any cache pod, as `kvorum bench` measures it; by default by its CPUs.",
     ),
     "disk_rate": _Flag(
-        _RATE, "3GB/s", 1e6, 1e12, "Of all disks of a host or a cache pod together."
+        _RATE, "3GB/s", 1e6, 1e12, "Rate of all disks of a host or a cache pod together."
     ),
-    "disk_price": _Flag(_HOURLY, 0.0001, 0, 1e9, "Of 1 GiB of disk for an hour."),
+    "disk_price": _Flag(_HOURLY, 0.0001, 0, 1e9, "Price of 1 GiB of disk for an hour."),
     "disk_writes_per_day": _Flag(
         _COUNT, "1", 1e-3, 1e6, "Endurance: how often a day a disk may be overwritten (DWPD)."
     ),

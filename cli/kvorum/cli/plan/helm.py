@@ -22,10 +22,10 @@ def helm_values(workload: Workload, site: Site, option: Option) -> dict[str, Any
         return values | {"node": _own_node(site, option)}
     members = members_for(workload, site, max(option.arena_bytes, option.disk_bytes))
     member = _pod(members.cpus, members.memory_bytes)
-    member["settings"] = {"directory_max": _quantity(members.directory_bytes)}
+    member["settings"] = {"directory_max": quantity(members.directory_bytes)}
     host = _pod(site.host_pods.cpus, option.pod_memory_bytes)
     if disk_bytes := option.disk_bytes // site.hosts:
-        host["drives"] = {"size": _quantity(disk_bytes)}
+        host["drives"] = {"size": quantity(disk_bytes)}
         host["settings"] = _write_budget(site, disk_bytes)
     return values | {"node": member, "host": host}
 
@@ -33,7 +33,7 @@ def helm_values(workload: Workload, site: Site, option: Option) -> dict[str, Any
 def _own_node(site: Site, option: Option) -> dict[str, Any]:
     node = _pod(site.own_pods.cpus, option.pod_memory_bytes)
     if disk_bytes := option.disk_bytes // (option.shards * ZONES):
-        node["coldTier"] = {"enabled": True, "size": _quantity(disk_bytes)}
+        node["coldTier"] = {"enabled": True, "size": quantity(disk_bytes)}
         node["settings"] = _write_budget(site, disk_bytes)
     if site.prices.cross_zone_price:
         node.setdefault("settings", {})["cross_zone_price"] = site.prices.cross_zone_price
@@ -42,16 +42,14 @@ def _own_node(site: Site, option: Option) -> dict[str, Any]:
 
 def _pod(cpus: float, memory_bytes: int) -> dict[str, Any]:
     cpu = f"{round(cpus * 1000)}m" if cpus % 1 else int(cpus)
-    return {"resources": {"requests": {"cpu": cpu}, "limits": {"memory": _quantity(memory_bytes)}}}
+    return {"resources": {"requests": {"cpu": cpu}, "limits": {"memory": quantity(memory_bytes)}}}
 
 
 def _write_budget(site: Site, disk_bytes: int) -> dict[str, str]:
-    return {
-        "cold_daily_max": _quantity(max(round(disk_bytes * site.disks.writes_per_day), 1 << 20))
-    }
+    return {"cold_daily_max": quantity(max(round(disk_bytes * site.disks.writes_per_day), 1 << 20))}
 
 
-def _quantity(size_bytes: int) -> str:
+def quantity(size_bytes: int) -> str:
     """Return a size as Kubernetes writes it, rounded down to whole MiB."""
     count, unit = size_bytes >> 20, "Mi"
     for larger in ("Gi", "Ti"):

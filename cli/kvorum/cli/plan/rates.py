@@ -1,4 +1,4 @@
-"""The rates of a node, from the CPU time that a GB costs; see docs/guides/sizing.md.
+"""The rates of a node, from the CPU time that a GB costs; see docs/reference/plan.md.
 
 Each cost is the highest that was measured for its path.
 """

@@ -10,6 +10,9 @@ from typing import Any, Final, TypeAlias
 from kvorum.cli.output import Table, format_count, format_size
 from kvorum.cli.plan.estimate import GPU_HOSTS, OFFLOAD
 from kvorum.cli.plan.flags import FROM_LOG, flag_of, format_percent, format_rate, spelled
+from kvorum.cli.plan.helm import quantity
+from kvorum.cli.plan.workload import ZONES
+from kvorum.node.memory_budget import chart_cold_max
 
 _TITLES: Final = {
     OFFLOAD: "offload",
@@ -129,11 +132,15 @@ def _table(result: Mapping[str, Any]) -> str:
     return Table("", titles, rows, ("",)).plain()
 
 
-def _installation(result: Mapping[str, Any]) -> tuple[str, str]:
+def _installation(result: Mapping[str, Any]) -> tuple[str, ...]:
     given = result["assumptions"]
     chosen = next(one for one in result["choices"] if one["choice"] == result["recommended"])
-    paths = ", host.drives.paths" * bool(chosen["disk_bytes"])
-    title = f"Helm values besides image, host.nodeSelector{paths} and {_HOSTS_VALUES}:"
+    title = f"Helm values to add to {_HOSTS_VALUES}, besides image and host.nodeSelector:"
+    if chosen["disk_bytes"]:
+        title = (
+            f"Helm values to add to {_HOSTS_VALUES}, besides image, host.nodeSelector and "
+            "host.drives.paths. Divide host.drives.size among those paths:"
+        )
     prices = f"--gpu-price {given['gpu_price']:g}"
     prices += f" --gpu-kv-rate {format_rate(result['gpu_kv_bytes_per_s'])}"
     if chosen["choice"] != GPU_HOSTS:
@@ -141,9 +148,28 @@ def _installation(result: Mapping[str, Any]) -> tuple[str, str]:
         title = f"Helm values besides image and zones, with {locality} in the connectors:"
         prices = f"--cross-zone-price {given['cross_zone_price']:g} {prices}"
     return (
-        "\n".join([title, *_yaml(chosen["helm_values"], "  ")]),
+        "\n".join(["Settings without Kubernetes:", *_settings(chosen, result["hosts"])]),
+        "\n".join([_wrapped([title]), *_yaml(chosen["helm_values"], "  ")]),
         f"Prices for the running cluster:\n  kvorum prices {prices}",
     )
+
+
+def _settings(chosen: Mapping[str, Any], hosts: int) -> Iterator[str]:
+    """Yield as TOML what the chart makes of the Helm values."""
+    values, members = chosen["helm_values"], ZONES * chosen["shards"]
+    kinds = {"node": (members, "member")}
+    if "host" in values:
+        kinds["host"] = (hosts, "host node")
+    for section, (count, noun) in kinds.items():
+        settings = {}
+        holds_kv = section == "host" or "host" not in values
+        if holds_kv:
+            settings["memory"] = quantity(chosen["arena_bytes"] // count)
+        if holds_kv and chosen["disk_bytes"]:
+            settings["cold_max"] = quantity(chart_cold_max(chosen["disk_bytes"] // count))
+        settings |= values[section].get("settings", {})
+        yield f"  # {format_count(count, noun)}"
+        yield from (f"  {name} = {json.dumps(value)}" for name, value in settings.items())
 
 
 def _yaml(values: Mapping[str, Any], indent: str) -> Iterator[str]:

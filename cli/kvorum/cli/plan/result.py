@@ -130,7 +130,9 @@ def _dependence(inputs: Inputs, comparison: Comparison, variation: Variation) ->
     assumed = f"{flag_of(name)}={spelled(name, inputs.assumptions[name])}"
     other = spelled(name, variation.value)
     if not variation.reverses:
-        return f"This depends most on {assumed}, but also holds at {other}."
+        return (
+            f"The most sensitive assumption is {assumed}, but the verdict is the same at {other}."
+        )
     outcome = "would not pay" if comparison.pays else "would pay"
     return f"The deciding assumption is {assumed}: at {other}, Kvorum {outcome}."
 

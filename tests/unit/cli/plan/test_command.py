@@ -357,7 +357,7 @@ def test_printed_assumptions_and_values_reproduce_the_plan(plan, capsys, flags):
     chosen = choice(expected, expected["recommended"])
     assert run(["plan", *flags]) == 0
     *_, values, _, assumptions = capsys.readouterr().out.split("\n\n")
-    assert yaml.safe_load(values.partition("\n")[2]) == chosen["helm_values"]
+    assert yaml.safe_load(values.partition(":\n")[2]) == chosen["helm_values"]
     printed = assumptions.split()[1:]
     assert len(printed) == sum(value is not None for value in expected["assumptions"].values())
     assert choice(plan(flags[0], *printed), chosen["choice"])["net"] == close_to(chosen["net"])

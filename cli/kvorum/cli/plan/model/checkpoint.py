@@ -58,10 +58,13 @@ def read_checkpoint(name: str) -> Checkpoint:
             return _read_directory(path)
         if path.name == _CONFIG:
             return _read_directory(path.parent)
-        if exists(path) or path.suffix == ".json":
+        if exists(path):
             return Checkpoint(_read_object(path), path.name.removesuffix(".json"))
     except OSError as error:
         raise FileError(f"cannot read {shown(name)}: {error.strerror}", field="MODEL") from error
+    if path.suffix == ".json":
+        hint = "give the path of a model's config.json, or its Hugging Face name"
+        raise FileError(f"cannot read {shown(name)}: no such file", field="MODEL", hint=hint)
     return _read_hub(name)
 
 
@@ -79,8 +82,11 @@ def _read_hub(name: str) -> Checkpoint:
     try:
         from huggingface_hub import hf_hub_download, model_info  # noqa: PLC0415  # an extra
     except ImportError:
-        hint = f"give the path of a config.json, or {install_hint('prompts')}"
-        raise FileError(f"{shown(name)} is not a file", field="MODEL", hint=hint) from None
+        raise FileError(
+            f"{shown(name)} is not a file, and a Hugging Face name needs further packages",
+            field="MODEL",
+            hint=f"give the path of a config.json, or {install_hint('prompts')}",
+        ) from None
     try:
         path = Path(hf_hub_download(name, _CONFIG))
     except Exception as error:  # the library's errors have no common base class
