@@ -74,7 +74,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
 
 _SECTIONS: Final = {
     "Get started": "up demo plan analyze doctor version",
-    "Set up a cluster": "init certs node edge tenant token",
+    "Set up a cluster": "init certs node host edge tenant token",
     "Inspect": "status health selftest explain usage",
     "Read and write data": "put get lookup named",
     "Administer": "namespace quota prices shards edges drain readmit backup restore",

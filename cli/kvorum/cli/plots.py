@@ -27,7 +27,7 @@ def plot_option(subject: str) -> Callable[[FunctionT], FunctionT]:
         type=click.Path(path_type=Path, dir_okay=False),
         metavar="FILE",
         callback=lambda _context, _parameter, path: path and _checked(path),
-        help=f"Plot {subject} as .svg or .png; needs the plot extra.",
+        help=f"Plot {subject} as .svg or .png; needs matplotlib.",
     )
 
 

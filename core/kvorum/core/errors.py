@@ -291,5 +291,16 @@ def shown(value: object) -> str:
 
 
 def install_hint(extra: str) -> str:
-    """Internal: return how to install an optional dependency group; Kvorum is not on PyPI."""
-    return f"run `pip install '.[{extra}]'` in the Kvorum checkout"
+    """Internal: return how to install the packages of an optional dependency group.
+
+    It names them instead of `kvorum[extra]`: Kvorum is not on PyPI, so in another environment
+    that command could install an unrelated package.
+    """
+    from importlib.metadata import requires  # noqa: PLC0415  # slow, and only an error needs it
+
+    packages = []
+    for requirement in requires("kvorum") or ():
+        package, _, marker = requirement.partition(";")
+        if f"extra == '{extra}'" in marker:
+            packages.append(f"'{package}'")
+    return f"run `pip install {' '.join(packages)}` in Kvorum's environment"

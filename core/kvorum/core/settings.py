@@ -166,10 +166,12 @@ def unknown_setting(
 
     sections = {other.partition(".")[0] for other in known} - {name}
     similar = difflib.get_close_matches(name[:100].lower(), {*known, *sections})
+    if similar:
+        hint = f"did you mean {similar[0]}?"
+    else:
+        hint = f"the known names are {', '.join(sorted(known))}"
     return InvalidArgumentError(
-        f"unknown {what or f'setting {shown(name)}'}",
-        field=(field or name)[:100],
-        hint=f"did you mean {similar[0]}?" if similar else "see docs/reference/configuration.md",
+        f"unknown {what or f'setting {shown(name)}'}", field=(field or name)[:100], hint=hint
     )
 
 

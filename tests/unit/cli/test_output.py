@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -107,8 +108,8 @@ def test_an_unknown_command_is_bad_usage(capsys: pytest.CaptureFixture[str]) -> 
 
 def test_no_command_shows_the_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([]) == ExitCode.USAGE
-    err = capsys.readouterr().err
-    assert [name for name in COMMANDS if name not in err] == []
+    listed = re.findall(r"(?m)^  (\w+)  ", capsys.readouterr().err)
+    assert sorted(listed) == sorted(COMMANDS)
 
 
 @pytest.mark.parametrize("name", [name for name in COMMANDS if name != "demo"])
@@ -122,6 +123,7 @@ def test_every_command_has_help_and_a_json_flag(
         out = capsys.readouterr().out
         assert "--json" in out
         assert out.startswith(f"Usage: kvorum {' '.join(each)} ")
+        assert "docs/" not in out  # an installation has no such directory
 
 
 def test_keyboard_interrupt_has_its_own_exit_code(

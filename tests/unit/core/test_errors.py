@@ -5,6 +5,9 @@ from __future__ import annotations
 import copy
 import pickle
 import re
+import shlex
+import tomllib
+from pathlib import Path
 
 import pytest
 
@@ -96,3 +99,11 @@ def test_an_error_without_field_and_limit_is_its_message() -> None:
 )
 def test_shown_gives_a_short_text_for_any_value(value: object, expected: str) -> None:
     assert shown(value) == expected
+
+
+def test_an_install_hint_names_the_packages_of_its_extra():
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    for extra, requirements in project["optional-dependencies"].items():
+        command = shlex.split(errors.install_hint(extra).split("`")[1])
+        assert command[:2] == ["pip", "install"]
+        assert sorted(command[2:]) == sorted(one.partition(";")[0] for one in requirements)

@@ -92,7 +92,7 @@ def test_a_value_is_read_by_its_kind(name, given, expected):
         ("memmory", 1, "did you mean memory?"),
         ("pol", {}, "did you mean pool?"),
         ("threads_max", 1, "did you mean pool.threads_max?"),
-        ("xyz", 1, "docs/"),
+        ("xyz", 1, "memory, mode, name"),
     ],
 )
 def test_an_error_names_the_setting_and_says_what_it_takes(name, given, advice):

@@ -40,7 +40,7 @@ class ForecastSettings:
 
     Attributes:
         enabled: whether a forecast is used as feed-forward.
-        lstm: also train an LSTM; needs the `forecast` extra.
+        lstm: also train an LSTM; needs torch.
         bucket_s: resolution of the history.
         history_s: length of the history.
         horizon_s: how far to look ahead; at least the time that a scale-out takes.

@@ -43,7 +43,7 @@ _TRACE_BYTES_MAX: Final = 32 << 20
     type=click.IntRange(1, 1_024),
     help="The trace's peak in shards of rated capacity; by default half of control.shards_max.",
 )
-@click.option("--lstm", is_flag=True, help="Also train the LSTM; needs the forecast extra.")
+@click.option("--lstm", is_flag=True, help="Also train the LSTM; needs torch.")
 @plot_option("demand and capacity over time")
 @settings_options
 @common_options

@@ -124,7 +124,7 @@ def command(  # noqa: PLR0913  # one per flag
 
     Starts each system on loopback: Kvorum with each transport, a raw socket, Redis, memcached,
     Mooncake and memcpy. The path `tls` is TCP with mutual TLS 1.3. Rounds are interleaved and
-    medians are shown. `put_full` is a put into a full arena. See docs/testing/benchmarks.md.
+    medians are shown. `put_full` is a put into a full arena.
 
     With `--endpoints`, measures a running cluster from this host instead: whole prompts with one
     and two copies, in temporary namespaces. This can evict up to 512 MiB from each node. It

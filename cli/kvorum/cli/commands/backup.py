@@ -70,7 +70,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
 
     LOCATION is an empty directory, or a URL such as s3://bucket/prefix. Needs the admin token. The
     eventual tier is a cache and is not included. Keep the cluster file too: a restore needs its
-    key_secret. Exits with 1 if an entry was unreadable. See docs/guides/backup.md.
+    key_secret. Exits with 1 if an entry was unreadable.
 
     \b
       kvorum backup /backups/monday

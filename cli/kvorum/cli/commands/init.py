@@ -33,8 +33,8 @@ _FEW_ZONES: Final = """
 warning: with fewer than three zones, losing or restarting any node takes away its shard's majority,
 which stops the strong tier and all administration. Zones cannot be added later."""
 _UNPRICED: Final = """
-No cross-zone price is set, so every block is copied to another zone. Where a cloud charges for
-that, it costs more than the cache saves: see `kvorum plan`, and set it with `kvorum prices`."""
+No cross-zone price is set, so blocks move freely between zones. Where a cloud charges for that,
+it costs more than the cache saves: see `kvorum plan`, and set it with `kvorum prices`."""
 
 
 @click.command("init")

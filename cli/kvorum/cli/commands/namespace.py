@@ -104,7 +104,9 @@ def show(*, name: str, tenant: str, connection: Connection, as_json: bool) -> No
 @click.option(
     "--locality",
     type=click.Choice([one.value for one in Locality]),
-    help="Which zones hold a block, or host for host nodes; see docs/design/zones.md.",
+    help="Where blocks are kept. spread: in several zones. local: in each zone that uses them. "
+    "writer: in the writer's zone. host: on host nodes. auto: chosen from the cluster's host nodes "
+    "and prices.",
 )
 @click.option(
     "--prefer-latency/--prefer-cost",

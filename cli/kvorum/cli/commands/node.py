@@ -27,6 +27,8 @@ FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 _METAVARS: Final = {"int": "NUMBER", "str": "TEXT", "bool": "BOOLEAN", "size_per_s": "RATE"}
 
+_PAGE_REFERENCE: Final = re.compile(r" See docs/\S+\.md\.")
+
 _LEVELS: Final = ("debug", "info", "warning", "error")
 _FILE: Final = click.Path(path_type=Path)
 
@@ -69,6 +71,8 @@ def descriptions(cls: type) -> Mapping[str, str]:
 
 
 def _help(setting: Field[Any], description: str) -> str:
+    # Only the reference page links to other pages: an installation has none.
+    description = _PAGE_REFERENCE.sub("", description)
     text = description[0].upper() + description[1:].removesuffix(".") + "."
     if setting.default not in (MISSING, ""):
         is_size = declaration(setting).kind in (SIZE, SIZE_PER_S)

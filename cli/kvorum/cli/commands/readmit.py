@@ -34,7 +34,7 @@ def command(
 
     Needed only for a node that runs with --auto-readmit false, or while the group's leader runs an
     older release. First make sure that the old disk can never return, and start the node on the
-    empty one. Repeat for each of its groups. See docs/design/health.md.
+    empty one. Repeat for each of its groups.
     """
     run_admin(connection, lambda admin: admin.readmit(node, group, incarnation))
     value = {"node": node, "group": group, "incarnation": incarnation}

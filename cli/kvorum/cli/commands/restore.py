@@ -35,8 +35,7 @@ def command(*, location: str, replace_tenants: bool, connection: Connection, as_
 
     The cluster needs the key_secret of the one that was backed up; its shards may differ. The whole
     backup is verified first. Only what the cluster lacks is added, so an interrupted restore can
-    be run again. Of a series written with `kvorum backup --keep`, the newest is restored. See
-    docs/guides/backup.md.
+    be run again. Of a series written with `kvorum backup --keep`, the newest is restored.
     """
     storage = open_storage(newest(location))
     manifest = read_manifest(storage)

@@ -251,8 +251,8 @@ def _announce(cluster: LocalCluster, supervisor: Supervisor | None, as_json: boo
         *([] if endpoints == ENDPOINTS_DEFAULT else [f"  export KVORUM_ENDPOINTS={endpoints}"]),
         *(f"  export KVORUM_HOST={host.name}  # an engine's host" for host in cluster.hosts[:1]),
         "  kvorum status",
-        "  kvorum put README.md --name readme",
-        "  kvorum get readme -o /tmp/readme",
+        "  kvorum put /etc/os-release --name example",
+        "  kvorum get example -o -",
         "Ctrl-C stops the cluster",
     ]
     print("\n".join(lines), flush=True)

@@ -136,6 +136,6 @@ async def _health(rpc: RpcClient, member: Member, timeout_s: float) -> list[Find
         "readiness",
         f"{name}: {'; '.join(health.not_ready) or 'ready'}",
         passes=not health.not_ready,
-        remedy="see the reasons in docs/design/health.md",
+        remedy="wait if the node is starting or being refilled; otherwise see its log",
     )
     return [clock, ready] if health.unix_ms else [ready]

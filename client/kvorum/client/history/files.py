@@ -289,7 +289,7 @@ def _operations(path: Path, torn: list[str]) -> Iterable[Operation]:
             raise InvalidArgumentError(
                 f"invalid operation on line {number} of {path}: {reason}",
                 field="history",
-                hint="expected one JSON object per line; see docs/design/consistency.md",
+                hint="expected one JSON object per line, as `--history` writes them",
             ) from error
         yield operation
 

@@ -250,8 +250,8 @@ class Groups:
                 field=error.field,
                 limit=error.limit,
                 hint=f"if the other members of the shard are ready, move {path} away and start "
-                "the node again, which copies the group from them; otherwise see 'Lose two "
-                "zones' in docs/guides/operations.md",
+                "the node again, which copies the group from them; otherwise restore a "
+                "backup into a new cluster, such as one from `kvorum backup --from-survivors`",
             ) from error
         _LOG.info("group opened: group=%s applied=%d", name, machine.applied)
         return ReplicaGroup(name, consensus, machine, self.client)

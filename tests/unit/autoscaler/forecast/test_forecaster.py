@@ -98,7 +98,7 @@ def test_only_the_lstm_needs_torch(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch", None)
     monkeypatch.delitem(sys.modules, "kvorum.autoscaler.forecast.lstm", raising=False)
     assert fitted(pulses(DAY, 3)).model
-    with pytest.raises(InvalidArgumentError, match=r"\[forecast\]"):
+    with pytest.raises(InvalidArgumentError, match="pip install 'torch"):
         Forecaster(ForecastSettings(lstm=True))
 
 

@@ -19,7 +19,7 @@ def test_model_option_accepts_an_alias_or_a_repository_name():
 def test_missing_library_has_an_install_hint(monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: name != "torch")
     with pytest.raises(
-        UsageError, match=r"needs torch; hint: run `pip install '\.\[demo\]'` in the"
+        UsageError, match=r"needs torch; hint: run `pip install 'torch>=\S+' 'transformers>="
     ):
         model.check_installed()
 

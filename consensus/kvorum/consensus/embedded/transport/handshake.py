@@ -186,8 +186,8 @@ class Handshakes:
         ):
             return RejectReason.INCARNATION, (
                 f"{peer} connected as incarnation {hello.incarnation}, but {own.node} knows it "
-                f"as {known.incarnation}: it lost its disk or was replaced; see "
-                "docs/design/consensus.md"
+                f"as {known.incarnation}: it lost its disk or was replaced, and must be "
+                "readmitted"
             )
         return None
 
