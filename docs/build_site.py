@@ -93,10 +93,9 @@ class Pages:
             return f"]({link}{match['anchor'] or ''})"
 
         text = (self._root / page).read_text(encoding="utf-8")
-        text = _to_python_markdown(_CODE_OR_LINK.sub(rewrite, text))
         if page == _API:
-            text += "\n" + generate.api_reference()
-        return text
+            text = text.replace(generate.api_modules(), generate.api_reference())
+        return _to_python_markdown(_CODE_OR_LINK.sub(rewrite, text))
 
     def _source_page(self, path: Path) -> str:
         try:

@@ -14,6 +14,7 @@ import importlib
 import inspect
 import re
 import textwrap
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -89,6 +90,16 @@ def table(header: str, rows: Iterable[Iterable[object]]) -> str:
     return "\n".join([lines[0], "|---" * len(columns) + "|", *lines[1:]]) + "\n"
 
 
+def link_pages(text: str) -> str:
+    """Turn the paths of pages in a docstring into links from a reference page."""
+
+    def link(match: re.Match[str]) -> str:
+        heading = (ROOT / match[0]).read_text(encoding="utf-8").partition("\n")[0]
+        return f"[{heading.removeprefix('# ')}](../{match[1]})"
+
+    return re.sub(r"\bdocs/([\w/-]+\.md)", link, text)
+
+
 def format_value(value: object) -> str:
     """Format a default or a limit."""
     if isinstance(value, enum.Enum):
@@ -128,7 +139,7 @@ def settings(cls: type, common: str = "") -> str:
         if field.default_factory is not dataclasses.MISSING:
             default = field.default_factory()
         shown = "" if dataclasses.is_dataclass(default) else format_default(field, default)
-        rows[field.name] = (f"`{field.name}`", shown, described[field.name])
+        rows[field.name] = (f"`{field.name}`", shown, link_pages(described[field.name]))
     if not common:
         return table(header, rows.values())
     first = table(header, [rows.pop(name) for name in common.split()])
@@ -349,16 +360,29 @@ def api_modules() -> str:
 
 
 def api_reference() -> str:
-    """Return the signatures and docstrings of the supported names, which only the site shows."""
-    sections = []
+    """Return what the site shows in place of `api_modules`: the same table, and its entries."""
+    seen = Counter[str]()
+
+    def link(heading: str) -> str:
+        """Return a link to the next such heading. Zensical numbers those that repeat."""
+        anchor = heading.lower().replace(".", "")
+        suffix = f"_{seen[anchor]}" if seen[anchor] else ""
+        seen[anchor] += 1
+        return f"[`{heading}`](#{anchor}{suffix})"
+
+    rows, sections = [], []
     for module in SUPPORTED:
-        sections.append(f"## `{module}`\n\n{ast.get_docstring(parse(module)).splitlines()[0]}\n")
-        for name, source in supported_names(module).items():
+        summary = ast.get_docstring(parse(module)).splitlines()[0]
+        source_link = f"[Source](../../{source_file(module).relative_to(ROOT)})"
+        sections.append(f"## `{module}`\n\n{link_pages(summary)} {source_link}.\n")
+        names = supported_names(module)
+        rows.append((link(module), ", ".join(map(link, names))))
+        for name, source in names.items():
             stubs = {name: stub(*resolve(source, name))}
             for part in _ADMIN_PARTS if name == "AsyncAdmin" else ():
                 stubs[f"{name}.{part.lower()}"] = stub(*resolve("kvorum.client.admin.api", part))
             sections += (f"### `{key}`\n\n```python\n{text}\n```\n" for key, text in stubs.items())
-    return "\n".join(sections)
+    return "\n".join([table("Module, Names", rows), *sections])
 
 
 SECTIONS: Final[dict[str, Callable[[], str]]] = {

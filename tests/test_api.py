@@ -53,7 +53,7 @@ def test_unsupported_imports_are_found() -> None:
 
 
 def test_the_reference_has_every_supported_name() -> None:
-    sections = generate.api_reference().split("\n## ")
+    _table, *sections = generate.api_reference().split("\n## ")
     for module, section in zip(generate.SUPPORTED, sections, strict=True):
         headings = set(re.findall(r"^### `(\w+)`$", section, re.MULTILINE))
         assert headings == set(generate.supported_names(module))

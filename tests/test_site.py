@@ -50,7 +50,12 @@ def test_a_link_to_a_missing_heading_fails_the_build(tmp_path, link, capfd):
 def test_the_site_has_the_api_the_linked_sources_and_a_search_index(tmp_path):
     assert build_site.build(ROOT, tmp_path) == 0
     site = tmp_path / "site"
-    assert 'id="asyncclient"' in (site / "docs/reference/api/index.html").read_text()
+    api = (site / "docs/reference/api/index.html").read_text()
+    assert 'id="asyncclient"' in api
+    table = re.search(r"(?s)<table>.*?</table>", api)[0]
+    linked = re.findall(r'<a href="#(\w+)"><code>([\w.]+)</code>', table)
+    headings = re.findall(r'<h[23] id="(\w+)"><code>((?!AsyncAdmin\.)[\w.]+)</code>', api)
+    assert linked == headings
     assert "CacheService" in (site / "source/proto/kvorum/v1/cache.proto/index.html").read_text()
     search_index = (site / "search.json").read_text()
     assert "docs/guides/tutorial/" in search_index
