@@ -2,7 +2,7 @@
 
 Each policy and the offline optimum replay the trace at several fractions of its working set.
 `--warm FILE` replays another trace first, to fill the cache and the policy's history. `--shards N`
-replays through real placement and engines in three zones. See docs/testing/benchmarks.md.
+replays through real placement and engines in three zones. See bench/README.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python -m bench.healing [--json] [--mib 2048] [--block-kib 256] [--rate 300] [--seconds 10]
                             [--heal-after-s S] [--hang] [--folder DIR]
 
-See docs/testing/benchmarks.md for the method and results.
+See bench/README.md for the method and results.
 """
 
 from __future__ import annotations

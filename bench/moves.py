@@ -4,7 +4,7 @@
                           [--rate 50] [--strong-rate 4] [--seconds 10] [--rest-s 35]
                           [--throttle-mib N] [--nice 15] [--folder DIR]
 
-See docs/testing/benchmarks.md for the method and results.
+See bench/README.md for the method and results.
 """
 
 from __future__ import annotations

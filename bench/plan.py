@@ -1,7 +1,7 @@
 """Compares the hit ratios that `kvorum plan --log` assumes with a replay through real engines.
 
 `python -m bench.plan --trace FILE` writes the trace as a log in Mooncake's format and reads it as
-the plan does. The reference is `bench.cluster_replay`. See docs/testing/benchmarks.md.
+the plan does. The reference is `bench.cluster_replay`. See bench/README.md.
 """
 
 from __future__ import annotations

@@ -19,7 +19,12 @@ _SYSTEMS: Final = {
     "mooncake": "Mooncake",
     "redis": "Redis",
 }
-_PANELS: Final = (("fetch", "get", 1), ("store", "put", 1), ("store, two copies", "put", 2))
+_PANELS: Final = (
+    ("fetch", "get", 1),
+    ("store", "put", 1),
+    ("fetch, two copies", "get", 2),
+    ("store, two copies", "put", 2),
+)
 _GPU_GB_S: Final = 4.0
 
 
@@ -32,7 +37,7 @@ def main(path: Path) -> None:
     }
     systems = {key: name for key, name in _SYSTEMS.items() if key in {one[3] for one in rates}}
     colors = ["C0" if system == "kvorum" else "0.7" for system in systems]
-    with open_figure(path, (10, 4.6)) as figure:
+    with open_figure(path, (11, 4.2)) as figure:
         grid = figure.subplots(2, len(_PANELS), sharex=True, sharey=True)
         for panels, transport in zip(grid, ("tcp", "tls"), strict=True):
             for axes, (title, op, copies) in zip(panels, _PANELS, strict=True):

@@ -1,6 +1,6 @@
 """Generate with a Hugging Face model whose prompts' KV is kept in a Kvorum cluster.
 
-Run `pip install '.[transformers]'` in the Kvorum checkout, start a cluster in another terminal
+Run `pip install '.[transformers]'` in the repository's root, start a cluster in another terminal
 with `kvorum up`, then run this twice:
 
     python examples/transformers_cached_generator.py

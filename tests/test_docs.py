@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 from collections import Counter
@@ -31,6 +32,7 @@ DOCUMENTS = sorted(
 SOURCES = [
     path for folder in FOLDERS for path in folder.rglob("*.p*") if path.suffix in {".py", ".proto"}
 ]
+REPOSITORY_FILE = re.compile(r"\bdocs/\w+/|\bREADME\.md|\bcheckout\b|\bexamples/")
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)|^\[[^\]]+\]:\s*(\S+)", re.MULTILINE)
 
 
@@ -156,6 +158,20 @@ def test_documents_named_in_the_code_exist():
     }
     assert named
     assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+def test_messages_name_no_file_of_the_repository():
+    """They must make sense to someone who has only the wheel."""
+    found = []
+    for path in ROOT.glob("*/kvorum/**/*.py"):
+        text = path.read_text(encoding="utf-8")
+        if not REPOSITORY_FILE.search(text):
+            continue
+        nodes = list(ast.walk(ast.parse(text)))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        literals = {node for node in nodes if isinstance(node, ast.Constant)} - docstrings
+        found += [one.value for one in literals if REPOSITORY_FILE.search(str(one.value))]
+    assert found == []
 
 
 def test_every_error_class_is_described_as_it_is() -> None:

@@ -1,6 +1,6 @@
 """Measures the cold tier of a real node: its read rate, and its restart with a large index.
 
-docs/testing/benchmarks.md has the method.
+bench/README.md has the method.
 """
 
 from __future__ import annotations

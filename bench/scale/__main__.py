@@ -4,7 +4,7 @@
     python -m bench.scale --hosts 500 [--json]
 
 It runs the real placement, engines, replication and clients, with CPU costs measured by
-`bench.scale.calibrate`. See docs/testing/benchmarks.md for the method. Runs are deterministic.
+`bench.scale.calibrate`. See bench/README.md for the method. Runs are deterministic.
 With --hosts, it measures instead what that many host nodes cost a real member.
 """
 

@@ -1,7 +1,7 @@
 """Serves concurrent conversations on vLLM servers, with Kvorum and its alternatives.
 
 Two servers compute small models, or with --paced, four have simulated GPUs and KV of a real size.
-docs/testing/benchmarks.md has the method. It runs itself in the engines' environment of
+bench/README.md has the method. It runs itself in the engines' environment of
 `make test-engines`, which it creates if necessary.
 """
 

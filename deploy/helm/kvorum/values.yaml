@@ -118,7 +118,7 @@ host:
 resp:
   enabled: false
 
-# Read-through caches in front of the cache pods; see docs/design/edge.md.
+# Read-through caches in front of the cache pods; see docs/guides/edge.md.
 edge:
   enabled: false
   # Ignored if the autoscaler is enabled.

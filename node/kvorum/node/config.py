@@ -105,7 +105,7 @@ class NodeConfig:
         discard_retired_state: a node that was retired deletes everything in `state_dir` and
             `cold_dir` at its next start, and joins as a new member. If false, it refuses to start.
         consensus: consensus backend: "embedded", or "etcd" to keep the logs in an external etcd
-            cluster (needs the `etcd` extra). Must be the same on all nodes.
+            cluster (needs the package aetcd). Must be the same on all nodes.
         etcd_endpoints: comma-separated host:port addresses of one etcd cluster.
         etcd_prefix: prefix of all etcd keys, as a path without a leading or trailing slash.
         etcd_ca: path of the PEM CA certificate for etcd; may be empty only for loopback endpoints.
@@ -125,7 +125,7 @@ class NodeConfig:
         log_format: format of the log on stderr: "text" or "json".
         memory: size of the arena, a hard limit; at most 1 TiB.
         memory_limit: memory for the whole node. What the other uses leave of it limits the number
-            of clients and the strong tier's state; 0 for no limit. See docs/guides/operations.md.
+            of clients and the strong tier's state; 0 for no limit. See docs/reference/memory.md.
         part_max: largest part that a store may contain; 0 for a quarter of the arena, at most 64
             MiB.
         index_max: memory outside the arena for block metadata, about 400 bytes per block and 360
@@ -153,6 +153,7 @@ class NodeConfig:
             polling is effective; 0 disables polling.
         cold_dir: comma-separated directories of the cold tier, one per drive; empty disables it.
             It keeps a copy of every block, serves those that left memory, and outlasts a restart.
+            See docs/guides/disks.md.
         cold_max: size of the cold tier on all drives together; 0 if it is disabled.
         cold_daily_max: bytes that the cold tier may write to all drives in 24 hours, to preserve
             their endurance; 0 for no limit.
@@ -186,7 +187,8 @@ class NodeConfig:
             other zones, and as much again from other shards; 0 disables extra copies.
         scrub_max: bytes per second for background checksum verification, with at most one pass per
             half hour; 0 disables scrubbing.
-        drain_s: time at shutdown for giving peers copies of the blocks that only this node holds.
+        drain_s: time at shutdown for saving the blocks that only this node's memory holds, to its
+            disk or to peers.
         cross_zone_price: price of 1 GB between zones, such as 0.02; 0 for that of the cluster
             file. `kvorum prices` overrides both. See docs/design/zones.md.
         auto_replicas: copies of each block in a new namespace with the locality "auto", as engines

@@ -1,4 +1,4 @@
-"""The most memory that a node uses; see "Sizing" in docs/guides/operations.md.
+"""The most memory that a node uses; see docs/reference/memory.md.
 
 The node's check at startup, the Helm chart and `kvorum plan` take their numbers from here.
 """

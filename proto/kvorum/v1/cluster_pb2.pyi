@@ -129,7 +129,7 @@ Global___GetTopologyResponse: _TypeAlias = GetTopologyResponse  # noqa: Y015
 
 @_typing.final
 class Offload(_message.Message):
-    """The slots whose eventual-tier reads go to edge nodes first. See docs/design/edge.md."""
+    """The slots whose eventual-tier reads go to edge nodes first. See docs/guides/edge.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -57,7 +57,7 @@ def test_the_guides_state_the_figures_of_the_formula():
     assert " | ".join(f"{one.memory // MIB:,} MiB" for one in configs) in guide
     assert " | ".join(f"{limits_of(one).clients:,}" for one in configs) in guide
     assert " | ".join(f"{limits_of(one).strong_state_bytes // MIB} MiB" for one in configs) in guide
-    guide = (GUIDES / "operations.md").read_text()
+    guide = (GUIDES / "../reference/memory.md").read_text()
     assert f"| {round(BUFFER_BYTES / MIB)} MiB |" in guide
     assert f"{bound_bytes(NodeConfig(name='n')) // MIB:,} MiB" in guide
 

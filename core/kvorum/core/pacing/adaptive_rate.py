@@ -16,11 +16,13 @@ _HEADROOM: Final = 2.0
 _ACHIEVED_DECAY_PER_S: Final = 0.7
 """Work pauses for comparisons, so its peak is remembered for a few seconds."""
 _DELAY_RATIO_MAX: Final = 1.5
+"""The tolerated delay is this multiple of the usual one, plus `_JITTER_S`."""
 _JITTER_S: Final = 0.002
 """Twice the resolution of the event loop's timers."""
 _UNKNOWN_DELAY_S: Final = 0.005
 """The usual delay of a node that has had background work since its start."""
 _MEMORY_S: Final = 30.0
+"""The usual delay is the average over about this much time without background work."""
 
 
 class AdaptiveRate:

@@ -1,1 +1,1 @@
-"""Edge nodes; see docs/design/edge.md. Runs in an edge node's control process."""
+"""Edge nodes; see docs/guides/edge.md. Runs in an edge node's control process."""

@@ -40,6 +40,7 @@ from kvorum.node.replication.throttle import BackfillThrottle
 from kvorum.placement import Member
 
 TRIES_MAX: Final = 8
+"""Offers of a block that its replica refuses, within about 45 minutes."""
 BACKOFF_S: Final = 10.0
 """Half of the first retry delay."""
 BLOCKS_MAX: Final = 65_536

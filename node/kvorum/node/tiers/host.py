@@ -58,10 +58,12 @@ from kvorum.node.tiers.settings import RemoteSettings, TieringSettings
 ReplyT = TypeVar("ReplyT")
 _RESTORABLE: Final = frozenset({Miss.NEVER_STORED, Miss.EVICTED})
 _MISSED_MAX: Final = 16
+"""Of a lookup's missing blocks, only the first so many are requested from the remote store."""
 _REQUESTED_MAX: Final = 64
 _LOG: Final = logging.getLogger(__name__)
 _IDLE_S_MAX: Final = 0.5
 _BACKLOG_SHARE_MAX: Final = 0.5
+"""With more of the arena unwritten, peers slow their repair, which would be evicted unwritten."""
 _REQUESTED_BYTES: Final = 16 << 20
 
 

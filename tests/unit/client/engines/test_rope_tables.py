@@ -21,7 +21,7 @@ from kvorum.client.engines.huggingface import rope
 from kvorum.core.errors import InvalidArgumentError
 from tests.unit.client.samples import build
 
-GUIDE = Path(__file__).parents[4] / "docs/guides/rope.md"
+GUIDE = Path(__file__).parents[4] / "docs/guides/client.md"
 
 KINDS: dict[str, dict[str, Any]] = {
     "default": {"rope_type": "default", "rope_theta": 10_000.0},
@@ -71,7 +71,8 @@ def reference_rotate(plain: Any, position: int, theta: float) -> Any:
 
 
 def test_documented_example_rotates_keys_correctly() -> None:
-    (example,) = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
+    snippets = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
+    (example,) = [snippet for snippet in snippets if "RopeSettings" in snippet]
     example_globals: dict[str, Any] = {}
     exec(example, example_globals)  # noqa: S102  # it is ours
     assert np.allclose(example_globals["back"], example_globals["keys"], atol=1e-5)

@@ -67,7 +67,7 @@ class Distance(NamedTuple):
 
 
 TOLERANCES: Final = {16: Distance(0.05, 0.25), 8: Distance(0.16, 0.45), 4: Distance(0.5, 0.8)}
-"""By the bits of an engine's coarsest arithmetic. docs/testing/benchmarks.md has the noise.
+"""By the bits of an engine's coarsest arithmetic. bench/README.md has the noise.
 
 Rounding errors grow from layer to layer, but training changes the first layers too. So the closest
 layer has a tighter limit.

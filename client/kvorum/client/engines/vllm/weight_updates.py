@@ -9,7 +9,8 @@ their adapters. In the order of an update:
 2. `KVCacheManager.reset_prefix_cache` empties vLLM's cache, once the connector has released it.
 3. `Scheduler.schedule` plans the next step, after the check.
 
-This module replaces those methods on the engine's own objects. docs/guides/vllm.md lists all.
+This module replaces those methods on the engine's own objects.
+docs/design/provenance.md lists all.
 """
 
 from __future__ import annotations

@@ -37,8 +37,11 @@ from kvorum.node.engine.eviction.reuse_model import (
 )
 
 _SHARED_PREFIX_FORKS: Final = 8
+"""A prefix that has forked so often is shared, and its further forks are new conversations."""
 _WINDOW_MAX: Final = 8_192
+"""Leaves that are ranked at once, so that the cost does not grow with the cache."""
 _QUEUE_SHIFT: Final = 4
+"""The worst sixteenth of them is queued for eviction."""
 _QUEUE_MIN: Final = 32
 # A queue stays valid for one request per 8 sampled rows, which amortises the sampling, and then
 # until its first row is 1/16 older, because the index changes on a logarithmic age scale.
@@ -61,6 +64,7 @@ _LEARN_EVERY_MAX: Final = 4_096
 _HALF_LIFE_REQUESTS: Final = 32_768
 _SAMPLE_MAX: Final = 16_384
 _GHOSTS_MAX: Final = 16_384
+"""Up to twice as many evicted rows are remembered, so a block that returns keeps its history."""
 # Recent rows are protected up to 1/32 of all blocks, or 1/8 for a single row.
 _FRESH_SHIFT: Final = 5
 _FIRST_SHIFT: Final = 3

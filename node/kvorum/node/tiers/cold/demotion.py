@@ -33,6 +33,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 _DAY_S: Final = 86_400
 _BURSTS_PER_DAY: Final = 24
+"""One such share of `cold_daily_max` can be written at once."""
 _RETRY_S: Final = 0.25
 _FAILED_S: Final = 2.0
 _ROUND_BLOCKS: Final = 256
