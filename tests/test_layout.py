@@ -132,3 +132,9 @@ def test_the_source_checks_for_names_that_some_python_builds_lack():
                 if is_used and f'hasattr({module}, "{name}")' not in text:
                     unchecked.append(f"{relative(path)}: {module}.{name}")
     assert unchecked == []
+
+
+def test_the_source_does_not_use_asyncio_wait_for():
+    """On Python 3.11 it loses a cancellation that arrives with its result; use `timeout`."""
+    sources = ROOT.glob("*/kvorum/**/*.py")
+    assert [relative(path) for path in sources if "asyncio.wait_for" in path.read_text()] == []

@@ -110,7 +110,8 @@ class PinLog:
                 f"{_WAITERS_MAX} requests are waiting for the pin log", field="state_dir"
             )
         try:
-            await asyncio.wait_for(self._commits.submit(None), timeout_s)
+            async with asyncio.timeout(timeout_s):
+                await self._commits.submit(None)
         except TimeoutError:
             raise DeadlineError(
                 "timed out syncing the pin log", field="state_dir", limit=f"{timeout_s} s"

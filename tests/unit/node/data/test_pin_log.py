@@ -4,6 +4,7 @@ Method: a new engine gets the same blocks, as from a cold tier, and a copy of th
 that moment, as after a kill.
 """
 
+import asyncio
 import errno
 import shutil
 from dataclasses import replace
@@ -139,3 +140,22 @@ async def test_renewals_and_deleted_namespaces_leave_the_file(start, monkeypatch
         return not node.path.stat().st_size
 
     await eventually_async(is_empty, "an empty file")
+
+
+@pytest.mark.parametrize("turns", range(4))
+async def test_close_returns_if_a_periodic_save_ends_at_the_same_time(start, monkeypatch, turns):
+    commit, committed = pin_log.PinLog._commit, asyncio.Event()
+
+    async def observed_commit(log, waiters):
+        results = await commit(log, waiters)
+        committed.set()
+        return results
+
+    monkeypatch.setattr(pin_log.PinLog, "_commit", observed_commit)
+    node = (await start()).pin("a")
+    async with asyncio.timeout(TIMEOUT_S):
+        await committed.wait()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await node.log.close()
+    assert (await start(node)).shows("abc") == "Pbb"
