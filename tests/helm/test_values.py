@@ -57,7 +57,7 @@ def test_the_templates_name_the_field(field, value, others):
 
 def test_the_error_for_one_zone_names_the_alternatives():
     message = refusal({"zones": ["us-east-1a"]})
-    for word in ("zoneLabel", "racks", "values-gpu-hosts.yaml", "kubernetes.md"):
+    for word in ("zoneLabel", "racks", "values-gpu-hosts.yaml", "Kubernetes guide"):
         assert word in message
 
 

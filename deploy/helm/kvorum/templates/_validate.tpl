@@ -13,7 +13,7 @@
 {{- fail (printf "fullnameOverride or the release name gives the name %q: it must be lower-case letters, digits and '-', and start with a letter" $name) -}}
 {{- end -}}
 {{- if lt (len $values.zones) 3 -}}
-{{- fail (printf "zones has %d entries: at least 3 are needed to keep a majority while one restarts, such as --set 'zones={us-east-1a,us-east-1b,us-east-1c}'. In a single zone, set zoneLabel to the hosts' rack label and list three racks, or use values-host-nodes.yaml or values-gpu-hosts.yaml, which need only three machines; see docs/guides/kubernetes.md#host-nodes" (len $values.zones)) -}}
+{{- fail (printf "zones has %d entries: at least 3 are needed to keep a majority while one restarts, such as --set 'zones={us-east-1a,us-east-1b,us-east-1c}'. In a single zone, set zoneLabel to the hosts' rack label and list three racks, or use values-host-nodes.yaml or values-gpu-hosts.yaml, which need only three machines; see 'Host nodes' in Kvorum's Kubernetes guide" (len $values.zones)) -}}
 {{- end -}}
 {{- if has "edge" $values.zones -}}
 {{- fail "zones contains \"edge\", which is the name of the edges' StatefulSet" -}}
