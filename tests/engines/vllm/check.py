@@ -185,7 +185,8 @@ def ttft_ratio(cases, length):
     return round(median(ratios), 1)
 
 
-def run():
+def compare_servers():
+    """Return the report of the three servers and of the comparisons with other caches."""
     skipped = ["CUDA streams and pinned buffers: no GPU", "image inputs: tested with audio instead"]
     (metrics_port,) = free_ports(1)
     details = {}
@@ -226,11 +227,6 @@ def run():
     )
     checks["metrics_exported"] = cached == sum(case.hit.cached_tokens for case in cases)
     details |= compare_with_fs_tier(cases)
-    models = run_module("vllm", "tests.engines.vllm.families")
-    releases = run_module("vllm", "tests.engines.vllm.wheels")
-    checks["models_passed"] = all(model["passed"] for model in models)
-    checks["releases_passed"] = bool(releases) and all(release["passed"] for release in releases)
-    checks["tests_passed"] = run_pytest("vllm", Path(__file__).parent)
     return Report(
         engine="vllm",
         version=version,
@@ -242,6 +238,19 @@ def run():
         ),
         skipped=skipped,
         details={"ttft_ratio_6k": ttft_ratio(cases, LONG)} | details | checks,
-        models=models,
-        releases=releases,
     )
+
+
+def run():
+    report = compare_servers()
+    progress(report)  # an error in a later part would lose it
+    report.models = run_module("vllm", "tests.engines.vllm.families")
+    report.releases = run_module("vllm", "tests.engines.vllm.wheels")
+    checks = {
+        "models_passed": all(model["passed"] for model in report.models),
+        "releases_passed": bool(report.releases) and all(one["passed"] for one in report.releases),
+        "tests_passed": run_pytest("vllm", Path(__file__).parent),
+    }
+    report.details |= checks
+    report.passed = report.passed and all(checks.values())
+    return report

@@ -93,26 +93,31 @@ class Stored:
             self._store.client if self.route == "tier" else settings.open_client(fingerprint)
         )
 
-    def _last_rows(self, prompt):
-        """Return the name and size of the last row of both groups, and which is the state's."""
+    def _row_names(self, prompt, number):
+        """Return the name of one row in each of the two groups."""
         groups = dict.fromkeys((0, 1), RowGroup(self._block_tokens, is_sparse=True, extra_rows=0))
         names = RowStore(self._store, groups, 0, 0).names(prompt, KeyExtras()).values()
-        return [(group[-1], *self._store.sizes([group[-1], group[0]])) for group in names]
+        return [group[number] for group in names]
+
+    def _state_group(self, prompts):
+        """Return the group that lacks first rows. A single prompt may keep its own for audits."""
+        sizes = [self._store.sizes(self._row_names(prompt, 0)) for prompt in prompts]
+        (group,) = (group for group in (0, 1) if not all(size[group] for size in sizes))
+        return group
 
     def has(self, prompt):
         if self.route == "direct":
             return self.client.lookup(prompt).tokens == self.cacheable
-        return all(size for _, size, _ in self._last_rows(prompt))
+        return all(self._store.sizes(self._row_names(prompt, -1)))
 
-    def zero_state(self, prompt):
+    def zero_state(self, prompt, all_prompts):
         """Overwrite the window or recurrent state with zeros; on the direct route, all blocks."""
         if self.route == "direct":
             blocks = [bytes(block.size_bytes) for block in self.client.lookup(prompt).blocks]
             assert self.client.store(prompt, blocks, overwrite=True)
         else:
-            ((name, size),) = (
-                (name, size) for name, size, first in self._last_rows(prompt) if not first
-            )
+            name = self._row_names(prompt, -1)[self._state_group(all_prompts)]
+            (size,) = self._store.sizes([name])
             assert all(self._store.put([Value(name, [memoryview(bytes(size))])]))
 
 
@@ -149,7 +154,7 @@ def check_family(directory, kind):
     intact, zeroed, *others = prompts = [tokens(LENGTH, at) for at in range(8)]
     with two_servers(directory, kind) as (cluster, writer, reader, stored):
         cold = compute(writer, stored, prompts)
-        stored.zero_state(zeroed)
+        stored.zero_state(zeroed, prompts)
         warm, wrong = reader.generate(intact), reader.generate(zeroed)
         with ThreadPoolExecutor(len(others)) as threads:
             running = [threads.submit(reader.generate, prompt) for prompt in others[:3]]
