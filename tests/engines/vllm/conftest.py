@@ -25,6 +25,13 @@ def cluster():
 
 
 @pytest.fixture(scope="package", autouse=True)
+def configured_logging():
+    """The first engine would otherwise do this within a test, whose `caplog` then stays empty."""
+    config = importlib.import_module("vllm.config.logging").LoggingConfig()
+    importlib.import_module("vllm.logger").configure_logging_if_needed(config)
+
+
+@pytest.fixture(scope="package", autouse=True)
 def long_load_limit():
     """Like `long_time_limits`, for the limit that an engine reads at its start."""
     with mock.patch("kvorum.client.engines.vllm.planner._LOAD_BASE_S", 60.0):
