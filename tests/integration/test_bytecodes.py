@@ -1,7 +1,7 @@
 """The common operations stay within their budgets of Python bytecodes.
 
-Each count is the least of several calls, so load does not raise it. The ceilings leave room for
-other versions of Python. `python -m bench.bytecodes --cases blocks --top 20` shows what grew.
+Each count is the least of several calls. The ceilings leave room for other versions of Python.
+`python -m bench.bytecodes --cases blocks --top 20` shows what grew.
 """
 
 import pytest
@@ -11,6 +11,7 @@ from kvorum import native
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.alone,  # on a busy machine, every call of 256 blocks may include timers or waits
     pytest.mark.skipif(not native.ENABLED, reason="the ceilings assume the C module"),
 ]
 
