@@ -157,8 +157,8 @@ def test_a_dead_cluster_is_a_miss_and_not_unhealthy():
 
 
 def test_an_unknown_option_is_refused():
-    with pytest.raises(InvalidArgumentError, match="unknown Kvorum option 'host'"):
-        open_adapter({"host": "127.0.0.1"})
+    with pytest.raises(InvalidArgumentError, match="unknown Kvorum option 'port'"):
+        open_adapter({"port": 6379})
 
 
 METADATA = LMCacheMetadata("model", 1, 1, 0, 0, torch.bfloat16, (4, 2, 256, 2, 32))
