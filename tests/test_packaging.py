@@ -48,7 +48,7 @@ def test_ci_runs_the_quick_tests_before_it_installs_anything_else():
 def test_each_release_in_the_changelog_opens_with_highlights():
     """The release workflow publishes them as the release's notes."""
     text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    releases = re.split(r"^## ", text, flags=re.MULTILINE)[1:]
+    releases = re.split(r"^## (?!Unreleased)", text, flags=re.MULTILINE)[1:]
     assert releases
     for release in releases:
         opening = release.partition("\n### ")[0]
