@@ -150,7 +150,6 @@ class ReplicaState:
             return
         previous, self._known = self._known, known
         if known[0] is not None or previous[0] is not None:
-            log.info("leader changed: group=%s leader=%s term=%d", self.settings.group, *known)
             self.publish(LeaderChanged(*known))
 
     def check_leader(self) -> None:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequen
 from pathlib import Path
 from typing import Final
 
-from kvorum.consensus import Consensus
+from kvorum.consensus import Consensus, LeaderChanged
 from kvorum.consensus.embedded import backend
 from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService
@@ -25,6 +25,7 @@ from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.groups.control_view import ControlFeed, ControlUpdate, ControlView
+from kvorum.node.groups.elections import ElectionLogger
 from kvorum.node.groups.group import (
     CONTROL,
     CONTROL_SHARD,
@@ -254,6 +255,10 @@ class Groups:
                 "backup into a new cluster, such as one from `kvorum backup --from-survivors`",
             ) from error
         _LOG.info("group opened: group=%s applied=%d", name, machine.applied)
+        elections = ElectionLogger(name, self._member.name)
+        # The replica may have learned of a leader while it started.
+        elections.on_event(LeaderChanged(consensus.leader(), consensus.status().term))
+        consensus.subscribe(elections.on_event)
         return ReplicaGroup(name, consensus, machine, self.client)
 
     async def hand_over(self, candidates: Collection[str] | None = None) -> None:
