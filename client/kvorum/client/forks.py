@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.system.grpc_poller import poller_threads
 
 T = TypeVar("T")
 
@@ -77,13 +78,9 @@ def small_poller_stack() -> Iterator[None]:
     of gRPC's new threads, unless it is too small for them.
     """
     with ForkState.stack_lock, contextlib.ExitStack() as stack:
-        if not _poller_is_running():
+        if not poller_threads():
             stack.callback(threading.stack_size, threading.stack_size(_POLLER_STACK_BYTES))
         yield
-
-
-def _poller_is_running() -> bool:
-    return any("_poll_wrapper" in thread.name for thread in threading.enumerate())
 
 
 def _thread_names() -> list[bytes]:
@@ -95,7 +92,7 @@ def _thread_names() -> list[bytes]:
 
 
 def _before_fork() -> None:
-    ForkState.had_poller = _poller_is_running()
+    ForkState.had_poller = bool(poller_threads())
     ForkState.had_core = b"event_engine\n" in _thread_names()
     ForkState.loop = None
     with contextlib.suppress(RuntimeError):

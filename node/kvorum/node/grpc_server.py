@@ -55,6 +55,7 @@ from kvorum.node.service.usage import UsageService
 from kvorum.node.strong.peer_service import StrongService
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates
+from kvorum.system.grpc_poller import make_poller_nonblocking
 from kvorum.v1 import (
     autoscaler_pb2,
     autoscaler_pb2_grpc,
@@ -211,6 +212,7 @@ def listening_server(
     """Return an unstarted server without services, or raise `UnavailableError`."""
     options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections))
     server = grpc.aio.server(interceptors=(interceptor,), options=options)
+    make_poller_nonblocking()
     try:
         if certificates is not None:
             server.add_secure_port(address, certificates.server_credentials())

@@ -17,6 +17,7 @@ from typing import Any, Final, Self, cast
 import grpc
 import grpc.aio
 
+from kvorum.system.grpc_poller import make_poller_nonblocking
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 Options = Sequence[tuple[str, Any]]
@@ -41,8 +42,11 @@ def open_channel(
 
 def _fixed_channel(address: str, tls: TlsMaterial | None, options: Options) -> grpc.aio.Channel:
     if tls is None:
-        return grpc.aio.insecure_channel(address, options=options)
-    return grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
+        channel = grpc.aio.insecure_channel(address, options=options)
+    else:
+        channel = grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
+    make_poller_nonblocking()
+    return channel
 
 
 def _is_name(address: str) -> bool:
