@@ -13,6 +13,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from kvorum.node.timers import SCALE_VARIABLE
+from tests import failure_report
 from tests.fork_server import ForkServers
 from tests.leaks import LeakCheck
 
@@ -76,7 +77,8 @@ def short_timers(monkeypatch):
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(LeakCheck())
-    config.pluginmanager.register(ForkServers())
+    config.pluginmanager.register(ForkServers(), "fork_servers")
+    config.pluginmanager.register(failure_report)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log) -> GroupScheduler:

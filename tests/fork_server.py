@@ -11,6 +11,7 @@ tests of a process's start or memory use, because a fork shares both with its se
 
 import ctypes
 import fcntl
+import functools
 import gc
 import importlib
 import inspect
@@ -95,7 +96,7 @@ def _send_command(standby, command, environment, call):
 
 
 class ForkServers:
-    """A pytest plug-in with the servers of one test process. Each starts at its first use."""
+    """A pytest plug-in with the servers of one test process. All start at the first use."""
 
     def __init__(self):
         self._is_enabled = False
@@ -105,20 +106,35 @@ class ForkServers:
         self._lock = threading.Lock()  # guards the two above and the subreaper flag
         _intercept_popen(self._standby_for)
 
+    def pytest_sessionstart(self):
+        """Keep the servers' imports out of the time that a cluster has for its start."""
+        from kvorum.cli import LocalCluster  # noqa: PLC0415  # a server does not need it
+
+        start = LocalCluster.start
+
+        @functools.wraps(start)
+        def start_after_servers(*arguments, **keywords):
+            if self._can_fork(os.environ):
+                self._start_servers()
+            start(*arguments, **keywords)
+
+        LocalCluster.start = start_after_servers
+
     def pytest_runtest_protocol(self, item):
         markers = {marker.name for marker in item.iter_markers()}
         self._is_enabled = sys.platform == "linux" and not markers & {"fresh_processes", "release"}
 
+    def _can_fork(self, environment):
+        is_same = _startup_variables(environment) == _startup_variables(self._environment)
+        return self._is_enabled and is_same
+
     def _standby_for(self, command, environment):
-        if not self._is_enabled or command[:3] not in (CLI_COMMAND, DATA_COMMAND):
+        if command[:3] not in (CLI_COMMAND, DATA_COMMAND) or not self._can_fork(environment):
             return None
-        if _startup_variables(environment) != _startup_variables(self._environment):
-            return None
+        self._start_servers()
         near, far = _socket_pair()
         prctl = ctypes.CDLL(None).prctl
         with self._lock, far:
-            if len(self._servers) < SERVERS:
-                self._servers.append(self._start_server())
             _, server = self._servers[self._turn % SERVERS]
             self._turn += 1
             # The server orphans the standby process, and a subreaper becomes its parent.
@@ -130,7 +146,15 @@ class ForkServers:
                 prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
         return near
 
-    def _start_server(self):
+    def _start_servers(self):
+        with self._lock:
+            if not self._servers:
+                servers = [self._spawn_server() for _ in range(SERVERS)]
+                for _, server in servers:
+                    assert server.recv(1), "the fork server did not start"
+                self._servers = servers
+
+    def _spawn_server(self):
         near, far = _socket_pair()
         room_for_commands = " " * _COMMAND_BYTES_MAX
         with far:
@@ -142,7 +166,6 @@ class ForkServers:
                 env=self._environment,
                 process_group=0,
             )
-        assert near.recv(1), "the fork server did not start"
         return process, near
 
     def pytest_unconfigure(self):

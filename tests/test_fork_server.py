@@ -35,3 +35,11 @@ def test_a_node_is_a_child_with_its_own_command_line_and_group(monkeypatch, vari
         node.kill()
         assert node.returncode == -signal.SIGKILL
         assert gone(data.pid)
+
+
+def test_the_servers_start_before_a_cluster_sets_its_deadline(monkeypatch, pytestconfig):
+    servers, steps = pytestconfig.pluginmanager.get_plugin("fork_servers"), []
+    monkeypatch.setattr(servers, "_start_servers", lambda: steps.append("servers"))
+    monkeypatch.setattr(LocalCluster, "_start", lambda *_: steps.append("cluster"))
+    with LocalCluster():
+        assert steps == ["servers", "cluster"]

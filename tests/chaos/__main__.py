@@ -12,6 +12,7 @@ from pathlib import Path
 
 import uvloop
 
+from tests import failure_report
 from tests.chaos.run import Outcome, run
 
 
@@ -58,4 +59,5 @@ def described(outcome: Outcome) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with failure_report.on_failure():
+        sys.exit(main())

@@ -20,6 +20,7 @@ from typing import Final
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, NamespacePolicy
+from tests import failure_report
 from tests.integration.support.values import OPAQUE
 
 _MIB: Final = 1 << 20
@@ -118,4 +119,5 @@ def _settled(client: Client) -> dict[str, int]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with failure_report.on_failure():
+        sys.exit(main())

@@ -6,6 +6,8 @@ import json
 import sys
 from dataclasses import asdict
 
+from tests import failure_report
+
 ENGINES = ("vllm", "lmcache", "sglang", "transformers", "resp")
 
 
@@ -24,4 +26,5 @@ def main():
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with failure_report.on_failure():
+        sys.exit(main())

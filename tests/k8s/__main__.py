@@ -13,6 +13,7 @@ import time
 import traceback
 from pathlib import Path
 
+from tests import failure_report
 from tests.k8s import sandbox
 from tests.k8s.cluster import NAMESPACE, Cluster
 from tests.k8s.gpu_hosts import GpuHosts
@@ -31,7 +32,8 @@ def main() -> int:
     """Return 0 if every step passed, 1 if one failed, and 2 if the run could not start."""
     options = _parse()
     if sandbox.is_inside():
-        return _run(options)
+        with failure_report.on_failure():
+            return _run(options)
     folder = options.folder or Path(tempfile.mkdtemp(prefix="kvorum-k8s-"))
     folder.mkdir(parents=True, exist_ok=True)
     code = 0

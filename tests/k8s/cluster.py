@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from tests import failure_report
 from tests.integration.support.settling import eventually
 from tests.k8s.api import Object
 from tests.k8s.control_plane import ControlPlane
@@ -23,7 +24,6 @@ WAIT_S = 420.0
 """The limit of any one wait. It detects hangs, and is far more than a busy machine needs."""
 
 _POLL_S = 0.5
-_LOG_LINES = 25
 
 T = TypeVar("T")
 
@@ -111,7 +111,7 @@ class Cluster:
         run("kubectl", "apply", "--filename=-", stdin=json.dumps(manifest))
 
     def describe(self) -> str:
-        """Return the pods, the latest events and the ends of the latest logs."""
+        """Return the pods, the latest events, the ends of the latest logs and the load."""
         parts = []
         for arguments in ("get kvorumclusters -o wide", "get pods -o wide", "events"):
             try:
@@ -121,6 +121,5 @@ class Cluster:
             parts += [f"--- kubectl {arguments}", *lines]
         latest = {one.pod["metadata"]["name"]: one for one in list(self.kubelet.workers.values())}
         for _, worker in sorted(latest.items()):
-            for log in worker.logs[-2:]:
-                parts += [f"--- {log}", *log.read_text(errors="replace").splitlines()[-_LOG_LINES:]]
-        return "\n".join(parts)
+            parts += map(failure_report.tail, worker.logs[-2:])
+        return "\n".join([*parts, failure_report.load()])

@@ -21,6 +21,7 @@ from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore, Value
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from tests import failure_report
 from tests.engines.vllm.models import FAMILIES, save_family, tokens
 from tests.engines.vllm.server import VllmServer, kvorum_config
 from tests.integration.support.settling import eventually
@@ -206,8 +207,11 @@ def main():
                 else check_tensor_parallel_sizes(directory)
             )
         sys.stderr.write(f"{results[-1]}\n")
+        if not results[-1]["passed"]:
+            failure_report.show()
     sys.stdout.write(f"\n{json.dumps(results)}\n")
 
 
 if __name__ == "__main__":
-    main()
+    with failure_report.on_failure():
+        main()

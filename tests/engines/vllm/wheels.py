@@ -18,6 +18,7 @@ from pathlib import Path
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client.engines.vllm import releases
+from tests import failure_report
 from tests.engines.environments import ROOT
 from tests.engines.vllm import newer_release
 from tests.engines.vllm.models import FAMILIES, save_family, save_model
@@ -132,8 +133,11 @@ def main():
         results = [drive(version, model, cluster.endpoints[0]) for version in listed]
         results += restore_across_engines(Path(name), cluster.endpoints[0])
     results += [drive_ranks(version, is_small=version != listed[-1]) for version in listed]
+    if not all(result["passed"] for result in results):
+        failure_report.show()
     sys.stdout.write(f"\n{json.dumps(results)}\n")
 
 
 if __name__ == "__main__":
-    main()
+    with failure_report.on_failure():
+        main()

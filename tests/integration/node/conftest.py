@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.placement import ClusterFile
+from tests import failure_report
 from tests.integration.node.rig import CALL_S, MIB, Caller, local_file
 
 
@@ -56,6 +57,7 @@ def node_process(
     command += ["--state-dir", str(directory / "state"), *flags]
     with log.open("w") as stderr:
         popen = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=stderr, text=True)
+    failure_report.watch(popen, log)
     try:
         assert popen.stdout is not None
         line = popen.stdout.readline()

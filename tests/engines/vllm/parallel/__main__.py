@@ -23,6 +23,7 @@ from vllm.utils.hashing import sha256
 from vllm.v1.core import kv_cache_utils
 
 from kvorum.cli import LocalCluster, LocalSettings
+from tests import failure_report
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.parallel import deployments, processes
 from tests.engines.vllm.parallel.cases import CASES, Rig
@@ -79,4 +80,5 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    with failure_report.on_failure():
+        main()
