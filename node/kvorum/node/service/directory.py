@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -36,6 +37,7 @@ class DirectoryService(host_pb2_grpc.DirectoryServiceServicer):
         self._registry = registry
         self._directory = registry.directory
         self._tls = tls
+        self._departed: deque[tuple[str, int]] = deque(maxlen=HOSTS_MAX)  # names and incarnations
         self._polls = WatchStreams("polls", 2 * HOSTS_MAX)
         self._publishing = asyncio.Lock()
         self._queued_ids = 0
@@ -51,6 +53,7 @@ class DirectoryService(host_pb2_grpc.DirectoryServiceServicer):
         self._node.authorizer.peer(request.context, context)
         entry = self._register(request.report)
         if request.leave:
+            self._departed.append((request.report.host.name, request.report.host.incarnation))
             self._registry.remove(entry)
             return host_pb2.PollChangesResponse()
         cursor = request.cursor
@@ -72,6 +75,8 @@ class DirectoryService(host_pb2_grpc.DirectoryServiceServicer):
         check_range(report.ByteSize(), 0, _REPORT_BYTES_MAX, "report", "bytes")
         host = report.host
         if self._registry.find(host) is None:
+            if (host.name, host.incarnation) in self._departed:  # a poll that was still in flight
+                raise InvalidArgumentError(f"this run of {host.name} has left", field="name")
             Member(host.name, host.zone, 0, host.address).check_exposure(tls=self._tls)
             if self._node.map_store.map.has_member(host.name):
                 raise InvalidArgumentError(f"{host.name} is the name of a member", field="name")
