@@ -141,12 +141,17 @@ class SubmitRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     BODY_FIELD_NUMBER: _builtins.int
+    ONLY_IF_LISTED_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """Name of the group."""
     kind: _builtins.int
     """Number of the command's kind."""
     body: _builtins.bytes
     """Body of the command."""
+    only_if_listed: _builtins.bool
+    """For JOIN_NODE: announce a run of a listed member, and return FORBIDDEN instead of admitting any
+    other. Releases up to 0.5.0 ignore it.
+    """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -158,10 +163,11 @@ class SubmitRequest(_message.Message):
         group: _builtins.str = ...,
         kind: _builtins.int = ...,
         body: _builtins.bytes = ...,
+        only_if_listed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "context", b"context", "group", b"group", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "context", b"context", "group", b"group", "kind", b"kind", "only_if_listed", b"only_if_listed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

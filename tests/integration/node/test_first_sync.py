@@ -5,7 +5,6 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum.consensus.machines import Kind
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.engine.events import NamespaceId
@@ -44,22 +43,21 @@ async def test_getting_a_deleted_namespace_waits_for_the_first_sync():
 
 async def test_a_node_that_tried_to_register_before_the_bootstrap_tries_again():
     rejected, outcomes = asyncio.Event(), []
-    bootstrap, submit = Housekeeper._bootstrap, ControlClient.submit
+    bootstrap, register = Housekeeper._bootstrap, ControlClient.register
 
     async def bootstrap_late(housekeeper):
         await rejected.wait()
         await bootstrap(housekeeper)
 
-    async def record_joins(control, kind, body, deadline_s):
-        result, revision = await submit(control, kind, body, deadline_s)
-        if kind is Kind.JOIN_NODE:
-            outcomes.append(result.outcome.name)
-            rejected.set()
+    async def record_joins(*arguments, **options):
+        result, revision = await register(*arguments, **options)
+        outcomes.append(result.outcome.name)
+        rejected.set()
         return result, revision
 
     with (
         patch.object(Housekeeper, "_bootstrap", bootstrap_late),
-        patch.object(ControlClient, "submit", record_joins),
+        patch.object(ControlClient, "register", record_joins),
     ):
         async with running(local_file()) as [node], Caller(node.address) as caller:
             await caller.create("early")

@@ -170,7 +170,7 @@ class _Joiner:
         others = [one.address for one in members if one.name != config.name]
         self._seeds = config.seeds or tuple(others[:SEEDS_MAX])
         self._logged = ""
-        self._joined_epoch = 0
+        self._listed_epoch = 0
 
     async def run(self) -> ClusterState | None:
         """Return the state of the running cluster, or None to bootstrap from the file."""
@@ -226,12 +226,14 @@ class _Joiner:
             state.with_file(self._file)
         known = next((one for one in state.map.members if one.name == self._config.name), None)
         member = self._member(self._listed or known)
-        if known is None and 0 < self._joined_epoch < state.map.epoch:
+        if known is None and 0 < self._listed_epoch < state.map.epoch:
             raise InvalidArgumentError(f"{member.name} was retired while it waited", field="shard")
+        if known is not None:
+            self._listed_epoch = max(self._listed_epoch, state.map.epoch)
         if member != known:
             _check_certificate(self._config, member)
             state = await self._call(seed, member, _CALL_S)
-            self._joined_epoch = state.map.epoch
+            self._listed_epoch = state.map.epoch
             _LOG.info("joined: cluster=%s shard=%d", state.map.cluster, member.shard)
         present = state.map.shard_members(member.shard)
         missing = set(state.map.zones) - {one.zone for one in present}

@@ -8,12 +8,15 @@ import logging
 from typing import Final
 
 from kvorum.consensus.machines import Kind, Outcome, Result
+from kvorum.consensus.machines.control.commands import join_node
 from kvorum.consensus.machines.shard.commands import set_namespace
 from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.groups.group import CONTROL, CONTROL_SHARD, members_of, shard_group
 from kvorum.node.groups.host import Groups
+from kvorum.node.groups.member_changes import MemberChange
+from kvorum.placement import Member
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -60,6 +63,20 @@ class ControlClient:
             return result, control.machine.revision
         return await self._submit_remote(self._controllers, CONTROL, (kind, body), deadline_s)
 
+    async def register(
+        self, member: Member, incarnation: int, deadline_s: float, *, only_if_listed: bool
+    ) -> tuple[Result, int]:
+        """Like `submit`, for `MemberChange.register`."""
+        control = self._groups.control
+        if control is not None:
+            change = MemberChange(control, deadline_s)
+            result = await change.register(member, incarnation, only_if_listed=only_if_listed)
+            return result, control.machine.revision
+        command = Kind.JOIN_NODE, join_node(member, incarnation)
+        return await self._submit_remote(
+            self._controllers, CONTROL, command, deadline_s, only_if_listed=only_if_listed
+        )
+
     async def wait_synced(self, deadline_s: float) -> bool:
         """Wait briefly for the first sync with the control group; return whether it happened."""
         view = self._groups.view
@@ -99,7 +116,13 @@ class ControlClient:
             )
 
     async def _submit_remote(
-        self, names: list[str], group: str, command: tuple[Kind, bytes], deadline_s: float
+        self,
+        names: list[str],
+        group: str,
+        command: tuple[Kind, bytes],
+        deadline_s: float,
+        *,
+        only_if_listed: bool = False,
     ) -> tuple[Result, int]:
         """Submit a command through the members of a group that has no local replica."""
         ends_s = asyncio.get_running_loop().time() + deadline_s
@@ -110,7 +133,9 @@ class ControlClient:
                 break
             share_s = left_s / (len(names) - position)
             try:
-                result, revision = await self._groups.client.submit(name, group, command, share_s)
+                result, revision = await self._groups.client.submit(
+                    name, group, command, share_s, only_if_listed=only_if_listed
+                )
             except OutcomeUnknownError:
                 names.append(names.pop(0))  # try another member first next time
                 raise

@@ -1,6 +1,6 @@
 """Periodic maintenance of a node's consensus groups.
 
-Every node registers itself with the control group. Leaders advance log time, reconcile their group
+Every node announces its run to the control group. Leaders advance log time, reconcile their group
 with the cluster map and sweep expired entries. Each step is idempotent, so a new leader simply
 continues.
 """
@@ -12,14 +12,13 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from kvorum.consensus.machines import Kind, Outcome, ShardMachine
 from kvorum.consensus.machines.command import NO_SESSION
 from kvorum.consensus.machines.control.commands import (
     Bootstrap,
     create_namespace,
-    join_node,
     mark_node,
     set_leader,
     set_policy,
@@ -60,6 +59,8 @@ TICK_ROUNDS: Final = 10
 _DELETED_PARTS: Final = 16
 """Partitions of named values that a round sweeps while a deleted namespace has any."""
 _CALL_S: Final = 5.0
+_REGISTER_S: Final = 9.0
+"""Shared by the control group's members, each of which needs up to three commits."""
 ZONES_MIN: Final = 2
 """Zones that must hold a payload before its manifest is committed, if the shard has that many."""
 
@@ -77,11 +78,16 @@ class _Progress:
     barrier_terms: dict[str, int] = field(default_factory=dict)
 
 
+class _OnStale(Protocol):
+    def __call__(self, incarnation: int, /, *, was_accepted: bool) -> None: ...
+
+
 class Housekeeper:
     """Runs the maintenance steps. `namespaces` are created when the cluster bootstraps.
 
     Attributes:
         on_stale: called with the later incarnation for which the control group rejects this run.
+            `was_accepted` says that another process has replaced this one.
     """
 
     def __init__(
@@ -100,7 +106,8 @@ class Housekeeper:
         self._own = own
         self._membership = membership
         self._progress = _Progress()
-        self.on_stale: Callable[[int], None] = lambda _: None
+        self._had_address = map_store.is_confirmed and own.member in map_store.state.map.members
+        self.on_stale: _OnStale = lambda *_, **__: None
         self._failed: dict[str, str] = {}
 
     async def run(self) -> None:
@@ -135,17 +142,30 @@ class Housekeeper:
         # A node that was retired while it was down learns of it in the first sync.
         if self._progress.joined or not self._groups.view.revision:
             return
-        body = join_node(self._own.member, self._own.incarnation)
-        result, _ = await self._control.submit(Kind.JOIN_NODE, body, _CALL_S)
+        # Only a member of the file that found no seed may still need admission.
+        own, is_admitted = self._own, self._map_store.is_confirmed
+        result, revision = await self._control.register(
+            own.member, own.incarnation, _REGISTER_S, only_if_listed=is_admitted
+        )
         if result.outcome is Outcome.CONFLICT:  # retried: the other member may be moving too
             raise UnavailableError("another member is registered with this address or position")
         if result.outcome is Outcome.NOT_FOUND:
             raise UnavailableError("the control group has not bootstrapped yet")
         self._progress.joined = True
-        if result.outcome is not Outcome.OK:
+        if result.outcome is Outcome.FORBIDDEN:
+            _LOG.warning("control group no longer lists this node: name=%s", own.member.name)
+        elif result.outcome is not Outcome.OK:
             _LOG.error("control group rejected this node: %s", result.outcome.name)
         if result.outcome is Outcome.STALE_INCARNATION:
-            self.on_stale(Reader(result.body).u64())
+            self.on_stale(Reader(result.body).u64(), was_accepted=await self._is_replaced(revision))
+
+    async def _is_replaced(self, revision: int) -> bool:
+        """Return whether the name had this node's address at its start, but not at `revision`."""
+        if not self._had_address:
+            return False
+        await self._groups.view.wait_applied(revision)
+        entry = self._groups.view.nodes.get(self._own.member.name)
+        return entry is None or entry.member != self._own.member
 
     # The control group's leader
 

@@ -85,9 +85,15 @@ class GroupClient:
         return response.index
 
     async def submit(
-        self, name: str, group: str, command: tuple[int, bytes], timeout_s: float
+        self,
+        name: str,
+        group: str,
+        command: tuple[int, bytes],
+        timeout_s: float,
+        *,
+        only_if_listed: bool = False,
     ) -> tuple[bytes, int]:
-        """Submit a (kind, body) command through the group member `name`.
+        """Submit a (kind, body) command through the group member `name`; see `SubmitRequest`.
 
         Returns:
             The result, and the state machine's revision after it.
@@ -98,7 +104,11 @@ class GroupClient:
         """
         kind, body = command
         request = group_pb2.SubmitRequest(
-            context=self._request_context, group=group, kind=kind, body=body
+            context=self._request_context,
+            group=group,
+            kind=kind,
+            body=body,
+            only_if_listed=only_if_listed,
         )
         try:
             response = await self._stub(name).Submit(

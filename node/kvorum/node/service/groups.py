@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.consensus.machines import Kind
+from kvorum.consensus.machines import Kind, MalformedError, Result
+from kvorum.consensus.machines.control.commands import decode_join_node
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_view import ControlUpdate
+from kvorum.node.groups.group import CONTROL, require_control
+from kvorum.node.groups.member_changes import MemberChange
 from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.v1 import group_pb2, group_pb2_grpc
@@ -52,8 +55,19 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         """Submit a command for a node outside the group."""
         self._authorizer.peer(request.context, context)
         group = self._groups.named(request.group)
-        result = await group.submit(_kind(request.kind), request.body, remaining_s())
+        if request.group == CONTROL and request.kind == Kind.JOIN_NODE:
+            result = await self._register(request)
+        else:
+            result = await group.submit(_kind(request.kind), request.body, remaining_s())
         return group_pb2.SubmitResponse(result=result.encode(), revision=group.machine.revision)
+
+    async def _register(self, request: group_pb2.SubmitRequest) -> Result:
+        try:
+            member, incarnation = decode_join_node(request.body)
+        except MalformedError as error:
+            raise InvalidArgumentError(f"invalid command: {error}", field="command") from error
+        change = MemberChange(require_control(self._groups.control), remaining_s())
+        return await change.register(member, incarnation, only_if_listed=request.only_if_listed)
 
     async def Settle(
         self, request: group_pb2.SettleRequest, context: Context

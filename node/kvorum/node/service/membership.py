@@ -22,7 +22,8 @@ from kvorum.core.errors import (
 )
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.groups.fencing import check_fence
-from kvorum.node.groups.group import CONTROL_SHARD
+from kvorum.node.groups.group import CONTROL_SHARD, require_control
+from kvorum.node.groups.member_changes import MemberChange
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.placement import Member
@@ -52,8 +53,15 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
             wanted = request.member
             member = Member(wanted.name, wanted.zone, wanted.shard, wanted.address)
             self._check_join(member)
-            body = commands.join_node(member, wanted.incarnation)
-            result, revision = await self._node.control.submit(Kind.JOIN_NODE, body, remaining_s())
+            # A listed member has not passed the checks for a new one.
+            is_listed = store.map.has_member(member.name)
+            result, revision = await self._node.control.register(
+                member, wanted.incarnation, remaining_s(), only_if_listed=is_listed
+            )
+            if result.outcome is Outcome.FORBIDDEN:
+                raise InvalidArgumentError(
+                    f"{member.name} was retired while it joined", field="shard"
+                )
             if result.outcome is not Outcome.OK:
                 raise InvalidArgumentError(
                     f"the control group rejected {member.name}: {result.outcome.name}",
@@ -105,10 +113,10 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
             raise InvalidArgumentError(
                 f"shard {shard} runs the control group and cannot be retired", field="shard"
             )
-        names = [one.name for one in machine.registry.members() if one.shard == shard]
-        body = commands.retire_shard(shard)
-        result, revision = await self._node.control.submit(Kind.RETIRE_SHARD, body, remaining_s())
-        if result.outcome is Outcome.FORBIDDEN:
+        change = MemberChange(require_control(self._node.groups.control), remaining_s())
+        outcome, names = await change.retire(shard, request.fence)
+        revision = machine.revision
+        if outcome is Outcome.FORBIDDEN:
             raise InvalidArgumentError(
                 f"shard {shard} owns slots or takes part in a migration",
                 field="shard",

@@ -65,6 +65,9 @@ class FakeControlClient:
     async def submit(self, *_: object) -> tuple[Result, None]:
         return Result(Outcome.OK), None
 
+    async def register(self, *_: object, **_options: object) -> tuple[Result, None]:
+        return Result(Outcome.OK), None
+
 
 async def _wait_rounds(leader: Leader, rounds: int) -> None:
     end = leader.rounds + rounds
@@ -79,6 +82,7 @@ async def _housekeeping(leader: Leader, view: object) -> AsyncIterator[None]:
         is_confirmed=True,
         wait_newer=lambda _: asyncio.Event().wait(),
     )
+    map_store.state = SimpleNamespace(map=map_store.map)
     housekeeper = Housekeeper(
         cast("Any", groups), cast("Any", FakeControlClient()), cast("Any", map_store), (),
         NodeIdentity(MEMBER, 1, b""), cast("Any", None),
@@ -162,7 +166,9 @@ async def test_new_leader_does_not_create_a_namespace_whose_tombstone_may_be_pur
     machine.namespaces.forgotten = int(is_purged)
     groups = SimpleNamespace(control=SimpleNamespace(machine=machine, submit=submit))
     map_store = SimpleNamespace(
-        map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)), state=SimpleNamespace(incarnation=0)
+        map=ClusterMap("c", 1, (MEMBER,), SlotMap.even(1)),
+        state=SimpleNamespace(incarnation=0),
+        is_confirmed=False,
     )
     housekeeper = Housekeeper(
         cast("Any", groups), cast("Any", None), cast("Any", map_store),

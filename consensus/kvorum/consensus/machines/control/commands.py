@@ -105,6 +105,14 @@ def join_node(member: Member, incarnation: int) -> bytes:
     return writer.u64(incarnation).finish()
 
 
+def decode_join_node(body: bytes) -> tuple[Member, int]:
+    """Decode the result of `join_node`."""
+    reader = Reader(body)
+    found = read_member(reader), reader.u64()
+    reader.end()
+    return found
+
+
 def mark_node(name: str, incarnation: int, state: NodeState) -> bytes:
     """Return the body of a `MARK_NODE`."""
     return Writer().text(name).u64(incarnation).u8(state).finish()

@@ -13,6 +13,7 @@ from kvorum.consensus.machines.control.commands import (
     ANY_REVISION,
     POLICY_BYTES_MAX,
     Bootstrap,
+    decode_join_node,
     encode_slots,
     read_guard,
     read_moves,
@@ -37,7 +38,6 @@ from kvorum.consensus.machines.control.nodes import (
     NodeRegistry,
     ValueEntry,
     node_state,
-    read_member,
 )
 from kvorum.consensus.machines.control.tables import Table, checked_text
 from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
@@ -367,9 +367,7 @@ class ControlMachine(Machine):
     # Nodes
 
     def _join_node(self, _header: Header, body: bytes) -> Result:
-        reader = Reader(body)
-        member, incarnation = read_member(reader), reader.u64()
-        reader.end()
+        member, incarnation = decode_join_node(body)
         if self.slots is None:
             return Result(Outcome.NOT_FOUND)
         outcome, known, changed = self.registry.join(member, incarnation, self.clock_ms)
