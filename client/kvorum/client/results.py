@@ -402,6 +402,7 @@ class SharedLeases:
         end: Callable[[], None],
     ) -> None:
         self.until = until
+        shared.viewed_until = max(shared.viewed_until, until)
         self._shared = shared
         self._leases = tuple(leases)
         self._release: Callable[[], None] | None = end
@@ -427,7 +428,8 @@ class KvView:
     Without shared memory the blocks are private copies, which stay valid until the view is closed.
     Use it as a context manager, or call `close`. Do not use the arrays afterwards or once `valid`
     is False, because the node may reuse the memory. Results computed from them are trustworthy only
-    if `check()` passes after the last read; leaving the `with` block checks too.
+    if `check()` passes after the last read; leaving the `with` block checks too. If the node
+    stops, `valid` becomes False and the arrays read as zeros.
 
     Attributes:
         tokens: length of the prefix.

@@ -7,12 +7,14 @@ import errno
 import mmap
 import os
 import weakref
-from typing import Final
+from typing import Final, cast
 
 HUGE_PAGE_BYTES: Final = 2 << 20
 _PROT_NONE: Final = 0
 _MAP_FIXED: Final = 0x10
 _MADV_COLLAPSE: Final = 25
+_DETACH_STEP_BYTES: Final = 256 << 20
+"""During a step, the process's other threads cannot map or unmap memory."""
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _LIBC.mmap.restype = ctypes.c_ssize_t
 
@@ -38,6 +40,21 @@ def map_aligned(file: int, size: int, *, writable: bool) -> memoryview:
     _map(address, size, protection, mmap.MAP_SHARED | _MAP_FIXED, file)
     view = memoryview(memory).cast("B")
     return view if writable else view.toreadonly()
+
+
+def detach(mapping: memoryview) -> None:
+    """Replace a result of `map_aligned` by read-only zeros, which take no memory.
+
+    That releases the file even though views of it remain. After `munmap`, reading one would crash.
+
+    Raises:
+        OSError: the process has too many mappings.
+    """
+    memory = cast("ctypes.Array[ctypes.c_ubyte]", mapping.obj)
+    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
+    for offset in range(0, len(memory), _DETACH_STEP_BYTES):
+        size = min(_DETACH_STEP_BYTES, len(memory) - offset)
+        _map(ctypes.addressof(memory) + offset, size, mmap.PROT_READ, flags, -1)
 
 
 def advise(pages: memoryview, advice: int) -> bool:

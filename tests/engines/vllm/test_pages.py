@@ -27,6 +27,7 @@ from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, Stagi
 from kvorum.client.engines.vllm.pinning import PinnedAreas
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from tests.engines.vllm import deferred_cuda
+from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.smoke
 
@@ -263,10 +264,12 @@ def test_an_area_is_pinned_once_and_stays_mapped_until_it_is_unpinned(monkeypatc
     assert areas.pin(first)
     assert areas.pin(first)
     memory = weakref.ref(first.array)
-    del first
-    assert memory() is not None
+    with areas._lock:  # delays the unpinning
+        first.close()
+        assert memory() is not None
+    eventually(lambda: memory() is None, "the closed area is unmapped without another save")
+    assert not runtime.pinned
     assert areas.pin(second)
-    assert memory() is None
     assert runtime.pinned == {second.array.ctypes.data: 8_192}
     areas.close()
     assert not runtime.pinned

@@ -13,6 +13,8 @@ from kvorum.client.results import SharedLeases
 
 
 class FakeSharedMemory:
+    viewed_until = 0.0
+
     def valid(self, leases: Sequence[object]) -> bool:
         return not leases
 

@@ -187,10 +187,8 @@ class HealthProber:
         self,
         rpc: RpcClient,
         timeout_s: float,
-        on_failure: Callable[[Member], None],
         on_success: Callable[[Member], None] = lambda _: None,
     ) -> None:
-        self._on_failure = on_failure
         self._on_success = on_success
         self._rpc = rpc
         self._timeout_s = timeout_s
@@ -228,7 +226,6 @@ class HealthProber:
             health.record_response(member.name, (await self._request(member)).answerer)
         except KvorumError as error:
             health.record_probe(member.name, time.monotonic(), answered=False)
-            self._on_failure(member)
             if isinstance(error, DeadlineError | UnavailableError | IncarnationError):
                 # The connections may be black holes that never fail by themselves, or lead to
                 # another node that has taken this one's IP address.
@@ -311,9 +308,7 @@ class MetadataRefresher:
         self.usage = UsageMeter(
             rpc, lambda: self.meta, target.fingerprint, enabled=settings.report_usage
         )
-        self._prober = HealthProber(
-            rpc, settings.probe_timeout_s, self._bulk.on_probe_failure, self._bulk.on_probe_success
-        )
+        self._prober = HealthProber(rpc, settings.probe_timeout_s, self._bulk.on_probe_success)
         self._watcher = TopologyWatcher(
             rpc, self._on_topology, self._on_hot_slots, self._on_offload, self._on_unreachable
         )

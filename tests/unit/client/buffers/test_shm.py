@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import os
 import pickle
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvorum.client.buffers import shm
 from kvorum.client.buffers.destinations import PackedDestination
 from kvorum.client.buffers.shm import SharedMemory, ShmLocations
-from kvorum.client.results import Hit
+from kvorum.client.results import Hit, SharedLeases
 from kvorum.client.transport.bulk.lookup import UNUSED_LOCATIONS_MAX, receive_lookup
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
+from kvorum.system import huge_pages
 from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import Peer, scripted_connection, send_lookup, timeouts
 
@@ -162,3 +166,51 @@ def test_the_arena_is_mapped_read_only_at_a_huge_page_boundary() -> None:
         assert (arena.ctypes.data - bulk.ARENA_HEAD_BYTES) % (2 << 20) == 0
         with pytest.raises(ValueError, match="WRITEABLE"):
             arena.flags.writeable = True
+
+
+def is_file_backed(array):
+    begin = array.ctypes.data
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        low, high = (int(address, 16) for address in line.split()[0].split("-"))
+        if low < begin + array.nbytes and begin < high and "memfd:" in line:
+            return True
+    return False
+
+
+def test_detaching_releases_the_file_and_leaves_views_readable(monkeypatch):
+    monkeypatch.setattr(huge_pages, "_DETACH_STEP_BYTES", 768 << 10)
+    with memory() as made:
+        located = made.located
+        blocks = located.view_blocks(None, verify=True)
+        assert is_file_backed(made.shared.arena)
+        made.shared.detach()
+        assert not is_file_backed(made.shared.arena)
+        assert not any(block.any() for block in blocks)
+        assert not made.shared.valid(located.leases)
+        assert located.view_blocks(None, verify=False) is None
+
+
+def test_leases_end_before_the_first_byte_becomes_zero(monkeypatch):
+    with memory() as made:
+        states = []
+
+        def detach(mapping):
+            huge_pages.detach(mapping)
+            states.append((made.shared.valid([(0, 1)]), made.shared.arena.any()))
+
+        monkeypatch.setattr(shm, "detach", detach)
+        assert made.located.copy(HookedDestination(made.shared.detach), None) == 0
+        assert states == [(False, True), (False, False)]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("has_view", [False, True])
+def test_a_forked_child_keeps_the_arena_only_for_a_view(has_view):
+    with memory() as made:
+        if has_view:
+            SharedLeases(made.shared, [], math.inf, lambda: None)
+        child = os.fork()
+        if not child:
+            os._exit(is_file_backed(made.shared.arena))
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == has_view
+        assert made.located.copy(HookedDestination(), None) == SIZE * len(DATA)

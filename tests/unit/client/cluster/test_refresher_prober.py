@@ -71,7 +71,7 @@ async def calls() -> AsyncIterator[FakeRpc]:
 
     async def run() -> None:
         async with asyncio.TaskGroup() as group:
-            await HealthProber(rpc, 1.0, lambda _: None, made.recovered.append).run(
+            await HealthProber(rpc, 1.0, made.recovered.append).run(
                 group, lambda: build_map("ab", 1).members
             )
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
-import weakref
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -23,33 +24,28 @@ _PORTABLE: Final = 1
 class _Area:
     """`memory` keeps the area mapped: a new mapping at a pinned address would not get the DMA."""
 
-    owner: weakref.ref[StagingArea]
     memory: torch.Tensor
     is_pinned: bool
 
 
 class PinnedAreas:
-    """The staging areas that one device has used. Thread-safe.
-
-    The area of a closed connection is released when the next one is pinned.
-    """
+    """The staging areas that one device has used, until their connections close. Thread-safe."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._lock = threading.Lock()
-        self._areas: list[_Area] = []
+        self._areas: dict[StagingArea, _Area] = {}
         self._has_warned = False
 
     def pin(self, stage: StagingArea) -> bool:
         """Pin an area on its first use; return whether it is pinned."""
         with self._lock:
-            for area in self._areas:
-                if area.owner() is stage:
-                    return area.is_pinned
-            self._release([area for area in self._areas if area.owner() is None])
+            if stage in self._areas:
+                return self._areas[stage].is_pinned
             memory = torch.from_numpy(stage.array)
             error = self._call("cudaHostRegister", memory.data_ptr(), memory.nbytes, _PORTABLE)
-            self._areas.append(_Area(weakref.ref(stage), memory, is_pinned=not error))
+            self._areas[stage] = _Area(memory, is_pinned=not error)
+            stage.on_close.append(partial(self._release_soon, stage))
             if error and not self._has_warned:
                 self._has_warned = True
                 _LOG.warning("Kvorum cannot pin a staging area, saving with a copy: %s", error)
@@ -57,14 +53,22 @@ class PinnedAreas:
 
     def close(self) -> None:
         """Release all areas. No copy may be running."""
-        with self._lock:
-            self._release(self._areas.copy())
+        for stage in self._areas.copy():
+            self._release(stage)
 
-    def _release(self, areas: list[_Area]) -> None:
-        for area in areas:
+    def _release_soon(self, stage: StagingArea) -> None:
+        """Use another thread, because unpinning waits for the GPU."""
+        with contextlib.suppress(RuntimeError):  # no thread can start, so it is left to `close`
+            threading.Thread(target=self._release, args=(stage,), name="kvorum-unpin").start()
+
+    def _release(self, stage: StagingArea) -> None:
+        with self._lock:
+            area = self._areas.get(stage)
+            if area is None:
+                return
             if area.is_pinned and self._call("cudaHostUnregister", area.memory.data_ptr()):
-                continue  # it failed, so the memory must stay mapped
-            self._areas.remove(area)
+                return  # it failed, so the memory must stay mapped
+            del self._areas[stage]
 
     def _call(self, function: str, *arguments: int) -> str:
         """Call the CUDA runtime; return its error, or nothing if it succeeded.

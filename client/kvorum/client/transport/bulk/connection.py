@@ -147,8 +147,10 @@ class Connection:
         return conn
 
     def discard(self) -> None:
-        """Close and unmap shared memory, which an error's traceback could otherwise keep alive."""
+        """Close and drop shared memory, which an error's traceback could otherwise keep alive."""
         self.close()
+        if self.stage is not None:
+            self.stage.close()
         self.shared = self.stage = None
 
     @property

@@ -148,7 +148,8 @@ class IoExecutor:
 
     def submit(self, task: Callable[[], None]) -> None:
         """Run a task in the background, unless the client is closed or Python is exiting."""
-        with contextlib.suppress(UnavailableError):
+        # After a RuntimeError, the task is queued for a thread that already runs.
+        with contextlib.suppress(UnavailableError, RuntimeError):
             self._start(self._lookups, task)
 
     def close(self) -> None:

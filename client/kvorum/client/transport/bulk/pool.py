@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import operator
 import ssl
 import threading
 import time
@@ -37,8 +38,12 @@ _CALLS_PAUSE_S: Final = 1.0
 class ConnectionPool:
     """Bounded, thread-safe pool of bulk connections to one node, opened on demand.
 
-    Both callbacks may run in any thread: `on_stale` when the session must be reopened, and
-    `schedule_flush`, which returns False if it cannot arrange a call to `flush`.
+    The callbacks may run in any thread: `on_stale` when the session must be reopened,
+    `schedule_flush`, which returns False if it cannot arrange a call to `flush`, and `submit`,
+    which runs a slow task in the background.
+
+    `_lock` guards the session, the connections and `_shared`. Invariant: every open connection with
+    shared memory uses `_shared`.
 
     Attributes:
         hello_at: when to open or renew the session next.
@@ -55,6 +60,8 @@ class ConnectionPool:
         on_stale: Callable[[ConnectionPool], None],
         schedule_flush: Callable[[ConnectionPool], bool] = lambda _: False,
         poll_s: float = 0.0,
+        *,
+        submit: Callable[[Callable[[], None]], None] = operator.call,
     ) -> None:
         self.node = node
         self.hello_at = 0.0
@@ -65,6 +72,7 @@ class ConnectionPool:
         self._on_stale = on_stale
         self._schedule_flush = schedule_flush
         self._poll_s = poll_s
+        self._submit = submit
         self._lock = threading.Lock()
         self._token = TOKEN_NONE
         self._map_digest = b""
@@ -88,6 +96,11 @@ class ConnectionPool:
     def is_mapped(self) -> bool:
         """Whether the node's arena is in shared memory."""
         return self._shared is not None
+
+    @property
+    def may_map(self) -> bool:
+        """Whether the arena is mapped, or a request's new connection may map it."""
+        return self.is_mapped or any(endpoint.is_unix for endpoint in self._endpoints)
 
     @property
     def token(self) -> bytes:
@@ -226,17 +239,23 @@ class ConnectionPool:
             if not kept:
                 self._discard(conn)
 
-    def close(self) -> None:
-        """Close every connection; requests in flight fail immediately."""
+    def close(self, *, is_node_gone: bool = False) -> None:
+        """Close every connection; requests in flight fail immediately.
+
+        Views keep the shared memory that they use, unless `is_node_gone`.
+        """
         with self._lock:
             self._closed = True
             self._token, self.ready = TOKEN_NONE, False
             idle, self._idle = self._idle, []
             used = list(self._used)
+            shared, self._shared = self._shared, None
         for conn in idle:
             conn.discard()
         for conn in used:
             conn.abort()
+        if shared is not None:
+            self._submit(shared.detach if is_node_gone else shared.detach_unless_viewed)
         if self.remote is not None:
             self.remote.close()
 
@@ -249,20 +268,68 @@ class ConnectionPool:
             conn.discard()
         self._on_stale(self)
 
-    def unmap(self) -> None:
-        """Unmap the node's shared memory unless a connection to it is alive.
-
-        A dead node's arena occupies RAM while any process maps it, and its successor needs that
-        RAM. The last unmap is slow, so do not call this on a request path.
-        """
+    def has_unconnected_memory(self) -> bool:
+        """Return whether the arena is mapped without a connection that shows its node is alive."""
         with self._lock:
-            if self._used or any(conn.drain_late_responses() for conn in self._idle):
-                return
-            idle, self._idle = self._idle, []
-            shared, self._shared = self._shared, None
-        for conn in idle:
+            if self._shared is None or self._connecting:
+                return False
+            local = [conn for conn in (*self._used, *self._idle) if conn.shared is not None]
+        return all(conn.stream.is_disconnected() for conn in local)
+
+    def reconnect_or_unmap(self, timeouts: Timeouts) -> None:
+        """Release the arena and the staging areas, unless their node accepts a new connection.
+
+        A timeout or a cancellation also closes a connection, and must not end views.
+        """
+        if not self.has_unconnected_memory():
+            return
+        with self._lock:
+            endpoints = [endpoint for endpoint in self._endpoints if endpoint.is_unix]
+            token, shared = self._token, self._shared
+            closed = [conn for conn in self._idle if conn.stream.is_disconnected()]
+            self._idle = [conn for conn in self._idle if conn not in closed]
+            self._connecting += 1
+        try:
+            for conn in closed:
+                conn.discard()
+            opened = self._connect(endpoints, token, shared, timeouts) if token else None
+        finally:
+            with self._lock:
+                self._connecting -= 1
+        if opened is not None:
+            self.release(opened)
+        if self.has_unconnected_memory():
+            with self._lock:
+                if self._shared is shared:
+                    self._replace_shared(None)
+
+    def _replace_shared(self, shared: SharedMemory | None) -> None:
+        """Release the current memory, and close its connections. The caller holds the lock."""
+        old, self._shared = self._shared, shared
+        if old is None:
+            return
+        for conn in self._used:
+            if conn.shared is old:
+                conn.abort()
+        for conn in [conn for conn in self._idle if conn.shared is old]:
+            self._idle.remove(conn)
             conn.discard()
-        del shared  # unmap outside the lock
+        self._submit(old.detach)
+
+    def _adopt_shared(self, conn: Connection, offered: SharedMemory | None) -> bool:
+        """Make a new connection and the pool use one mapping. The caller holds the lock.
+
+        Returns False if the connection reuses `offered`, and that has been released meanwhile.
+        """
+        if conn.shared is None:
+            return True
+        if self._shared is not None and self._shared.incarnation == conn.incarnation:
+            conn.shared = self._shared  # concurrent first connections have each mapped the arena
+        elif conn.shared is offered:
+            return False
+        else:
+            self._replace_shared(conn.shared)
+        return True
 
     def _connect(
         self,
@@ -287,8 +354,7 @@ class ConnectionPool:
                 continue  # try the next endpoint; gRPC is the fallback
             conn.remote = self.remote
             with self._lock:
-                self._shared = conn.shared or self._shared
-                if not self._closed:
+                if not self._closed and self._adopt_shared(conn, shared):
                     self._used.add(conn)
                     return conn
             conn.discard()

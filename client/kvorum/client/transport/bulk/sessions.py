@@ -19,6 +19,7 @@ from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import choose_endpoints, resolved
 from kvorum.client.transport.bulk.executor import IoExecutor
 from kvorum.client.transport.bulk.pool import HELLO_RETRY_S, ConnectionPool
+from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.rpc import (
     RpcClient,
     request_context,
@@ -37,6 +38,8 @@ if TYPE_CHECKING:  # these load NumPy, which a node's control process does witho
 _FLUSH_DELAY_S: Final = 0.02
 _RENEW_AT: Final = 0.5
 HELLOS_MAX: Final = 16
+_MEMORY_CHECK_S: Final = 0.1
+"""How long a client may keep the shared memory of a dead node. A check is one system call."""
 
 
 class BulkTransport:
@@ -102,7 +105,7 @@ class BulkTransport:
         """Return a connection to its pool."""
         pool = self._pools.get((member.name, member.address))
         if pool is None:
-            conn.close()
+            conn.discard()
         else:
             pool.release(conn)
 
@@ -115,6 +118,10 @@ class BulkTransport:
     def _on_stale(self, pool: ConnectionPool) -> None:
         pool.hello_at = min(pool.hello_at, time.monotonic() + HELLO_RETRY_S)
         self.call_soon(self._wakeup.set)
+
+    def _reconnect_or_unmap(self, pool: ConnectionPool) -> None:
+        timeout_s = self._settings.probe_timeout_s
+        pool.reconnect_or_unmap(Timeouts(time.monotonic() + timeout_s, timeout_s))
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Run a callback on the event loop, unless the client is closed by then."""
@@ -147,12 +154,6 @@ class BulkTransport:
         pool.flush_scheduled = False
         self.executor.submit(pool.flush)
 
-    def on_probe_failure(self, member: Member) -> None:
-        """Unmap the node's shared memory if the node is dead."""
-        pool = self._pools.get((member.name, member.address))
-        if pool is not None:
-            self.executor.submit(pool.unmap)
-
     def on_probe_success(self, member: Member) -> None:
         """Reopen the session of a node that is back, without waiting for the backoff."""
         pool = self._pools.get((member.name, member.address))
@@ -172,13 +173,18 @@ class BulkTransport:
             return
         members = {(member.name, member.address): member for member in meta.data_nodes}
         for key in self._pools.keys() - members.keys():
-            self._pools.pop(key).close()
+            self._pools.pop(key).close(is_node_gone=True)
         for key, member in members.items():
             if key not in self._pools:
                 connections_max = self._settings.bulk_channels_per_node
                 poll_s = self._settings.poll_s if cgroups.allows_polling() else 0.0
                 self._pools[key] = ConnectionPool(
-                    member.name, connections_max, self._on_stale, self._schedule_flush, poll_s
+                    member.name,
+                    connections_max,
+                    self._on_stale,
+                    self._schedule_flush,
+                    poll_s,
+                    submit=self.executor.submit,
                 )
                 if self.enabled and (name := self._settings.one_sided_transport):
                     from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # loads NumPy
@@ -209,7 +215,7 @@ class BulkTransport:
                 return
 
     async def run(self) -> NoReturn:
-        """Open and renew sessions until cancelled."""
+        """Open and renew sessions, and release the memory of dead nodes, until cancelled."""
         self._loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as group:
             while True:
@@ -219,10 +225,14 @@ class BulkTransport:
                     if pool.hello_at <= now and not pool.hello_running:
                         pool.hello_running = True
                         group.create_task(self._open(pool, self._members[key]))
+                    if pool.has_unconnected_memory():
+                        self.executor.submit(partial(self._reconnect_or_unmap, pool))
                 await self._wait_for_work()
 
     async def _wait_for_work(self) -> None:
         times = [pool.hello_at for pool in self._pools.values() if not pool.hello_running]
+        if any(pool.may_map for pool in self._pools.values()):
+            times.append(time.monotonic() + _MEMORY_CHECK_S)
         wait_s = max(min(times) - time.monotonic(), 0.0) if times else None
         try:
             async with asyncio.timeout(wait_s):
@@ -280,7 +290,6 @@ class BulkTransport:
     def _retry_hello_later(self, pool: ConnectionPool) -> None:
         wait_s = pool.hello_backoff.next_s()
         pool.hello_at = time.monotonic() + wait_s * random.uniform(0.8, 1.2)  # noqa: S311  # jitter
-        self.executor.submit(pool.unmap)
 
     def close(self) -> None:
         """Close every connection; transfers in flight fail immediately."""

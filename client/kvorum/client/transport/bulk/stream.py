@@ -89,6 +89,13 @@ class SocketStream:
         """
         return self.open and (_now() < self._fresh_until or not self.wait(0.0))
 
+    def is_disconnected(self) -> bool:
+        """Return whether either side has closed a Unix socket. Another thread may be using it."""
+        try:
+            return not self.open or wait_ready(self._stream.socket, select.POLLHUP, 0.0)
+        except ValueError:  # that thread has just closed it
+            return True
+
     def wait(self, seconds: float) -> bool:
         """Return whether the socket becomes readable within `seconds`, at 1 ms resolution."""
         stream = self._stream
