@@ -22,7 +22,7 @@ from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
 from kvorum.node.edge.base import NonVotingNode
 from kvorum.node.edge.server import EdgeNode
 from kvorum.node.host.server import HostNode
-from kvorum.node.memory_budget import check_memory_limit
+from kvorum.node.memory_budget import check_memory_limit, wait_for_memory
 from kvorum.node.server import Node
 from kvorum.placement import ClusterFile
 from kvorum.system import native_module
@@ -58,7 +58,8 @@ def run(
 
     Raises:
         InvalidArgumentError: a setting or the cluster file is invalid.
-        UnavailableError: the listen address cannot be bound, or no seed responds.
+        UnavailableError: the listen address cannot be bound, no seed responds, or the memory
+            for the arena does not become available.
     """
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node exists; startup reads the files
     cluster = None if cluster_file_text is None else ClusterFile.parse(cluster_file_text)
@@ -90,6 +91,7 @@ async def _serve(
     incarnation = new_incarnation(time.time_ns(), load_incarnation(config.state_folder))
     cluster = await join.prepare(config, cluster, token, incarnation)
     for restarts in range(_RESTARTS_MAX + 1):
+        await wait_for_memory(config)
         member = Node(config, cluster, _clock(), incarnation, read_peer_token=read_token)
         save_incarnation(config.state_folder, incarnation)
         member.stops_if_stale = restarts < _RESTARTS_MAX
@@ -102,6 +104,8 @@ async def _serve(
             return
         _LOG.warning("restarting, because an earlier run had incarnation %d", member.restart_after)
         incarnation = new_incarnation(time.time_ns(), member.restart_after)
+        del member  # it may refer to its arena
+        _exit_on_sigterm()
 
 
 async def _serve_non_voting(
@@ -117,12 +121,14 @@ async def _serve_non_voting(
         _exit_on_sigterm()
         token = read_token() if read_token and config.peer_token_file else None
         state = await join.discover(config, cluster, token)
+        await wait_for_memory(config)
         incarnation = new_incarnation(time.time_ns(), incarnation)
         node = kind(config, state, _clock(), incarnation, read_peer_token=read_token)
         await _serve_once(node, ready)
         if not node.restart_reason:
             return
         _LOG.warning("restarting, because %s", node.restart_reason)
+        del node  # it may refer to its arena
 
 
 def _exit_on_sigterm() -> None:

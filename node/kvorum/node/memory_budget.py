@@ -1,16 +1,18 @@
 """The most memory that a node uses; see docs/reference/memory.md.
 
-The node's check at startup, the Helm chart and `kvorum plan` take their numbers from here.
+The node's checks at startup, the Helm chart and `kvorum plan` take their numbers from here.
 """
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import logging
 import math
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.settings import (
     CAPACITY_BYTES_MAX,
@@ -18,6 +20,7 @@ from kvorum.node.engine.settings import (
     default_cold_index_bytes,
 )
 from kvorum.system import cgroups
+from kvorum.system.free_memory import free_memory
 
 _LOG: Final = logging.getLogger(__name__)
 _MIB: Final = 1 << 20
@@ -45,6 +48,11 @@ _CLIENT_SHARE: Final = 4 / 9
 _RESIDENT_BYTES_MIN: Final = 16 * _MIB
 _PROCESSES_BYTES_MIN: Final = 64 * _MIB
 
+MEMORY_WAIT_S: Final = 600.0
+"""Shorter than the chart's startup probe allows, so that the pod's status gives the reason."""
+_MEMORY_POLL_S: Final = 0.25
+_MEMORY_LOG_S: Final = 30.0
+
 
 class Limits(NamedTuple):
     """The limits that follow from `memory_limit`; infinite without it."""
@@ -53,11 +61,15 @@ class Limits(NamedTuple):
     strong_state_bytes: float
 
 
+def _mapped_bytes(config: NodeConfig) -> int:
+    """Return the arena and the read buffers, with their page tables."""
+    return (config.capacity_bytes + config.read_buffer_bytes) * 257 // 256
+
+
 def _fixed_bytes(config: NodeConfig) -> int:
     """Return the processes, the mapped memory with its page tables, the index, staging and RESP."""
-    mapped = config.capacity_bytes + config.read_buffer_bytes
     resp = RESP_BYTES + config.resp_connections_max * RESP_CONNECTION_BYTES
-    total = PROCESSES_BYTES + mapped * 257 // 256 + config.index_bytes_max + config.staging_max
+    total = PROCESSES_BYTES + _mapped_bytes(config) + config.index_bytes_max + config.staging_max
     total += config.directory_max
     return total + (0 if config.resp_port == "off" else resp)
 
@@ -133,3 +145,48 @@ def check_memory_limit(config: NodeConfig, root: Path = Path("/")) -> None:
         )
     if bound > limit:
         _LOG.warning("node may exceed its memory limit of %d MiB: %s", limit // _MIB, hint)
+
+
+async def wait_for_memory(config: NodeConfig, root: Path = Path("/")) -> None:
+    """Wait until the machine and the node's cgroups have room for the arena.
+
+    Allocating it earlier would not fail: the kernel would kill a process, perhaps an engine.
+
+    Raises:
+        UnavailableError: there is still no room after `MEMORY_WAIT_S`.
+    """
+    loop = asyncio.get_running_loop()
+    started_s = log_at_s = loop.time()
+    while error := _memory_shortage(config, root):
+        if loop.time() >= started_s + MEMORY_WAIT_S:
+            raise error
+        if loop.time() >= log_at_s:
+            log_at_s = loop.time() + _MEMORY_LOG_S
+            _LOG.warning("waiting for memory: %s; %s", error.message, error.hint)
+            gc.collect()  # after a restart in this process, garbage may refer to the old arena
+        await asyncio.sleep(_MEMORY_POLL_S)
+    if log_at_s > started_s:
+        _LOG.info("memory is available: waited_s=%.1f", loop.time() - started_s)
+
+
+def _memory_shortage(config: NodeConfig, root: Path) -> UnavailableError | None:
+    needed = _mapped_bytes(config) + _PROCESSES_BYTES_MIN
+    for memory in free_memory(root):
+        if config.capacity_bytes > memory.total_bytes:
+            return None  # waiting cannot help, and `Arena` rejects that size
+        if memory.available_bytes >= needed:
+            continue
+        hint = "free some memory, or lower the setting memory"
+        if memory.available_bytes + memory.shared_bytes >= needed:
+            hint = (
+                f"shared memory takes {memory.shared_bytes // _MIB} MiB: a client of 0.5.0 or "
+                "earlier, or a paused one, may still map the arena of a stopped node; "
+                "`grep -l kvorum-arena /proc/*/maps` on the host lists them"
+            )
+        return UnavailableError(
+            f"the node needs {math.ceil(needed / _MIB)} MiB of memory to start, "
+            f"but its {memory.scope} has {memory.available_bytes // _MIB} MiB available",
+            field="memory",
+            hint=hint,
+        )
+    return None

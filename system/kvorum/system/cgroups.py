@@ -20,10 +20,16 @@ _POLLING_CPUS_MIN: Final = 2
 
 def memory_limits(root: Path = _ROOT) -> Iterator[int]:
     """Yield the memory limits of this process's cgroup and of its visible ancestors."""
+    for _, limit in memory_limited_groups(root):
+        yield limit
+
+
+def memory_limited_groups(root: Path = _ROOT) -> Iterator[tuple[Path, int]]:
+    """Yield the directory of each of those cgroups that has a limit, and the limit."""
     for group in _groups("memory", root):
         for name in ("memory.max", "memory.limit_in_bytes"):
             with contextlib.suppress(ValueError):  # absent, or "max"
-                yield int(_read(group / name))
+                yield group, int(_read(group / name))
 
 
 @cache
