@@ -43,6 +43,9 @@ spec:
           readinessProbe:
             httpGet: {path: /health, port: http}
           resources:
+            # All that the engine uses, including /dev/shm. If the host runs out of memory, the
+            # kernel then kills the cache and not the engine. Raise it for a larger model.
+            requests: {memory: 16Gi}
             limits: {nvidia.com/gpu: 1}
           volumeMounts:
             - {name: kvorum, mountPath: /etc/kvorum/client, readOnly: true}

@@ -113,6 +113,18 @@ def test_the_address_must_resolve_and_the_certificate_covers_it(objects, tmp_pat
     assert "pod records" in refused.stderr
 
 
+@pytest.mark.parametrize(("name", "role"), [(HOSTS, "host"), (MEMBERS, "node")])
+def test_a_node_beside_engines_runs_with_the_highest_oom_score(tmp_path, name, role):
+    objects = render(SITE | {"lowPriority.enabled": role == "node"}, FILE)
+    (container,) = pods(objects)[name]["spec"]["containers"]
+    variables = {"POD_IP": "10.1.2.3", "PATH": f"{tmp_path}:/usr/bin:/bin"}
+    for program, script in {"kvorum": "echo $1; cat /proc/$$/oom_score_adj", "getent": ""}.items():
+        (tmp_path / program).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / program).chmod(0o755)
+    command = [expand(word, variables) for word in container["command"] + container["args"]]
+    assert subprocess.check_output(command, env=variables, text=True).split() == [role, "1000"]
+
+
 def test_only_the_init_container_is_root_and_it_has_no_secret(objects):
     host, member = pods(objects)[HOSTS]["spec"], pods(objects)[MEMBERS]["spec"]
     assert host["securityContext"] == member["securityContext"]
@@ -152,12 +164,13 @@ def test_the_notes_name_the_security_level_and_what_an_own_certificate_needs(tmp
         assert expected in text
 
 
-def test_the_vllm_example_mounts_the_socket():
+def test_the_vllm_example_mounts_the_socket_and_requests_memory():
     text = (DEPLOY.parent / "examples/kubernetes/vllm.yaml").read_text()
     pod = next(yaml.safe_load_all(text))["spec"]["template"]["spec"]
     (volume,) = (one for one in pod["volumes"] if "hostPath" in one)
     mounts = {one["name"]: one["mountPath"] for one in pod["containers"][0]["volumeMounts"]}
     assert volume["hostPath"]["path"] == mounts[volume["name"]] == SOCKET_DIRECTORY
+    assert "memory" in pod["containers"][0]["resources"]["requests"]
 
 
 @pytest.mark.parametrize(

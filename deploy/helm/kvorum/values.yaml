@@ -36,6 +36,7 @@ commonLabels: {}
 tolerations: []
 # Gives every pod without a `priorityClassName` the priority -100, or -10 for cache pods: it preempts
 # no pod, and pods of the default priority preempt it. The PriorityClasses are cluster-scoped.
+# Out of memory, the kernel then kills cache pods and edges first, as it always does host nodes.
 lowPriority:
   enabled: false
 

@@ -75,6 +75,7 @@ if ! getent hosts "$name" >/dev/null; then
   echo "cannot resolve $name: host nodes need the cluster's DNS to serve pod records" >&2
   exit 1
 fi
+{{ include "kvorum.oomScript" . }}
 exec kvorum "$@" --address "$name:7411"
 {{- end -}}
 

@@ -106,6 +106,14 @@ they take at most a quarter of the arena, and nothing that its settings require.
 {{- $arena -}}
 {{- end -}}
 
+{{/*
+Makes a node the kernel's first choice when its machine runs out of memory. The kubelet derives that
+score from the memory request, which would protect a large cache. Raising it needs no privilege.
+*/}}
+{{- define "kvorum.oomScript" -}}
+echo 1000 >/proc/self/oom_score_adj || echo "cannot raise the OOM score: the kernel may kill an engine before this node" >&2
+{{- end -}}
+
 {{/* Also takes drain, the seconds of drain_s, and hook, those of the preStop hook's drain. */}}
 {{- define "kvorum.nodeContainer" -}}
 {{- $all := .root.Values -}}
@@ -155,6 +163,8 @@ they take at most a quarter of the arena, and nothing that its settings require.
 args: [{{ .component }}]
 {{- if $isHost }}
 command: [sh, -ec, {{ include "kvorum.hostScript" .root | toJson }}, sh]
+{{- else if ($all.lowPriority | default dict).enabled }}
+command: [sh, -ec, {{ printf "%s\nexec kvorum \"$@\"" (include "kvorum.oomScript" .) | toJson }}, sh]
 {{- end }}
 env:
   - name: KVORUM_NODE_NAME
