@@ -31,10 +31,21 @@ DIST   ?= dist
 TORCH_VERSION = $(shell $(BIN)/python -c 'import sys; print("2.13.0" if sys.version_info < (3, 15) else "2.15.0")')
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 
-# Creates the environment $(1) with the Python of .venv. It does not need `ensurepip`.
+# Creates the environment $(1) with the Python $(2), or else that of .venv. It does not need `ensurepip`.
 define CREATE_VENV
-$(BIN)/python -m venv --without-pip $(1)
+$(or $(2),$(BIN)/python) -m venv --without-pip $(1)
 $(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check pip
+endef
+
+# Prints the path of a Python >= 3.12: that of .venv, one on PATH, or one that it installs.
+define NEWER_PYTHON
+for python in $(BIN)/python python3.12 python3.13 "$(TOOLS)/python/bin/python"; do \
+    "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 12))' 2>/dev/null && echo "$$python" && exit; \
+done; \
+uv venv --quiet --python 3.12 "$(TOOLS)/python" >/dev/null 2>&1 \
+    || { test -n "$(CONDA)" && "$(CONDA)" create --quiet --yes --prefix "$(TOOLS)/python" --override-channels --channel conda-forge python=3.12 >&2; } \
+    || { echo "python3.12 is not on PATH, and installing it needs uv, micromamba, mamba or conda" >&2; exit 1; }; \
+echo "$(TOOLS)/python/bin/python"
 endef
 
 # Installs version $(2) of torch into the environment $(1). Nothing here uses a GPU, so it takes the
@@ -201,13 +212,16 @@ $(VENV)/engines.stamp: $(VENV)/dev.stamp $(VENV)/demo.stamp
 $(VENV)/engines/%.stamp: LISTS = $(filter %.txt,$^)
 $(VENV)/engines/%.stamp: LISTED_TORCH = $(shell sed -n 's/^torch==\(.*\)+cpu$$/\1/p' $(LISTS))
 $(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN)/python
-	@$(call CREATE_VENV,$(VENV)/engines/$*)
+	@$(call CREATE_VENV,$(VENV)/engines/$*,$(ENGINE_PYTHON))
 	@$(if $(LISTED_TORCH),$(call INSTALL_TORCH,$(VENV)/engines/$*,$(LISTED_TORCH)))
 	@sed -e '/^torch==/d' -e '/^-r /d' $(LISTS) >$(VENV)/engines/$*.txt
 	@$(VENV)/engines/$*/bin/python $(INSTALL) --quiet --no-compile --no-deps --requirement $(VENV)/engines/$*.txt --editable .
 	@touch $@
 
 $(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
+
+# LiteLLM crashes on Python 3.11. `venv` would keep the interpreter of an existing environment.
+$(VENV)/engines/litellm.stamp: ENGINE_PYTHON = python=$$($(NEWER_PYTHON)) && rm -rf $(VENV)/engines/litellm && "$$python"
 
 # The site serves its own copy of Mermaid, in the major version that Zensical's theme expects.
 $(VENV)/site.stamp: pyproject.toml | $(BIN)/python

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import re
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -48,6 +50,8 @@ from kvorum.client.prompts.semantic.cache import SemanticCache
 from kvorum.core.errors import InvalidArgumentError
 
 __all__ = ["KvorumHook", "hook"]
+
+_LOG: Final = logging.getLogger(__name__)
 
 _PROVIDER: Final = "hosted_vllm"
 _CHAT: Final = "acompletion"
@@ -308,6 +312,14 @@ async def _tokenize(probes: list[Json], deployment: Deployment) -> list[list[int
             tokenized.append(list(reply.json()["tokens"]))
     return tokenized
 
+
+# LiteLLM sets context variables in a finalizer. Before 3.12, a garbage collection can run that in
+# the middle of another operation on the context, which then uses freed memory.
+if sys.version_info < (3, 12):
+    _LOG.warning(
+        "LiteLLM can crash on Python 3.11 after a streamed response, with or without Kvorum's "
+        "hook: run the proxy on Python 3.12 or newer"
+    )
 
 hook: Final = KvorumHook()
 """A hook with the defaults, for `callbacks` in the proxy's configuration."""
