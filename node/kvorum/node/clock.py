@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
+from typing import Final, NoReturn
+
+_TICK_S: Final = 0.2
+_TICK_MS_MAX: Final = 400
+"""The most running time between two ticks. The rest of a longer interval is a stall."""
 
 
 class Clock:
@@ -11,6 +17,9 @@ class Clock:
 
     With `steady_ns` it does not jump forward either: the wall clock is read once at startup and the
     monotonic clock is added to it. `ClockSkewEstimator` tracks the resulting drift.
+
+    A failure detector measures silence with `running_ms`, because a process reads no responses
+    while it is stalled. A lease, a TTL or a caller's deadline must use `now_ms`.
 
     Args:
         unix_ns: the wall clock.
@@ -24,6 +33,8 @@ class Clock:
         self._steady_ns = steady_ns or unix_ns
         self._start_ns = 0 if steady_ns is None else unix_ns() - steady_ns()
         self._last_ms = 0
+        self._tick_ms: int | None = None
+        self._stalled_ms = 0
 
     def now_ms(self) -> int:
         """Return the current time, never less than the previous result."""
@@ -31,6 +42,32 @@ class Clock:
         if now_ms > self._last_ms:  # noqa: PLR1730  # `max` would double the time
             self._last_ms = now_ms
         return self._last_ms
+
+    def running_ms(self) -> int:
+        """Return `now_ms` less `stalled_ms`. Each tick advances it, however late the tick is."""
+        now_ms = self.now_ms()
+        return now_ms - self._stalled_until(now_ms)
+
+    def stalled_ms(self) -> int:
+        """Return the total time for which the event loop has stalled since `run` began."""
+        return self._stalled_until(self.now_ms())
+
+    def _stalled_until(self, now_ms: int) -> int:
+        if self._tick_ms is None:
+            return self._stalled_ms
+        # After a stall, other callbacks may run before the overdue tick.
+        return self._stalled_ms + max(now_ms - self._tick_ms - _TICK_MS_MAX, 0)
+
+    async def run(self) -> NoReturn:
+        """Measure the stalls of the event loop until cancelled."""
+        try:
+            while True:
+                now_ms = self.now_ms()
+                self._stalled_ms = self._stalled_until(now_ms)
+                self._tick_ms = now_ms
+                await asyncio.sleep(_TICK_S)
+        finally:
+            self._tick_ms = None
 
     def unix_ms(self) -> int:
         """Return the raw wall-clock time, which may jump in either direction."""

@@ -52,7 +52,7 @@ class Lifecycle:
         self.draining = False
         self.restoring = False
         self.http_url = ""
-        self._clock = clock
+        self.clock = clock
         self._announced_ms: dict[str, int] = {}
         self.on_lag: Callable[[], None] = lambda: None
         self.cluster_incarnation = cluster_incarnation
@@ -96,7 +96,7 @@ class Lifecycle:
 
         `staleness_ms` defaults to the eventual tier's replication lag.
         """
-        now_ms = self._clock.now_ms()
+        now_ms = self.clock.now_ms()
         if staleness_ms is None:
             staleness_ms = max(now_ms - min(self._announced_ms.values(), default=now_ms), 0)
         return common_pb2.Answerer(

@@ -62,6 +62,7 @@ from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.reporting.status_page import StatusPage
+from kvorum.node.resp.eligibility import Eligibility
 from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.server import RespServer
 from kvorum.node.resp.store import KeyStore
@@ -149,7 +150,7 @@ class Node:
             config, cluster, self._channels, self._driver, self._map_store, self._served_slots
         )
         self._control = ControlClient(
-            self._groups, HostRegistry(config.directory_max or config.index_bytes_max)
+            self._groups, HostRegistry(config.directory_max or config.index_bytes_max, clock)
         )
         self._strong = StrongHost(config, cluster, self._channels, self._groups, self._driver)
         skew_estimator = ClockSkewEstimator(clock, self._driver.apply)
@@ -244,7 +245,7 @@ class Node:
             self._channels,
             self._config.spread_max,
         )
-        self._edges = EdgeRegistry(self._groups, self._control)
+        self._edges = EdgeRegistry(self._groups, self._control, self._driver.clock)
         self._usage = UsageRecorder(self._groups, self._membership, self._driver.clock)
         self._groups.view.watch_policy(TUNING_POLICY, partial(apply_tuning, self._driver))
         self._groups.view.watch_policy(PRICES_POLICY, self._prices.apply)
@@ -411,6 +412,13 @@ class Node:
         host, _ = split_address(self._lifecycle.identity.member.address)
         bulk = BulkService(node, host, child.endpoints, self._admission)
         self._reconfigurer.on_tokens_changed.append(bulk.limit_sessions)
+        eligibility = Eligibility(
+            node,
+            self._membership,
+            self._replicator.absences,
+            self.health.refill,
+            self.health.barrier,
+        )
         return ServerDependencies(
             self._config,
             node,
@@ -426,7 +434,7 @@ class Node:
             self._monitor,
             self._routes,
             self._edges,
-            KeyStore(node, self._replicator, self.health.is_refilling, self._config),
+            KeyStore(node, self._replicator, eligibility, self._config),
             self._usage,
             self._channels,
             self._zone_copies,
@@ -461,7 +469,7 @@ class Node:
         loop = asyncio.get_running_loop()
         await self._replicator.flush(ends_s - loop.time())
         uncopied = await self.health.backfill.evacuate(ends_s - loop.time())
-        return max(uncopied, await self._replicator.flush(ends_s - loop.time()))
+        return max(uncopied, await self._replicator.flush(ends_s - loop.time(), or_stalled=True))
 
     async def _copy_to_disk(self, ends_s: float) -> None:
         if not self._config.cold_dir:

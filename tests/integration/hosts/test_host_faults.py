@@ -1,6 +1,7 @@
 """Host nodes and members that are lost, restarted or paused."""
 
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from kvorum.client import MissReason, NamespacePolicy
 from kvorum.core.errors import QuotaError
 from kvorum.core.keys import KnownKeys
+from kvorum.node.cluster.hosts import DOWN_AFTER_S
 from tests.integration.edge.test_edges import TOKENS
 from tests.integration.hosts.fleet import (
     BLOCK_BYTES,
@@ -95,6 +97,22 @@ def test_a_lost_paused_or_restarted_member_costs_no_hit(fleet):
             check()
         assert reader.delete(prompts[0].tokens) == 20
         assert holders(writer, prompts[0]) == []
+
+
+def test_a_stall_of_all_nodes_marks_no_host_as_down(fleet):
+    prompt, cluster = prompt_of(20, 1), fleet.cluster
+    with fleet.engines(0, 1) as (writer, reader):
+        store(writer, prompt)
+        wait_for_locations(fleet, 20)
+        nodes = [*cluster.members, *cluster.hosts]
+        for node in nodes:
+            cluster.pause(node.name)
+        time.sleep(DOWN_AFTER_S + 1)
+        for node in nodes:
+            cluster.resume(node.name)
+        eventually(lambda: is_restored(reader, prompt))
+    for member in cluster.members:
+        assert "host is silent" not in (cluster.directory / f"{member.name}.log").read_text()
 
 
 def test_a_host_stops_serving_without_most_members_and_keeps_its_blocks(fleet):

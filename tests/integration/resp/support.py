@@ -154,7 +154,7 @@ def metric(cluster, name, member=0):
 @contextmanager
 def resp_cluster(**settings):
     """Run a ready cluster, and check at the end that no node has logged a bug."""
-    with LocalCluster(LocalSettings(resp=True, drain_s=0.0, **settings)) as cluster:
+    with LocalCluster(LocalSettings(resp=True, **{"drain_s": 0.0} | settings)) as cluster:
         wait_ready(cluster)
         yield cluster
         for log in cluster.directory.glob("*.log"):

@@ -176,7 +176,7 @@ async def test_a_restarted_node_leaves_its_keys_to_the_next_replica_until_it_is_
 
     def is_replicated():
         backlog = len(first._replicator.streams["kvorum-a-0"].queue)
-        return not backlog and not node.health.is_refilling()
+        return not backlog and not node.health.refill.pending
 
     file, value, keys = local_file(zones=2), bytes(50_000), range(40)
     async with serving(file, repair_max=50_000) as (node, endpoint):

@@ -61,6 +61,11 @@ def run(main: Coroutine[Any, Any, T]) -> T:
         return runner.run(main)
 
 
+def stall(duration_s: float) -> None:
+    """Let time pass while no task runs, as SIGSTOP does."""
+    time.monotonic.__self__.now += duration_s
+
+
 def timed(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Decorate an asynchronous test to run in virtual time."""
 

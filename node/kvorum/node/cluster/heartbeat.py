@@ -123,6 +123,7 @@ class Heartbeats:
         self._map_store = map_store
         self._channels = channels
         self._lifecycle = lifecycle
+        self._clock = lifecycle.clock
         self._membership = membership
         self._interval_s = interval_s
         self._skew_estimator = skew_estimator
@@ -156,10 +157,11 @@ class Heartbeats:
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + self._interval_s
+            stalled_ms = self._clock.stalled_ms()
             try:
                 await self._send(member)
             except KvorumError as error:
-                if isinstance(error, DeadlineError):
+                if isinstance(error, DeadlineError) and self._clock.stalled_ms() == stalled_ms:
                     self.round_trips[member.name].record(loop.time(), HEARTBEAT_DEADLINE_S)
                 self._log_change(member, error)
                 if latest := later_incarnation(error):
@@ -180,6 +182,7 @@ class Heartbeats:
             has_host_placement=True,
         )
         loop, peer = asyncio.get_running_loop(), self._peers[member.name]
+        stalled_ms = self._clock.stalled_ms()
         started_s = time.perf_counter()  # the loop's clock counts whole milliseconds
         response = await peer.call(peer.replication.Hello, request, HEARTBEAT_DEADLINE_S)
         took_s, answerer = time.perf_counter() - started_s, response.answerer
@@ -199,6 +202,8 @@ class Heartbeats:
         for name, address in response.moved_members.items():
             if self._errors.get(name):  # an address that works is never replaced
                 self._channels.set_address(name, address)
+        if self._clock.stalled_ms() > stalled_ms:
+            return  # the round trip measures this node's stall, and would distort the skew
         self.round_trips[member.name].record(loop.time(), took_s)
         if response.unix_ms:
             self._skew_estimator.record_sample(member.name, response.unix_ms, 1_000 * took_s)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.node.clock import Clock
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement.directory import HOSTS_MAX, Directory
@@ -42,6 +43,7 @@ class HostEntry:
     """One run of a host.
 
     Attributes:
+        seen_s: this member's running time at the host's last poll.
         listing: the host's own number of its listing; 0 for none.
         number: the directory's number of it.
         is_listed: whether the listing is complete.
@@ -68,21 +70,32 @@ class HostRegistry:
         listed: those with a listing, by its number in `directory`.
         serial: counts the calls of `notify`.
         version: changes whenever a host starts or stops serving.
-        is_partial: whether this member has started or been cut off so recently that it may lack
-            listings which the others have.
     """
 
-    def __init__(self, directory_bytes: int) -> None:
+    def __init__(self, directory_bytes: int, clock: Clock) -> None:
         self.directory = Directory(directory_bytes)
         self.hosts: dict[str, HostEntry] = {}
         self.listed: dict[int, HostEntry] = {}
         self.serial = 0
         self.version = 0
-        self.is_partial = True
-        self._alone_s = time.monotonic()
+        self._is_partial = True
+        self._clock = clock
+        self._stalled_ms = clock.stalled_ms()
+        self._alone_s = self._running_s()
         self._changed = asyncio.Event()
         self._has_hosts = asyncio.Event()
         self._settling: dict[asyncio.Event, tuple[int, set[HostEntry]]] = {}
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether this member may lack listings, after a recent start, stall or partition."""
+        return self._is_partial or self._has_stalled()
+
+    def _has_stalled(self) -> bool:
+        return self._clock.stalled_ms() - self._stalled_ms > _CHECK_S * 1000
+
+    def _running_s(self) -> float:
+        return self._clock.running_ms() / 1000
 
     @property
     def pause_s(self) -> float:
@@ -117,7 +130,7 @@ class HostRegistry:
         entry = self.find(report.host) or self._add(report)
         was_serving = entry.is_serving
         entry.report = report
-        entry.seen_s = time.monotonic()
+        entry.seen_s = self._running_s()
         entry.is_up = True
         if entry.is_serving != was_serving:
             self.version += 1
@@ -135,7 +148,7 @@ class HostRegistry:
         if len(self.hosts) >= HOSTS_MAX:
             raise TooLargeError("too many hosts", field="name", limit=f"{HOSTS_MAX} hosts")
         _LOG.info("host registered: name=%s address=%s", host.name, host.address)
-        self.hosts[host.name] = entry = HostEntry(report, time.monotonic())
+        self.hosts[host.name] = entry = HostEntry(report, self._running_s())
         self._has_hosts.set()
         return entry
 
@@ -170,7 +183,7 @@ class HostRegistry:
         """Describe some hosts, or all by name."""
         if entries is None:
             entries = [self.hosts[name] for name in sorted(self.hosts)]
-        now_s = time.monotonic()
+        now_s = self._running_s()
         return [
             host_pb2.HostState(
                 report=one.report, is_up=one.is_up, silent_ms=round((now_s - one.seen_s) * 1000)
@@ -228,7 +241,7 @@ class HostRegistry:
         """Expire silent hosts and sweep the directory, until cancelled."""
         await self._has_hosts.wait()
         while True:
-            self.expire(time.monotonic())
+            self.expire(self._running_s())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_S):
                     while self.directory.needs_sweep:
@@ -245,8 +258,9 @@ class HostRegistry:
                 _LOG.warning("host is silent: name=%s", name)
                 self.mark_down(entry)
         connected = [entry for entry in self.hosts.values() if entry.is_up]
-        if not connected:
-            self.is_partial = True
+        if not connected or self._has_stalled():
+            self._is_partial = True
             self._alone_s = now_s
         elif now_s - self._alone_s > DOWN_AFTER_S and all(one.is_listed for one in connected):
-            self.is_partial = False
+            self._is_partial = False
+        self._stalled_ms = self._clock.stalled_ms()

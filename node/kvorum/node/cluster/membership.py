@@ -1,6 +1,7 @@
 """State learned from heartbeats: member health and incarnations.
 
 A member is down after `down_after_ms` without a response, so one lost heartbeat changes nothing.
+Only the time in which this node ran counts.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Membership:
 
     def update(self, cluster_map: ClusterMap) -> None:
         """Track the members of `cluster_map`, and forget all others."""
-        known, now_ms = self._members, self._clock.now_ms()
+        known, now_ms = self._members, self._clock.running_ms()
         self._members = {
             member.name: known.pop(member.name, _Member(now_ms))
             for member in cluster_map.members
@@ -77,7 +78,7 @@ class Membership:
     def restart_timeouts(self) -> None:
         """Count silence from now. Allocating a large arena takes longer than `down_after_ms`."""
         for member in self._members.values():
-            member.last_response_ms = self._clock.now_ms()
+            member.last_response_ms = self._clock.running_ms()
 
     def record_address(
         self,
@@ -140,7 +141,9 @@ class Membership:
 
     def _member(self, name: str) -> _Member:
         """Return a member's record. One that was just retired counts as down."""
-        return self._members.get(name) or _Member(self._clock.now_ms() - self._down_after_ms - 1)
+        return self._members.get(name) or _Member(
+            self._clock.running_ms() - self._down_after_ms - 1
+        )
 
     def record_response(self, name: str, incarnation: int, *, draining: bool) -> bool:
         """Record a heartbeat response; return whether the member has restarted.
@@ -149,7 +152,7 @@ class Membership:
             IncarnationError: the incarnation is stale.
         """
         restarted = self.record_request(name, incarnation, draining=draining)
-        self._member(name).last_response_ms = self._clock.now_ms()
+        self._member(name).last_response_ms = self._clock.running_ms()
         return restarted
 
     def record_request(self, name: str, incarnation: int, *, draining: bool) -> bool:
@@ -178,8 +181,8 @@ class Membership:
             )
 
     def silent_ms(self, name: str) -> int:
-        """Return the time since the member's last response, or since this node started."""
-        return self._clock.now_ms() - self._member(name).last_response_ms
+        """Return the running time since the member's last response, or since this node started."""
+        return self._clock.running_ms() - self._member(name).last_response_ms
 
     def is_peer(self, name: str) -> bool:
         """Return whether `name` is another member of the cluster."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from typing import Final, NoReturn
 
 from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError, UnavailableError
+from kvorum.node.clock import Clock
 from kvorum.node.cluster.incarnation import CLUSTER_POLICY, decode_incarnation
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
@@ -34,7 +34,8 @@ _LOG: Final = logging.getLogger(__name__)
 class EdgeRegistry:
     """Registers edges and removes silent ones. A renewal writes nothing to the log."""
 
-    def __init__(self, groups: Groups, control: ControlClient) -> None:
+    def __init__(self, groups: Groups, control: ControlClient, clock: Clock) -> None:
+        self._clock = clock
         self._groups = groups
         self._control = control
         self._renewed_s: dict[str, float] = {}
@@ -67,7 +68,7 @@ class EdgeRegistry:
             before = {one.name: one for one in decode_edges(entry.value if entry else b"")}
             if before.get(edge.name, edge).incarnation > edge.incarnation:
                 raise InvalidArgumentError(f"another edge is named {edge.name}", field="name")
-            self._renewed_s[edge.name] = time.monotonic()
+            self._renewed_s[edge.name] = self._clock.running_ms() / 1000
             after = before | {edge.name: edge}
             if leave:
                 del after[edge.name], self._renewed_s[edge.name]
@@ -87,15 +88,12 @@ class EdgeRegistry:
     async def run(self) -> NoReturn:
         """Remove the edges whose lease has ended, until cancelled."""
         while True:
-            slept_s = time.monotonic()
             await asyncio.sleep(POLL_S)
-            control, now_s = self._groups.control, time.monotonic()
+            control, now_s = self._groups.control, self._clock.running_ms() / 1000
             is_leader = control is not None and control.is_leader
             listed = self._groups.view.policies.get(EDGES_POLICY, b"") if is_leader else b""
             edges = decode_edges(listed)
-            # A new leader gives every edge a full lease, and so does one that was not running.
-            if now_s - slept_s > 2 * POLL_S:
-                self._renewed_s.clear()
+            # A new leader gives every edge a full lease.
             self._renewed_s = {one.name: self._renewed_s.get(one.name, now_s) for one in edges}
             for edge in edges:
                 if now_s - self._renewed_s.get(edge.name, now_s) > LEASE_S:

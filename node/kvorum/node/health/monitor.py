@@ -32,6 +32,7 @@ from kvorum.node.replication.anti_entropy import AntiEntropy
 from kvorum.node.replication.catch_up import CatchUp
 from kvorum.node.replication.refill import Backfill, Refill
 from kvorum.node.replication.replicator import Replicator
+from kvorum.node.replication.stall_barrier import StallBarrier
 from kvorum.node.strong.tier import StrongHost
 from kvorum.v1 import node_health_pb2
 
@@ -71,6 +72,8 @@ class HealthMonitor:
 
     Attributes:
         backfill: sends blocks to restarted peers, and before this node stops.
+        refill: requests the blocks that this node lost in a restart.
+        barrier: waits for the writes that it missed in a stall.
         on_ready: called once, when the node first becomes ready.
     """
 
@@ -79,9 +82,7 @@ class HealthMonitor:
         self.backfill = Backfill(
             config, served, node.replicator, node.driver, channels, node.lifecycle
         )
-        self._refill = Refill(
-            config, served, node.driver, channels, node.lifecycle, node.membership
-        )
+        self.refill = Refill(config, served, node.driver, channels, node.lifecycle, node.membership)
         self.on_ready: Callable[[], None] | None = None
         self._node = node
         self._probes = probes
@@ -93,6 +94,9 @@ class HealthMonitor:
             channels,
             node.lifecycle,
             node.membership,
+        )
+        self.barrier = StallBarrier(
+            members, node.driver, node.membership, self._missed_changes.delivery_status
         )
         self._polls = CoalescedCall(self._poll)
         self._started = False
@@ -182,7 +186,8 @@ class HealthMonitor:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.backfill.run(), name="backfill")
             group.create_task(self._refill_arena(), name="refill")
-            group.create_task(self._refill.watch_disk(), name="disk restore")
+            group.create_task(self.barrier.run(), name="stall barrier")
+            group.create_task(self.refill.watch_disk(), name="disk restore")
             group.create_task(self._catch_up(), name="catching up")
             group.create_task(_repeat(self.publish, _PUBLISH_S), name="health probes")
             group.create_task(_repeat(self._poll, _POLL_S), name="peer readiness")
@@ -191,16 +196,12 @@ class HealthMonitor:
             if self._node.config.auto_readmit:
                 group.create_task(_repeat(self._rejoin, _POLL_S), name="readmission")
 
-    def is_refilling(self) -> bool:
-        """Return whether peers are still sending this node the blocks that it lost in a restart."""
-        return bool(self._refill.pending)
-
     async def _refill_arena(self) -> None:
         # Blocks of a namespace that the node does not know yet would be discarded.
         await self._wait_for_current_view()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._missed_changes.run(), name="missed changes")
-            await self._refill.run()
+            await self.refill.run()
 
     async def _wait_for_current_view(self) -> None:
         """Wait until the node has applied all that the control group committed before its start."""
@@ -269,10 +270,10 @@ class HealthMonitor:
             restoring=node.lifecycle.restoring,
             needed_bytes=self._needed_bytes,
             data_silent_s=node.driver.silent_s,
-            refills=self._refill.pending if synced else {},
+            refills=self.refill.pending if synced else {},
             fetching_payloads=caught_up and not self._has_payloads,
             missing_zones=max(ownership.zones_min - 1 - len(self._peers.started), 0),
-            groups=tuple(self._group_facts(status, now_ms) for status in statuses),
+            groups=tuple(map(self._group_facts, statuses)),
             peers=tuple(
                 PeerFacts(
                     name,
@@ -289,7 +290,7 @@ class HealthMonitor:
     def _is_stopped(self, name: str) -> bool:
         """Return whether replication to a peer has stopped. `publish` keeps this up to date."""
         node = self._node
-        stream, now_ms = node.replicator.streams[name], node.driver.clock.now_ms()
+        stream, now_ms = node.replicator.streams[name], node.driver.clock.running_ms()
         acknowledged, since_ms = self._progress.get(name, (-1, 0))
         is_idle = stream.connected and not len(stream.queue)
         if is_idle or acknowledged != stream.queue.acknowledged:
@@ -297,7 +298,8 @@ class HealthMonitor:
             self._progress[name] = stream.queue.acknowledged, now_ms
         return now_ms - since_ms > STOPPED_S * 1000 or node.skew_estimator.is_disputed()
 
-    def _group_facts(self, status: Status, now_ms: int) -> GroupFacts:
+    def _group_facts(self, status: Status) -> GroupFacts:
+        now_ms = self._node.driver.clock.running_ms()
         if status.leader is None:
             since_ms = self._leaderless_since_ms.setdefault(status.group, now_ms - 1)
         else:

@@ -53,11 +53,14 @@ class HostPeers:
     @contextlib.contextmanager
     def use(self, host: host_pb2.Host) -> Iterator[HostPeer]:
         """Yield a host for one call, and note if that finds it unreachable."""
+        clock = self._node.driver.clock
+        stalled_ms = clock.stalled_ms()
         try:
             yield self._peer(host)
         except KvorumError as error:
             _LOG.debug("call to a host failed: host=%s: %s", host.name, error)
-            if isinstance(error, UnavailableError | DeadlineError):
+            is_silent = isinstance(error, DeadlineError) and clock.stalled_ms() == stalled_ms
+            if is_silent or isinstance(error, UnavailableError):
                 self._failed_s[host.name] = time.monotonic()
             raise
 

@@ -204,6 +204,7 @@ class RemoteDriver(asyncio.Protocol):
         self._last = 0
         self._pinged = 0
         self._tick = 0
+        self._stalled_ticks = 0
         self._last_message_tick = 0
         self._records: dict[NamespaceId, NamespaceRecord] = {}
         self._all_records: tuple[NamespaceRecord, ...] = ()
@@ -288,6 +289,11 @@ class RemoteDriver(asyncio.Protocol):
         """Time since the data process last responded, in whole ticks of `watch`."""
         return (self._tick - self._last_message_tick) * TICK_S
 
+    @property
+    def stalled_ms(self) -> int:
+        """Total time for which the data process has left a ping unanswered, in whole ticks."""
+        return round(self._stalled_ticks * TICK_S * 1000)
+
     async def watch(self) -> None:
         """Ping the data process and time out requests until cancelled.
 
@@ -295,6 +301,8 @@ class RemoteDriver(asyncio.Protocol):
             UnavailableError: the data process exited or stopped responding.
         """
         while not await self._pause():
+            if self._last_message_tick < self._tick:
+                self._stalled_ticks += 1
             self._tick += 1
             for call in list(self._calls.values()):
                 if self._tick - call.tick <= CALL_TICKS:

@@ -26,7 +26,7 @@ from kvorum.node.ipc.change_messages import (
 )
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.comparison import CALL_S
-from kvorum.node.replication.refill import PEER_WAIT_S, STALL_S
+from kvorum.node.replication.refill import STALL_S, is_lost
 from kvorum.placement import Member
 from kvorum.v1 import node_health_pb2
 
@@ -66,7 +66,7 @@ class CatchUp:
     async def run(self) -> None:
         """Run until cancelled. Call it when the namespaces are current."""
         self._cursors = await self._apply(BeginCatchUp())
-        self._progress_ms = self._driver.clock.now_ms()
+        self._progress_ms = self._driver.clock.running_ms()
         async with asyncio.TaskGroup() as group:
             for peer in self._peers:
                 group.create_task(self._follow(peer), name=f"changes of {peer.name}")
@@ -77,6 +77,12 @@ class CatchUp:
                 _LOG.warning("restoring the disk without a member's changes: peer=%s", name)
             await self._apply(BeginRestore())
 
+    async def delivery_status(
+        self, peer: Member, timeout_s: float
+    ) -> node_health_pb2.ListChangesResponse:
+        """Request how far a peer's stream has delivered its changes; may raise `KvorumError`."""
+        return await self._call(peer, node_health_pb2.ListChangesRequest(), timeout_s)
+
     def _unread(self) -> list[str]:
         return [peer.name for peer in self._peers if peer.name not in self._read_at]
 
@@ -84,9 +90,9 @@ class CatchUp:
         """Every member that is up logs a change, so half of them can stand in for the others."""
         if len(self._read_at) < len(self._peers) // 2:
             return False
-        if self._driver.clock.now_ms() - self._progress_ms > STALL_S * 1000:
+        if self._driver.clock.running_ms() - self._progress_ms > STALL_S * 1000:
             return True
-        return all(self._membership.silent_ms(name) > PEER_WAIT_S * 1000 for name in self._unread())
+        return all(is_lost(self._membership, name) for name in self._unread())
 
     async def _apply(self, event: Event[ReplyT]) -> ReplyT:
         """Retry while the data process is overloaded; the node stops if it has failed."""
@@ -112,7 +118,7 @@ class CatchUp:
     async def _poll(self, peer: Member) -> int:
         """Return the time up to which this node has a peer's changes; 0 if that is unknown."""
         try:
-            status = await self._call(peer, node_health_pb2.ListChangesRequest())
+            status = await self.delivery_status(peer, CALL_S)
         except ProtocolVersionError:
             await asyncio.sleep(_EARLIER_RELEASE_S)
             self._read_at[peer.name] = (0, 0)
@@ -133,17 +139,17 @@ class CatchUp:
             kind=node_health_pb2.ChangeKind.ValueType(kind), since_ms=since_ms
         )
         while True:
-            page = await self._call(peer, request)
+            page = await self._call(peer, request, CALL_S)
             await self._driver.apply(ApplyChanges(kind, page.records))
             if not page.following:
                 return
             request.position = page.following
-            self._progress_ms = self._driver.clock.now_ms()
+            self._progress_ms = self._driver.clock.running_ms()
 
     async def _call(
-        self, peer: Member, request: node_health_pb2.ListChangesRequest
+        self, peer: Member, request: node_health_pb2.ListChangesRequest, timeout_s: float
     ) -> node_health_pb2.ListChangesResponse:
         request.context.CopyFrom(request_context(self._lifecycle.identity.map_digest))
         request.caller.CopyFrom(self._lifecycle.answerer())
         source = self._channels.peer(peer)
-        return await source.call(source.health.ListChanges, request, CALL_S)
+        return await source.call(source.health.ListChanges, request, timeout_s)

@@ -41,7 +41,7 @@ from kvorum.v1 import node_health_pb2
 _LOG: Final = logging.getLogger(__name__)
 
 PEER_WAIT_S: Final = 10.0
-"""Silence after which a starting node no longer waits for a peer's copies to become ready."""
+"""Silence after which a node becomes ready, or serves Redis keys, without a peer's copies."""
 
 STALL_S: Final = 60.0
 """Time without progress after which a starting node no longer waits for a peer's copies."""
@@ -116,7 +116,9 @@ class Backfill:
         if (stream := self._streams.get(peer)) is not None:
             lag = stream.queue.lag(now_ms)
             status.dropped_entries = stream.queue.overflowed
-            if lag.entries == len(stream.queue):  # the lag omits invalidations beside the queue
+            if not (stream.connected and stream.is_up):  # `StallBarrier` waits for both
+                stream.reconnect_now()
+            elif lag.entries == len(stream.queue):  # the lag omits invalidations beside the queue
                 status.delivered_ms = now_ms - lag.ms
         return status
 
@@ -306,12 +308,18 @@ async def _wait_connected(stream: ReplicationStream) -> None:
     stream.require_connected()
 
 
+def is_lost(membership: Membership, name: str) -> bool:
+    """Return whether a peer has been silent for too long to wait for its copies."""
+    return membership.silent_ms(name) > PEER_WAIT_S * 1000
+
+
 class Refill:
     """Requests this node's copies from the other members of its shard after a start.
 
     Attributes:
         pending: blocks received so far from each peer that readiness waits for. A peer that is down
             or stalls is removed for good, but its copies are still requested.
+        skipped: the peers that were down and have not sent their copies since.
     """
 
     def __init__(
@@ -328,6 +336,7 @@ class Refill:
             one for one in served_slots.map.shard_members(own.shard) if one.name != own.name
         ]
         self.pending = {peer.name: 0 for peer in self._peers}
+        self.skipped: set[str] = set()
         self._config = config
         self._served_slots = served_slots
         self._driver = driver
@@ -355,7 +364,7 @@ class Refill:
                 group.create_task(self._refill_from(peer), name=f"refill from {peer.name}")
 
     async def _refill_from(self, peer: Member) -> None:
-        self._progress_ms[peer.name] = self._driver.clock.now_ms()
+        self._progress_ms[peer.name] = self._driver.clock.running_ms()
         source = self._channels.peer(peer)
         while True:
             try:
@@ -377,6 +386,7 @@ class Refill:
             is_waiting = self._keep_waiting(peer.name, STALL_S)
             await asyncio.sleep(_RETRY_S if is_waiting else self._config.heartbeat_s)
         self.pending.pop(peer.name, None)
+        self.skipped.discard(peer.name)
 
     async def _disk_room_bytes(self) -> int:
         if not self._config.cold_dir:
@@ -400,7 +410,7 @@ class Refill:
                     before = len(left)
                     left &= await comparer.buckets_behind(record.id)
                     if len(left) < before:
-                        self._progress_ms[peer.name] = self._driver.clock.now_ms()
+                        self._progress_ms[peer.name] = self._driver.clock.running_ms()
                 if not any(differing[record.id] for record in records):
                     return
             await asyncio.sleep(self._config.heartbeat_s)
@@ -414,12 +424,18 @@ class Refill:
     def _record(self, name: str, blocks: int) -> None:
         if blocks and self.pending.get(name, blocks) != blocks:
             self.pending[name] = blocks
-            self._progress_ms[name] = self._driver.clock.now_ms()
+            self._progress_ms[name] = self._driver.clock.running_ms()
 
     def _keep_waiting(self, name: str, stall_s: float) -> bool:
         """Stop waiting for a peer that is down or stalls; return whether readiness still waits."""
-        is_down = self._membership.silent_ms(name) > PEER_WAIT_S * 1000
-        has_stalled = self._driver.clock.now_ms() - self._progress_ms[name] >= stall_s * 1000
+        is_down = is_lost(self._membership, name)
+        now_ms = self._driver.clock.running_ms()
+        has_stalled = now_ms - self._progress_ms[name] >= stall_s * 1000
+        if is_down:
+            self.skipped.add(name)
+            self._progress_ms[name] = now_ms
+        elif has_stalled:
+            self.skipped.discard(name)
         if (is_down or has_stalled) and self.pending.pop(name, None) is not None:
             why = "it is down" if is_down else "the refill stalled"
             _LOG.warning("not waiting for copies: peer=%s: %s", name, why)

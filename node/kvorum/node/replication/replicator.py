@@ -359,10 +359,16 @@ class Replicator:
         for stream in self.streams.values():
             stream.queue.overflowed += count
 
-    async def flush(self, timeout_s: float) -> int:
-        """Wait until the queues of all live peers are empty; return the entries left in any."""
+    async def flush(self, timeout_s: float, *, or_stalled: bool = False) -> int:
+        """Wait until the queues of all live peers are empty; return the entries left in any.
+
+        With `or_stalled`, a peer that is down counts as live until its stream breaks or times out.
+        """
         deadline = asyncio.get_running_loop().time() + timeout_s
-        while any(len(stream.queue) and stream.is_up for stream in self.streams.values()):
+        while any(
+            len(stream.queue) and (stream.is_up or (or_stalled and stream.connected))
+            for stream in self.streams.values()
+        ):
             left_s = deadline - asyncio.get_running_loop().time()
             if left_s <= 0:
                 break

@@ -3,16 +3,16 @@
 A database is a namespace of its tenant. Each operation goes to its key's *primary*: the first
 member in the slot's replica order that is up and accepts it. All nodes choose the same one while
 they agree on who is up, which makes conditions atomic and every write visible to the next read.
+A member refuses keys of which it may lack the copies; see `Eligibility`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import time
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control.commands import bump_generation, create_namespace
@@ -49,6 +49,13 @@ FINGERPRINT: Final = opaque_fingerprint("resp")
 _PAUSE_S: Final = 0.1
 
 
+class _Candidate(NamedTuple):
+    """A member at one position of the replica order. It may accept keys only at some positions."""
+
+    member: Member
+    position: int
+
+
 def namespace_of(tenant: str, database: int) -> NamespaceId:
     """Return the namespace of a database."""
     return NamespaceId(tenant, f"resp-{database}")
@@ -83,24 +90,26 @@ class Keyspace:
     ) -> list[Result]:
         """Execute operations, in order for each key. Failures are returned as results."""
         results: dict[int, Result] = {}
-        failed: dict[str, KvorumError] = {}
-        ends_s, last_resort = time.monotonic() + RETRY_S_MAX, False
+        failed: dict[_Candidate, KvorumError] = {}
+        clock = self._node.driver.clock
+        ends_ms = clock.running_ms() + RETRY_S_MAX * 1000
+        last_resort = False
 
-        async def attempt(member: Member, positions: list[int], created: int) -> None:
+        async def attempt(candidate: _Candidate, positions: list[int], created: int) -> None:
             batch = Batch(
                 name, created, [operations[at] for at in positions], inline_bytes, last_resort
             )
-            found, error = await _attempt(self._executor(member), batch)
+            found, error = await _attempt(self._executor(candidate.member), batch)
             results.update((at, one) for at, one in zip(positions, found, strict=True) if one)
             if error is not None:
-                failed[member.name] = error
+                failed[candidate] = error
 
         try:
             if not await self._is_needed(name, operations):
                 return [Result()] * len(operations)
             while len(results) < len(operations):
                 created = (await self._record(name)).created
-                groups: defaultdict[Member | None, list[int]] = defaultdict(list)
+                groups: defaultdict[_Candidate | None, list[int]] = defaultdict(list)
                 for at, operation in enumerate(operations):
                     if at not in results:
                         groups[self._primary(operation.slot, failed)].append(at)
@@ -108,10 +117,10 @@ class Keyspace:
                 if calls:
                     await (calls[0] if len(calls) == 1 else asyncio.gather(*calls))
                     continue
-                _check_retry(failed, ends_s)
+                _check_retry(failed, is_late=last_resort and clock.running_ms() > ends_ms)
                 await asyncio.sleep(_PAUSE_S if last_resort else 0)
                 failed.clear()
-                last_resort = True
+                last_resort = not last_resort  # a member with all copies may have returned
         except KvorumError as error:
             return [results.get(at, Result(error=error)) for at in range(len(operations))]
         return [results[at] for at in range(len(operations))]
@@ -197,12 +206,14 @@ class Keyspace:
             )
         await control.wait_applied(revision, RETRY_S_MAX)
 
-    def _primary(self, slot: int, failed: dict[str, KvorumError]) -> Member | None:
-        for member in self._node.map_store.map.replicas(slot, limits.ZONES_MAX):
+    def _primary(self, slot: int, failed: dict[_Candidate, KvorumError]) -> _Candidate | None:
+        for position, member in enumerate(
+            self._node.map_store.map.replicas(slot, limits.ZONES_MAX)
+        ):
             is_own = member.name == self._identity.member.name
             is_up = is_own or self._membership.state(member.name) is not MemberState.DOWN
-            if is_up and member.name not in failed:
-                return member
+            if is_up and (candidate := _Candidate(member, position)) not in failed:
+                return candidate
         return None
 
     def _executor(self, member: Member) -> KeyStore | Forwarder:
@@ -248,8 +259,8 @@ async def _attempt(
     return final, next(iter(stopped.values()), None)
 
 
-def _check_retry(failed: dict[str, KvorumError], ends_s: float) -> None:
+def _check_retry(failed: dict[_Candidate, KvorumError], *, is_late: bool) -> None:
     """Raise unless another round over the members could succeed in time."""
-    if not failed or time.monotonic() > ends_s:
-        reasons = "; ".join(error.message for error in failed.values()) or "all are down"
+    if not failed or is_late:
+        reasons = "; ".join(sorted({error.message for error in failed.values()})) or "all are down"
         raise UnavailableError(f"no member of the key's shard is available: {reasons}")

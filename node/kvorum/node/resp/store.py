@@ -13,7 +13,7 @@ import secrets
 import struct
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
@@ -50,6 +50,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.resp.buffers import MemoryBudget
+from kvorum.node.resp.eligibility import Eligibility
 from kvorum.node.resp.operations import (
     ABSENT,
     CURSOR_BITS,
@@ -83,6 +84,10 @@ _HANDOVER_S: Final = 3.0
 _POLL_S: Final = 0.002
 
 
+class _StalledError(Exception):
+    """The node stalled during an operation, which has had no effect and must start again."""
+
+
 class _Entry(NamedTuple):
     """A key that is open for reading. `frames` are views of the arena, the header first."""
 
@@ -98,7 +103,7 @@ class KeyStore:
     Args:
         node: the node's components.
         replicator: its replication queues.
-        is_refilling: whether its peers are still sending it the blocks that it lost in a restart.
+        eligibility: decides which keys it may answer for.
         config: its settings.
     """
 
@@ -106,13 +111,13 @@ class KeyStore:
         self,
         node: ServiceContext,
         replicator: Replicator,
-        is_refilling: Callable[[], bool],
+        eligibility: Eligibility,
         config: NodeConfig,
     ) -> None:
         self._node = node
         self._driver = node.driver
         self._replicator = replicator
-        self._is_refilling = is_refilling
+        self._eligibility = eligibility
         self._part_bytes_max = config.part_bytes_max
         # Half of what the engine may stage, so that it does not refuse the blocks of peers.
         self._staging = MemoryBudget(config.capacity_bytes // 4)
@@ -130,8 +135,17 @@ class KeyStore:
         Raises:
             KvorumError: nothing was executed, and another member should be tried.
         """
-        record = await self._admit(batch)
-        calls = [self._execute(record, one, batch.inline_bytes) for one in batch.operations]
+        since_ms = self._driver.clock.running_ms()
+        slots = {one.slot for one in batch.operations}
+        replicas = self._record(batch).policy.replicas
+        try:
+            await self._eligibility.wait_current(slots, replicas, since_ms)
+        except UnavailableError as error:  # not a refusal: the next member may lack writes too
+            return [Result(error=error)] * len(batch.operations)
+        record = await self._admit(batch, slots)
+        calls = [
+            self._execute(record, one, batch.inline_bytes, since_ms) for one in batch.operations
+        ]
         results = [await calls[0]] if len(calls) == 1 else await asyncio.gather(*calls)
         # A substitute passes its writes on before it replies, because the primary may take over.
         written = {one.slot for one in batch.operations if one.action in WRITES}
@@ -146,32 +160,40 @@ class KeyStore:
                 return None
             return await self._copy(entry)
 
-    async def _admit(self, batch: Batch) -> NamespaceRecord:
+    async def _admit(self, batch: Batch, slots: set[int]) -> NamespaceRecord:
         node = self._node
         is_read = all(one.action not in WRITES for one in batch.operations)
         if node.lifecycle.draining and not (batch.last_resort and is_read):
             await self._replicate_to(set(self._replicator.streams))
             node.lifecycle.require_serving()
-        if self._is_refilling() and not batch.last_resort:
-            raise UnavailableError(f"{self._member.name} is refilling after a restart")
+        record = self._record(batch)
+        if not all(map(node.served_slots.serves, slots)):
+            raise NotOwnerError("the key's slot belongs to another shard")
+        replicas = record.policy.replicas
+        if refusal := self._eligibility.refusal(slots, replicas, last_resort=batch.last_resort):
+            # It may have accepted writes while the member that takes over was down.
+            await self._replicate_to(set(self._replicator.streams))
+            raise UnavailableError(refusal)
+        return record
+
+    def _record(self, batch: Batch) -> NamespaceRecord:
         record = self._driver.record(batch.namespace)
         if record is None or record.deleted or record.created < batch.created:
             raise UnavailableError(f"{self._member.name} has not synced the namespace yet")
-        if not all(node.served_slots.serves(one.slot) for one in batch.operations):
-            raise NotOwnerError("the key's slot belongs to another shard")
         return record
 
     async def _replicate_to(self, names: set[str]) -> None:
         """Wait briefly until those of these members that are up have the writes so far."""
         for stream in filter(None, map(self._replicator.streams.get, names)):
             queue, last = stream.queue, stream.queue.last
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_HANDOVER_S):
-                    while queue and queue.acknowledged < last and stream.connected and stream.is_up:  # noqa: ASYNC110  # the queue has no event
-                        await asyncio.sleep(_POLL_S)
+            ends_ms = self._driver.clock.running_ms() + _HANDOVER_S * 1000
+            while queue and queue.acknowledged < last and stream.connected and stream.is_up:
+                if self._driver.clock.running_ms() > ends_ms:
+                    break
+                await asyncio.sleep(_POLL_S)
 
     async def _execute(
-        self, record: NamespaceRecord, operation: Operation, inline_bytes: int
+        self, record: NamespaceRecord, operation: Operation, inline_bytes: int, since_ms: int
     ) -> Result:
         try:
             if operation.action in (Action.LIST, Action.COUNT):
@@ -179,7 +201,12 @@ class KeyStore:
             running = self._writes if operation.action in WRITES else self._reads
             # The lock is fair, so it also keeps the order of a batch.
             async with self._slot_locks[operation.slot], running:
-                return await self._apply(record, operation, inline_bytes)
+                while True:
+                    try:
+                        return await self._apply(record, operation, inline_bytes)
+                    except _StalledError:
+                        replicas = record.policy.replicas
+                        await self._eligibility.wait_current([operation.slot], replicas, since_ms)
         except KvorumError as error:
             return Result(error=error)
 
@@ -308,7 +335,16 @@ class KeyStore:
             await self._write(record, old.key, expires_ms, old.frames[1:], checksums)
         return Result(ok=True)
 
+    def _require_current(self, record: NamespaceRecord, slot: int) -> None:
+        """Stop a write whose condition may be outdated, or that was repeated on another member.
+
+        In the latter case its sender has cancelled the call, which ends it while it waits.
+        """
+        if not self._eligibility.is_current([slot], record.policy.replicas):
+            raise _StalledError
+
     async def _delete(self, record: NamespaceRecord, key: bytes) -> None:
+        self._require_current(record, slot_of(key))
         digest = record.fingerprint.digest()
         await self._driver.apply(Delete(record.id, digest, (key,), (slot_of(key),)))
 
@@ -332,10 +368,15 @@ class KeyStore:
         ends_s = time.monotonic() + self._room_s
         async with self._staging.hold(sum(sizes)):
             grant_id, span = await self._reserve(record, item, ends_s)
-            await self._commit(grant_id, span, (header, *chunks))
+            await self._commit(record, item.slot, grant_id, span, (header, *chunks))
 
     async def _commit(
-        self, grant_id: int, span: WriteSpan, frames: Sequence[bytes | memoryview]
+        self,
+        record: NamespaceRecord,
+        slot: int,
+        grant_id: int,
+        span: WriteSpan,
+        frames: Sequence[bytes | memoryview],
     ) -> None:
         try:
             views = frame_views(self._driver.span(span.offset, span.size), map(len, frames))
@@ -343,6 +384,7 @@ class KeyStore:
                 if index > 1:
                     await asyncio.sleep(0)
                 view[:] = frame
+            self._require_current(record, slot)
         except BaseException:
             self._driver.post(AbortWriteBatch(grant_id))
             raise

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.clock import Clock
 from kvorum.node.cluster import hosts
 from kvorum.node.cluster.hosts import DOWN_AFTER_S, FORGET_AFTER_S, HostRegistry
 from kvorum.v1 import host_pb2
@@ -18,7 +19,7 @@ def report(name, incarnation=1, zone="a", problem=""):
 
 @pytest.fixture
 def registry():
-    return HostRegistry(1 << 16)
+    return HostRegistry(1 << 16, Clock(time.monotonic_ns))
 
 
 async def test_a_change_waits_until_each_serving_host_has_it_or_is_down(registry, monkeypatch):

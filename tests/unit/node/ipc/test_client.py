@@ -234,6 +234,7 @@ async def test_watch_fails_when_the_data_process_is_silent(monkeypatch: pytest.M
         with pytest.raises(UnavailableError) as caught:
             await one.driver.watch()
         assert "silent" in str(caught.value)
+        assert one.driver.stalled_ms
         transport.resume_reading()
 
 

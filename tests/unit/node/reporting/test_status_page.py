@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvorum.node.clock import Clock
 from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.reporting.hosts import HostActivity
 from kvorum.node.reporting.status_page import summary
@@ -36,7 +37,7 @@ def test_replication_to_a_node_that_is_down_is_no_fault_of_the_others():
 
 
 def test_samples_have_the_hosts_new_lookups_across_a_restart():
-    registry, samples = HostRegistry(1 << 20), []
+    registry, samples = HostRegistry(1 << 20, Clock()), []
     activity = HostActivity(registry)
     for unix_s, (incarnation, hits) in enumerate([(1, 900), (1, 910), (2, 0), (2, 3)]):
         host = host_pb2.Host(name="gpu-1", incarnation=incarnation)
