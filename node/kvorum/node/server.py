@@ -263,6 +263,7 @@ class Node:
         )
         workers: dict[str, Worker] = {
             **({"certificates": self.certificates} if self.certificates else {}),
+            "clock": self._driver.clock,
             "heartbeats": self._heartbeats,
             "clock skew": skew_estimator,
             "replicator": self._replicator,
