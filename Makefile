@@ -12,6 +12,8 @@ PIP    := $(BIN)/python $(INSTALL) --quiet
 JOBS   ?= 3
 # Files run in directory order, so that tests that share a cluster run together.
 PYTEST := $(BIN)/pytest -n $(JOBS) --no-loadscope-reorder
+# Runs a command with the lock that the slow suites and the benchmarks take themselves.
+LOCKED := $(BIN)/python -m tests.machine_lock
 # Runs the tests that match a marker expression: first those that need the whole machine, then the
 # others in parallel. Exit code 5 means that ARGS selected no test in that pass.
 TWO_PASSES = $(BIN)/pytest -m "$(1)alone" $(ARGS); alone=$$?; $(PYTEST) -m "$(1)not alone" $(ARGS); \
@@ -78,7 +80,7 @@ test-smoke: $(VENV)/engines.stamp ## Run one short test of each slow suite, and 
 	@$(call TWO_PASSES,smoke and )
 
 test-all: $(VENV)/engines.stamp ## Run the quick tests and, if they pass, the slow ones; installs torch
-	@$(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and not release and )
+	@$(LOCKED) $(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and not release and )
 
 test-release: $(VENV)/engines.stamp ## Run what test-all leaves out: soaks, fresh environments, benchmarks and real models
 	@$(call TWO_PASSES,release and )
@@ -102,7 +104,7 @@ k8s-tools: | $(BIN)/python ## Install helm, kubectl and the Kubernetes servers f
 	    kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4)
 
 bench: $(VENV)/dev.stamp ## Measure put, get and lookup next to other systems; ARGS="--json"
-	@$(BIN)/kvorum bench $(ARGS)
+	@$(LOCKED) $(BIN)/kvorum bench $(ARGS)
 
 sim: $(VENV)/dev.stamp ## Simulate consensus groups, 2,100 seeds; narrow with ARGS="--seeds 0:100"
 	@$(BIN)/python -m tests.sim $(or $(ARGS),--seeds 10000:11500)

@@ -25,6 +25,7 @@ from random import Random
 from typing import Any, Final
 
 from kvorum.cli.output import Table, format_size
+from tests import machine_lock
 
 _TEXTS: Final = Path(__file__).with_name("texts")
 _WORDS: Final = (_TEXTS / "en.txt").read_text(encoding="utf-8").lower().replace(".", "").split()
@@ -129,4 +130,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

@@ -22,6 +22,7 @@ from transformers import Cache
 
 from kvorum.client.engines.connector.kv_distance import FORMATS, Sample, Span
 from kvorum.core.limits import BLOCK_TOKENS_DEFAULT as BLOCK
+from tests import machine_lock
 
 _PROMPT_TOKENS: Final = 3 * BLOCK
 _TYPES: Final = {"bfloat16": torch.bfloat16, "e4m3": torch.float8_e4m3fn}
@@ -137,4 +138,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

@@ -30,6 +30,7 @@ from kvorum.placement import SlotMap
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.common_pb2 import Answerer
 from kvorum.v1.load_pb2 import GetLoadResponse, LoadCounters, ReuseSample
+from tests import machine_lock
 
 ZONES = "abcd"
 STEPS = 30
@@ -131,4 +132,5 @@ def main(count: int) -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main(int(sys.argv[1]) if len(sys.argv) > 1 else 512)

@@ -25,6 +25,7 @@ from bench.codec_base import base_of
 from kvorum.cli.output import Table
 from kvorum.core.codecs import Codec, FrameShape, decode_frames, encode_frame
 from kvorum.core.codecs.floats import to_bfloat16
+from tests import machine_lock
 
 if TYPE_CHECKING:
     from bench.codec_damage import QualityEvaluator
@@ -148,4 +149,5 @@ def _cell(value: object) -> str:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

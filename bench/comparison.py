@@ -22,6 +22,7 @@ from kvorum.core.set_sketch import Sketch
 from kvorum.node.engine.events import BUCKETS, NamespaceDigest
 from kvorum.node.engine.index.namespaces import BucketSums
 from kvorum.node.replication.comparison import plan_sketches
+from tests import machine_lock
 
 MISSING_COUNTS: Final = (0, 1, 10, 100, 1_000, 10_000)
 FAN_OUT: Final = 16
@@ -115,4 +116,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

@@ -47,6 +47,7 @@ from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.cli.bench.installation import CURRENT, Installation
 from kvorum.cli.bench.worker_pool import cpu_ns
 from kvorum.client import Client
+from tests import machine_lock
 
 NAMES: Final = ("n0", "n1", "n2")
 OUTSTANDING: Final = (1, 16, 128)
@@ -421,4 +422,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

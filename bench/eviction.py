@@ -22,6 +22,7 @@ from bench.simulation import Score, optimum, simulate
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.eviction.registry import DEPRECATED_NAMES, POLICIES
 from kvorum.node.engine.settings import DEFAULT_EVICTION
+from tests import machine_lock
 
 FRACTIONS = (0.01, 0.02, 0.05, 0.10, 0.25)
 OPTIMUM = "optimum"
@@ -201,4 +202,5 @@ def main(  # noqa: PLR0913  # one argument for each flag
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

@@ -30,6 +30,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.chaos.checks import ReplicaComparer
 from kvorum.cli.chaos.report import Criterion
 from kvorum.placement import DEFAULT_TENANT, ClusterFile
+from tests import machine_lock
 
 ZONES: Final = 3
 SHOCK_S: Final = 5.0
@@ -137,4 +138,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

@@ -26,6 +26,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.cli.output import Table
 from kvorum.client import Client, ClientSettings, NamespacePolicy
+from tests import machine_lock
 
 SETTLE_S: Final = 20.0
 PROMPTS: Final = 101
@@ -180,4 +181,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

@@ -23,6 +23,7 @@ from kvorum.cli.bench.certificates import Certificates
 from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.cli.bench.installation import CURRENT, Installation
 from kvorum.client import Client, NamespacePolicy
+from tests import machine_lock
 
 _LOCALITIES: Final = ("spread", "local", "host")
 _BLOCKS: Final = 4
@@ -104,4 +105,5 @@ def main(namespaces: Sequence[int], seconds: float, rounds: int, baseline: Path 
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

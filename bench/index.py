@@ -41,6 +41,7 @@ from kvorum.node.engine.events import (
     Policy,
     WriteItem,
 )
+from tests import machine_lock
 
 BATCH: Final = 256
 _ROUNDS: Final = 200
@@ -220,4 +221,5 @@ def _text(result: dict[str, Any]) -> str:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

@@ -25,6 +25,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.cli.bench.installation import CURRENT, Installation
 from kvorum.client import Client
+from tests import machine_lock
 
 _BLOCK_TOKENS = 128
 _TURN_TOKENS = 512
@@ -197,4 +198,5 @@ def main(
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

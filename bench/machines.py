@@ -25,6 +25,7 @@ from kvorum.consensus.machines.shard.commands import (
     encode_commit,
     slot_bits,
 )
+from tests import machine_lock
 
 CLIENT = b"the-bench-client"
 BATCH = 64
@@ -159,4 +160,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

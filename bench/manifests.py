@@ -19,6 +19,7 @@ from typing import Final
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
 from kvorum.client import Client, NamespacePolicy
+from tests import machine_lock
 
 CALL_BLOCKS: Final = 512
 _START_S: Final = 120.0
@@ -104,4 +105,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

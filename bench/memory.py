@@ -31,6 +31,7 @@ from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import OverloadedError
 from kvorum.core.parsing.values import parse_size
 from kvorum.node.engine.memory.allocator import granule_bytes
+from tests import machine_lock
 
 REST_BYTES_MAX: Final = 150 * 1000 * 1000
 _CALL_S: Final = 30.0
@@ -253,4 +254,5 @@ def _text(result: dict[str, Any]) -> str:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

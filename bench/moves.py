@@ -42,6 +42,7 @@ from kvorum.node.migration.eventual import GRACE_S
 from kvorum.placement import DEFAULT_TENANT, ClusterFile, ClusterMap, Move, plan
 from kvorum.placement.moves import batches
 from kvorum.placement.plan import apply
+from tests import machine_lock
 
 ADDED: Final = 2
 STRONG_BLOCKS: Final = 96
@@ -299,4 +300,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

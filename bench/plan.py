@@ -21,6 +21,7 @@ from bench.prefix_tree import Trace, coarsen, load, working_set
 from kvorum.cli.plan.reuse import Traffic, traffic_of_log
 from kvorum.core import limits
 from kvorum.node.engine.settings import DEFAULT_EVICTION
+from tests import machine_lock
 
 PERCENTS = (2.0, 10.0, 30.0)
 
@@ -102,4 +103,5 @@ def main(path: Path, factor: int, shards: int, percents: tuple[float, ...]) -> N
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

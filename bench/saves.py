@@ -25,6 +25,7 @@ import psutil
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.installation import CURRENT, Installation
 from kvorum.client import Fingerprint
+from tests import machine_lock
 
 MODELS: Final = {"8B": (32, 8), "70B at TP 8": (80, 1), "70B at TP 2": (80, 4)}
 """The layers and KV heads of one rank of Llama 3."""
@@ -178,4 +179,5 @@ def main(
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

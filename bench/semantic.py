@@ -30,6 +30,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.certificates import Certificates
 from kvorum.client.prompts import Embedder, PromptStore, SemanticCache, Verifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL
+from tests import machine_lock
 
 TOPICS: Final = 50
 LOOKUPS: Final = 1_000
@@ -144,4 +145,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

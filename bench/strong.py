@@ -43,6 +43,7 @@ from kvorum.cli.bench.servers.launch import redis_flags
 from kvorum.cli.bench.stream import Stream, open_stream, send_blocks
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, ClientSettings, NamespacePolicy
+from tests import machine_lock
 
 KEYS: Final = 16
 _START_S: Final = 60.0
@@ -262,4 +263,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

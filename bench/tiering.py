@@ -25,6 +25,7 @@ import numpy as np
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
 from kvorum.client import Client, Fingerprint, NamespacePolicy
+from tests import machine_lock
 
 _MIB: Final = 1 << 20
 _ARENA: Final = 64 * _MIB
@@ -183,4 +184,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

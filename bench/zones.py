@@ -28,6 +28,7 @@ from kvorum.core.zone_prices import CopyBudget, ZonePrices
 from kvorum.node import NodeConfig
 from kvorum.node.engine import events
 from kvorum.node.engine.events.cluster import ListMostUsed
+from tests import machine_lock
 
 PRICES = ZonePrices(cross_zone_price=0.02)
 _BLOCK_TOKENS_MIN = 512
@@ -181,4 +182,5 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

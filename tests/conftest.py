@@ -13,7 +13,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from kvorum.node.timers import SCALE_VARIABLE
-from tests import failure_report
+from tests import failure_report, machine_lock
 from tests.fork_server import ForkServers
 from tests.leaks import LeakCheck
 
@@ -79,6 +79,20 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(LeakCheck())
     config.pluginmanager.register(ForkServers(), "fork_servers")
     config.pluginmanager.register(failure_report)
+    if config.getoption("dist") != "no":  # the workers collect, so only the markers are known here
+        lock_machine(config, is_slow=config.getoption("markexpr") != "not slow")
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    is_slow = any(item.get_closest_marker("slow") for item in session.items)
+    lock_machine(session.config, is_slow=is_slow)
+
+
+def lock_machine(config: pytest.Config, *, is_slow: bool) -> None:
+    if is_slow and not config.getoption("collectonly"):
+        machine_lock.acquire()
+    else:
+        machine_lock.exempt_children()
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log) -> GroupScheduler:

@@ -31,6 +31,7 @@ from typing import Any, Final
 from bench.bytecodes.cases import CASES
 from bench.bytecodes.meter import Counts
 from kvorum.cli.bench.installation import CURRENT, Installation
+from tests import machine_lock
 
 _HERE: Final = Path(__file__).resolve().parent
 
@@ -99,4 +100,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

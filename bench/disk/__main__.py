@@ -12,6 +12,7 @@ from pathlib import Path
 
 from bench.disk import reads, restart
 from kvorum.cli.output import Table
+from tests import machine_lock
 
 
 def main() -> None:
@@ -42,4 +43,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

@@ -25,6 +25,7 @@ from bench.scale.model import Row, check, row
 from bench.scale.zone import outage
 from kvorum.cli.output import Table
 from kvorum.placement.directory import HOSTS_MAX
+from tests import machine_lock
 
 
 def simulate(sizes: Sequence[int], zone_nodes: int, seed: int) -> dict[str, Any]:
@@ -101,4 +102,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

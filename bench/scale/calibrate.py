@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from bench.scale.costs import FILE, Cost, Measured
 from bench.scale.rig import WORKERS, Run, rig
+from tests import machine_lock
 
 KINDS: Final = ("lookup", "fetch", "store")
 SHAPES: Final = ((3, 1), (3, 2))
@@ -115,4 +116,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

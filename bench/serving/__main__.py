@@ -27,6 +27,7 @@ from bench.serving.paced.fleets import FLEETS
 from bench.serving.report import CPU_FIGURES, FIGURES, Row, describe, progress, summarize
 from bench.serving.systems import CACHE_GIB, SYSTEMS, Kvorum, KvorumWithDisk, System
 from kvorum.cli.engine.process import EngineError
+from tests import machine_lock
 from tests.engines.environments import ROOT, engine_environment
 
 _TITLES: Final = {
@@ -215,4 +216,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

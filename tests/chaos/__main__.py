@@ -12,7 +12,7 @@ from pathlib import Path
 
 import uvloop
 
-from tests import failure_report
+from tests import failure_report, machine_lock
 from tests.chaos.run import Outcome, run
 
 
@@ -26,6 +26,7 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, help="where logs and histories go")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
+    machine_lock.acquire()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="kvorum-chaos-"))
     logging.basicConfig(filename=folder / "clients.log", format="%(asctime)s %(message)s")
     outcome = uvloop.run(

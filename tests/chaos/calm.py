@@ -20,7 +20,7 @@ from typing import Final
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, NamespacePolicy
-from tests import failure_report
+from tests import failure_report, machine_lock
 from tests.integration.support.values import OPAQUE
 
 _MIB: Final = 1 << 20
@@ -37,6 +37,7 @@ def main() -> int:
     parser.add_argument("--workers", type=int, default=2, help="how many of them")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
+    machine_lock.acquire()
     with tempfile.TemporaryDirectory(prefix="kvorum-calm-") as folder:
         settings = LocalSettings(memory_bytes=512 * _MIB, directory=Path(folder))
         with LocalCluster(settings) as cluster:

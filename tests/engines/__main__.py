@@ -6,7 +6,7 @@ import json
 import sys
 from dataclasses import asdict
 
-from tests import failure_report
+from tests import failure_report, machine_lock
 
 ENGINES = ("vllm", "lmcache", "sglang", "transformers", "resp")
 
@@ -16,6 +16,7 @@ def main():
     parser.add_argument("--engine", choices=ENGINES, required=True)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
+    machine_lock.acquire()
     report = asdict(importlib.import_module(f"tests.engines.{options.engine}.check").run())
     if options.json:
         sys.stdout.write(json.dumps(report) + "\n")

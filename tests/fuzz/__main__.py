@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 
 from kvorum import native
+from tests import machine_lock
 from tests.fuzz import connections, frames
 
 parser = argparse.ArgumentParser(description=__doc__)
@@ -14,6 +15,7 @@ parser.add_argument("--seed", type=int, default=0)
 args = parser.parse_args()
 if not native.ENABLED:
     parser.error(f"the native module is not in use: {native.DESCRIPTION}")
+machine_lock.acquire()
 for (name, outcome), count in sorted(frames.run(args.seed, args.frames).items()):
     print(f"{name:<14} {outcome:<9} {count:>11,}")  # noqa: T201  # a script
 print(f"{args.frames:,} frames, seed {args.seed}: no difference")  # noqa: T201  # a script

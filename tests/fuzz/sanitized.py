@@ -10,6 +10,7 @@ import tempfile
 from pathlib import Path
 
 from native.build import HERE, MODULE, compile_module
+from tests import machine_lock
 
 FLAGS = ["-O1", "-g", "-Werror", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 
@@ -36,4 +37,5 @@ def run(args: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     sys.exit(run(sys.argv[1:]))

@@ -13,7 +13,7 @@ import time
 import traceback
 from pathlib import Path
 
-from tests import failure_report
+from tests import failure_report, machine_lock
 from tests.k8s import sandbox
 from tests.k8s.cluster import NAMESPACE, Cluster
 from tests.k8s.gpu_hosts import GpuHosts
@@ -34,6 +34,7 @@ def main() -> int:
     if sandbox.is_inside():
         with failure_report.on_failure():
             return _run(options)
+    machine_lock.acquire()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="kvorum-k8s-"))
     folder.mkdir(parents=True, exist_ok=True)
     code = 0

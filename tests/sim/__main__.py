@@ -7,6 +7,7 @@ import json
 import sys
 import time
 
+from tests import machine_lock
 from tests.sim.ablations import ABLATIONS
 from tests.sim.engines import Choice
 from tests.sim.sweep import Totals, described, sweep
@@ -32,6 +33,7 @@ def main() -> int:
     parser.add_argument("--first", action="store_true", help="stop at the first violating seed")
     parser.add_argument("--trace", type=int, default=40, metavar="N", help="events to print")
     options = parser.parse_args()
+    machine_lock.acquire()
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end) if end else int(first) + 1)
     choice = Choice(

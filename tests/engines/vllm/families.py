@@ -21,7 +21,7 @@ from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore, Value
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
-from tests import failure_report
+from tests import failure_report, machine_lock
 from tests.engines.vllm.models import FAMILIES, save_family, tokens
 from tests.engines.vllm.server import VllmServer, kvorum_config
 from tests.integration.support.settling import eventually
@@ -213,5 +213,6 @@ def main():
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     with failure_report.on_failure():
         main()

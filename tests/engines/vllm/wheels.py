@@ -18,7 +18,7 @@ from pathlib import Path
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client.engines.vllm import releases
-from tests import failure_report
+from tests import failure_report, machine_lock
 from tests.engines.environments import ROOT
 from tests.engines.vllm import newer_release
 from tests.engines.vllm.models import FAMILIES, save_family, save_model
@@ -139,5 +139,6 @@ def main():
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     with failure_report.on_failure():
         main()

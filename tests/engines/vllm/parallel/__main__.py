@@ -23,7 +23,7 @@ from vllm.utils.hashing import sha256
 from vllm.v1.core import kv_cache_utils
 
 from kvorum.cli import LocalCluster, LocalSettings
-from tests import failure_report
+from tests import failure_report, machine_lock
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.parallel import deployments, processes
 from tests.engines.vllm.parallel.cases import CASES, Rig
@@ -80,5 +80,6 @@ def main():
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     with failure_report.on_failure():
         main()
