@@ -28,7 +28,7 @@ import numpy as np
 
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamedValues
-from tests.compat import stored_0_2, stored_0_3, stored_0_4, surface
+from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5, surface
 from tests.compat import stored_state as state
 from tests.integration.support.release import RELEASES, REPOSITORY, extract_release
 
@@ -103,6 +103,15 @@ COMMANDS = [
     "drain c --cluster cluster.toml",
 ]
 """Run in this order. Keep every entry: the tests compare all releases with one run."""
+HOST_COMMANDS = [
+    *(f"GET {path}" for path in ("/livez", "/readyz", "/metrics")),
+    "status",
+    f"health {stored_0_5.HOST} --ready",
+    "selftest",
+    "doctor --zone a",
+    "up --port 0 --zones 1 --hosts 1 --memory 64MiB",
+]
+"""Run in a cluster with a host node, which gets the HTTP requests."""
 _MODEL_CONFIG = {
     "model_type": "llama",
     "hidden_size": 4096,
@@ -177,6 +186,11 @@ def _anonymous(info):
     return info.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
 
 
+def _write_shapes(path, cluster, commands):
+    lines = [f"{json.dumps(c)}: {json.dumps(cluster.output_shape(c))}" for c in commands]
+    path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
 def _write_state(target, release, root):
     clusters = {name: state.Cluster(root / name, release, name) for name in state.VARIANTS}
     for cluster in clusters.values():
@@ -190,12 +204,14 @@ def _write_state(target, release, root):
     for name in ("embedded", "etcd", "remote", "log"):  # "log" writes the backup of "restored"
         _write_variant(clusters[name])
     stored_0_4.write(clusters["drives"])
+    stored_0_5.write(clusters["hosts"])
     with tarfile.open(target / "state.tar.xz", "w:xz") as archive:
         for name in clusters:
             archive.add(root / name, name, filter=_anonymous)
     with cli.running():
-        lines = [f"{json.dumps(c)}: {json.dumps(cli.output_shape(c))}" for c in COMMANDS]
-    (target / "json_output.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+        _write_shapes(target / "json_output.json", cli, COMMANDS)
+    with clusters["hosts"].running() as members, members.running_host(stored_0_5.HOST) as cluster:
+        _write_shapes(target / "json_output_hosts.json", cluster, HOST_COMMANDS)
 
 
 def write(release, source):

@@ -21,11 +21,13 @@ from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, Fingerprint, NamespacePolicy
 from tests.integration.support.release import RELEASES
 
-VARIANTS = ("embedded", "etcd", "remote", "log", "restored", "drives")
+VARIANTS = ("embedded", "etcd", "remote", "log", "restored", "drives", "hosts")
 """How the state is stored. "embedded" has snapshots, "log" has none, and "restored" is a backup."""
 # Member addresses are part of the stored state, so they are fixed. The ports are below the
 # ephemeral range, and each release and variant has its own loopback address.
 PORTS = {"a": 17411, "b": 17412, "c": 17413}
+HOST_PORTS = {"host-0": 17414, "host-1": 17415}
+HOST_DRIVES = ("drive0", "drive1")
 ADMIN_TOKEN = "a" * 16
 FILE_PRICE = 0.015
 TIMEOUT_S = 30
@@ -61,6 +63,7 @@ class Cluster:
     variant: str
     http_port: int = 0
     resp_port: int = 0
+    nodes: dict = dataclasses.field(default_factory=dict)
 
     @property
     def host(self):
@@ -110,8 +113,29 @@ class Cluster:
             stack.callback(lambda: [node.terminate() for node in nodes])  # drain them together
             for node in nodes:
                 assert node.stdout.readline().startswith(b"ready")
+            self.nodes = dict(zip(PORTS, nodes, strict=True))
             self.run_json("health --wait 2m", check=True)
             yield self
+
+    def stop(self, name):
+        self.nodes[name].terminate()
+        self.nodes[name].wait()
+
+    @contextlib.contextmanager
+    def running_host(self, name):
+        """Run a host node, and yield a copy of the cluster whose HTTP requests go to it."""
+        (http_port,) = free_ports(1)
+        cold_dir = ",".join(f"{name}/{drive}" for drive in HOST_DRIVES)
+        flags = f"host --cluster cluster.toml --name {name} --zone a --memory 64MiB"
+        flags += f" --address {self.host}:{HOST_PORTS[name]} --http-listen {self.host}:{http_port}"
+        flags += f" --state-dir {name}/state --cold-dir {cold_dir} --cold-max 128MiB"
+        command = [sys.executable, "-m", "kvorum.cli.main", *flags.split()]
+        with subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE) as node:
+            try:
+                assert node.stdout.readline().startswith(b"ready")
+                yield dataclasses.replace(self, http_port=http_port)
+            finally:
+                node.terminate()
 
     @contextlib.contextmanager
     def connected(self, tier, codec, *, create=False, history=None):

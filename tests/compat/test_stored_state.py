@@ -9,7 +9,7 @@ import aetcd
 import pytest
 
 from kvorum.client import NamedValues
-from tests.compat import stored_0_2, stored_0_3, stored_0_4
+from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5
 from tests.compat import stored_state as state
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.support.release import RELEASES
@@ -18,15 +18,24 @@ from tests.integration.support.settling import eventually
 HERE = Path(__file__).parent
 SINCE_0_2 = list(RELEASES)[1:]
 SINCE_0_4 = list(RELEASES)[3:]
+SINCE_0_5 = list(RELEASES)[4:]
 FORMATS = {
     "0.1.0": (),
     "0.2.0": (stored_0_2,),
     "0.3.0": (stored_0_2, stored_0_3),
     "0.4.0": (stored_0_2, stored_0_3),
+    "0.5.0": (stored_0_2, stored_0_3),
 }
 """The modules whose writers ran with each release."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
+
+
+def cases(releases, *arguments):
+    """The oldest and the newest release are smoke tests, and the others are release tests."""
+    between = list(releases)[1:-1]
+    marks = {r: pytest.mark.release if r in between else pytest.mark.smoke for r in releases}
+    return [pytest.param(release, *arguments, marks=mark) for release, mark in marks.items()]
 
 
 def extract(directory, release, variant):
@@ -73,8 +82,8 @@ def missing_keys(before, after, path):
 @pytest.mark.parametrize(
     ("release", "variant"),
     [
-        *((release, "embedded") for release in RELEASES),
-        *((release, "log") for release in SINCE_0_2),
+        *(pytest.param(release, "embedded", marks=pytest.mark.smoke) for release in RELEASES),
+        *cases(SINCE_0_2, "log"),
     ],
 )
 def test_raft_logs_snapshots_payloads_and_cold_segments(tmp_path, subtests, release, variant):
@@ -90,7 +99,7 @@ def test_raft_logs_snapshots_payloads_and_cold_segments(tmp_path, subtests, rele
                     check(cluster)
 
 
-@pytest.mark.parametrize("release", SINCE_0_4)
+@pytest.mark.parametrize("release", cases(SINCE_0_4))
 def test_several_drives_blocks_in_use_and_incarnation(tmp_path, subtests, release):
     cluster = extract(tmp_path, release, "drives")
     drives = (*stored_0_4.CURRENT_DRIVES, stored_0_4.STALE_DRIVE)
@@ -100,7 +109,21 @@ def test_several_drives_blocks_in_use_and_incarnation(tmp_path, subtests, releas
                 check(client)
 
 
-@pytest.mark.parametrize("release", SINCE_0_2)
+@pytest.mark.parametrize("release", cases(SINCE_0_5))
+def test_host_nodes_pins_and_logs_of_changes(tmp_path, subtests, release):
+    members = extract(tmp_path, release, "hosts")
+    stored_0_5.check_files(members.directory)
+    shapes = json.loads((HERE / f"v{release}/json_output_hosts.json").read_text())
+    with members.running(), members.running_host(stored_0_5.HOST) as cluster:
+        for command, before in shapes.items():
+            with subtests.test(command):
+                assert missing_keys(before, cluster.output_shape(command), command) == []
+        for check in stored_0_5.CHECKS:
+            with subtests.test(check.__name__):
+                check(cluster)
+
+
+@pytest.mark.parametrize("release", cases(SINCE_0_2))
 def test_backup_is_restored_into_a_new_cluster(tmp_path, release):
     with extract(tmp_path, release, "restored").running() as cluster:
         if stored_0_3 in FORMATS[release]:
@@ -114,7 +137,7 @@ def test_backup_is_restored_into_a_new_cluster(tmp_path, release):
                 assert NamedValues(client).get(name).value == state.value(name)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", cases(RELEASES))
 def test_remote_envelopes(tmp_path, release):
     cluster = extract(tmp_path, release, "remote")
     assert not list(cluster.directory.glob("*/cold"))
@@ -122,7 +145,7 @@ def test_remote_envelopes(tmp_path, release):
         assert_blocks_and_named_values(cluster)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", cases(RELEASES))
 def test_etcd_values(tmp_path, tmp_path_factory, release):
     cluster = extract(tmp_path, release, "etcd")
     server = EtcdServer(tmp_path_factory.mktemp("etcd"))
@@ -141,6 +164,7 @@ def test_etcd_values(tmp_path, tmp_path_factory, release):
         server.close()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("release", RELEASES)
 def test_histories(tmp_path, release):
     verdict = extract(tmp_path, release, "embedded").run_json("check history.jsonl")
@@ -148,6 +172,7 @@ def test_histories(tmp_path, release):
     assert verdict["operations"] >= 20
 
 
+@pytest.mark.smoke
 def test_json_keys_of_the_commands_and_http_routes(tmp_path):
     """The newest release has the commands of all earlier ones, so each command runs once."""
     shapes = {r: json.loads((HERE / f"v{r}/json_output.json").read_text()) for r in RELEASES}
@@ -162,6 +187,7 @@ def test_json_keys_of_the_commands_and_http_routes(tmp_path):
     ] == []
 
 
+@pytest.mark.smoke
 def test_missing_keys_are_detected():
     before = {"a": [{"b": "number", "c": None, "d": "string"}]}
     after = {"a": [{"d": "number", "new": "string"}]}

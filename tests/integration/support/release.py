@@ -9,7 +9,13 @@ from pathlib import Path
 
 import pytest
 
-RELEASES = {"0.1.0": "e729f89", "0.2.0": "ed3f8ebd", "0.3.0": "c9ca88ff", "0.4.0": "c27c7a93"}
+RELEASES = {
+    "0.1.0": "e729f89",
+    "0.2.0": "ed3f8ebd",
+    "0.3.0": "c9ca88ff",
+    "0.4.0": "c27c7a93",
+    "0.5.0": "5d787db6",
+}
 """The commit of each release, oldest first."""
 REPOSITORY = Path(__file__).parents[3]
 
