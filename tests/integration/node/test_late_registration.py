@@ -8,6 +8,7 @@ from unittest.mock import patch
 import grpc.aio
 import pytest
 
+from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import AsyncAdmin
 from kvorum.consensus.machines import Kind
@@ -15,23 +16,26 @@ from kvorum.consensus.machines.control.commands import join_node
 from kvorum.core.errors import InvalidArgumentError, OutcomeUnknownError
 from kvorum.node.cluster import join
 from kvorum.node.cluster.channels import request_context
+from kvorum.node.cluster.state import ClusterState
 from kvorum.node.groups.peer_client import GroupClient
 from kvorum.v1 import host_pb2, host_pb2_grpc
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.node.rig import CALL_S, config, local_file, running, state_of
-from tests.integration.support.settling import eventually_async
+from tests.integration.operations.test_membership import administer
+from tests.integration.support.release import extract_release
+from tests.integration.support.settling import eventually, eventually_async
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["embedded", "etcd"])
-async def backend(request, tmp_path):
+def backend(request, tmp_path):
     if request.param == "embedded":
         yield {}
         return
     server = EtcdServer(tmp_path)
     try:
-        await server.start()
+        asyncio.run(server.start())
         yield {"consensus": "etcd", "etcd_endpoints": server.endpoint}
     finally:
         server.close()
@@ -137,3 +141,29 @@ async def test_late_poll_does_not_bring_back_a_host_that_has_left():
         assert not node._control.hosts.hosts
         await poll(2)
         assert list(node._control.hosts.hosts) == ["host"]
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_replica_of_release_0_5_follows_registrations_and_a_retirement(tmp_path, backend):
+    """With two zones, each commit of the embedded backend needs the old replica."""
+    old = ["env", f"PYTHONPATH={extract_release(tmp_path, '0.5.0')}"]
+    settings = LocalSettings(
+        zones=2,
+        memory_bytes=16 << 20,
+        directory=tmp_path / "cluster",
+        start_s=180,
+        node_flags={name.replace("_", "-"): value for name, value in backend.items()},
+        wrap=lambda name, command: [*old, *command] if "-b-" in name else command,
+    )
+
+    def stored_maps():
+        return [ClusterState.load(cluster.directory / f"state/kvorum-{z}-0").map for z in "ab"]
+
+    with LocalCluster(settings) as cluster:
+        shard = cluster.add_shard()
+        cluster.kill("kvorum-a-1")
+        cluster.move("kvorum-a-1")
+        eventually(stored_maps, holds=lambda maps: set(maps[1].members) == set(cluster.members))
+        assert len(administer(cluster, lambda admin: admin.shards.retire(shard))) == 2
+        eventually(stored_maps, holds=lambda maps: maps[0] == maps[1] and len(maps[0].members) == 2)
