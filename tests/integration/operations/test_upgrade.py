@@ -1,17 +1,104 @@
-"""A cluster and a client of each release go through a rolling upgrade and then a live change."""
+"""Members, host nodes and clients of each release go through a rolling upgrade and a change."""
 
 import json
 import os
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
+from kvorum.cli.local.ports import free_ports
+from tests.integration.operations import host_client
 from tests.integration.operations.guide import Shell, sections
+from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.release import RELEASES, REPOSITORY, extract_release
+from tests.integration.support.settling import eventually
 
 *OLDER, NEWEST = RELEASES
+WITH_HOSTS = list(RELEASES)[4:]
+
+
+def old_program(shell, released, name):
+    command = [sys.executable, "-m", f"tests.integration.operations.{name}"]
+    return subprocess.Popen(
+        [*command, shell.address(7411), shell.directory / "prod"],
+        cwd=REPOSITORY,
+        env=os.environ | {"PYTHONPATH": released},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+
+
+class Hosts:
+    """Two host nodes, and `engine`, a process of the old release that runs `host_client`."""
+
+    def __init__(self, shell, engine):
+        self._shell = shell
+        self._engine = engine
+        self._ports = dict(zip(("gpu-0", "gpu-1"), free_ports(2), strict=True))
+
+    def start_old(self, released):
+        self._start("gpu-0", "gpu-1", python_path=released)
+        for number in (1, 2):
+            assert self._request(f"store {number} gpu-0") == "gpu-0"
+
+    def check_remote_hit(self, number):
+        assert self._request(f"store {number} gpu-1") == "gpu-1"
+        self._request(f"load {number} gpu-0")
+
+    def upgrade_one(self):
+        """Its drive stays readable, and blocks and deletes pass between the two releases."""
+        self._shell.run("stop gpu-0")
+        self._start("gpu-0")
+        self._request("load 1 gpu-0")
+        self._request("load 2 gpu-1")
+        with self._new_client("gpu-0") as on_new, self._new_client("gpu-1") as on_old:
+            assert host_client.store(on_old, 3) == "gpu-1"
+            host_client.load(on_new, 3)
+            eventually(lambda: self._request("load 3 gpu-0") == "gpu-0", "the engine's own host")
+            tokens = host_client.prompt_of(3).tokens
+            on_new.delete(tokens)
+            eventually(lambda: not on_old.lookup(tokens, budget_s=TIMEOUT_S).tokens, "the delete")
+
+    def add_first(self):
+        """A client from before host nodes keeps the blocks of their namespace on the members."""
+        self._start("gpu-0")
+        with self._new_client("gpu-0") as client:
+            assert host_client.store(client, 1) == "gpu-0"
+        assert self._request("store 2").startswith("kvorum-")
+
+    def _start(self, *names, python_path=""):
+        for name in names:
+            self._shell.run(f"""
+                test -e prod/nodes/{name}.pem ||
+                  kvorum certs issue prod --node {name} --host 127.0.0.1
+                : >{name}.out
+                PYTHONPATH={python_path} kvorum host --name {name} --zone a \\
+                  --address 127.0.0.1:{self._ports[name]} --state-dir state/{name} \\
+                  --cold-dir cold/{name} --cold-max 64MiB --share-arena-across-tenants true \\
+                  --tls-ca prod/ca.pem --tls-cert prod/nodes/{name}.pem \\
+                  --tls-key prod/nodes/{name}.key >{name}.out 2>>{name}.log &
+                echo $! >{name}.pid
+            """)
+        for name in names:
+            wait = f"until grep -q ^ready {name}.out; do kill -0 $(cat {name}.pid); sleep 0.1; done"
+            self._shell.run(wait)
+
+    @contextmanager
+    def _new_client(self, host):
+        shell = self._shell
+        with host_client.new_client(shell.address(7411), shell.directory / "prod", host) as client:
+            client.connect(TIMEOUT_S)
+            yield client
+
+    def _request(self, line):
+        self._engine.stdin.write(f"{line}\n")
+        self._engine.stdin.flush()
+        node = self._engine.stdout.readline().strip()
+        assert node, f"the old client failed: {line}"
+        return node
 
 
 @pytest.mark.slow
@@ -36,27 +123,31 @@ def test_rolling_upgrade_loses_nothing_and_keeps_the_old_client(tmp_path, releas
             until kvorum put hello.txt && kvorum named put greeting hello.txt --namespace config
             do sleep 1; test $SECONDS -lt 120; done
         """)
-        command = [sys.executable, "-m", "tests.integration.operations.traffic"]
-        with subprocess.Popen(
-            [*command, shell.address(7411), tmp_path / "prod"],
-            cwd=REPOSITORY,
-            env=os.environ | {"PYTHONPATH": released},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        ) as client:
+        with (
+            old_program(shell, released, "traffic") as client,
+            old_program(shell, released, "host_client") as engine,
+        ):
             assert client.stdout.readline().startswith(str(tmp_path / "release"))
+            hosts = Hosts(shell, engine)
+            if release in WITH_HOSTS:  # only now, so that the other namespaces are on the members
+                hosts.start_old(released)
             upgrade = "stop {0}; start {0}; kvorum health {0} --ready --wait 10m"
             if release != "0.1.0":
                 upgrade = "kvorum health {0} --safe-to-stop --wait 10m; " + upgrade
             shell.run(upgrade.format("kvorum-a-0"))
             if release == "0.1.0":
                 assert "must be upgraded first" in shell.run("! kvorum tenant add early")
+            if release in WITH_HOSTS:
+                hosts.check_remote_hit(10)
             shell.run(upgrade.format("kvorum-b-0"))
             shell.run(upgrade.format("kvorum-c-0"))
             shell.section("Add a tenant")
             if adds_shards:
                 shell.section("Add shards")
+            if release in WITH_HOSTS:
+                hosts.upgrade_one()
+            else:
+                hosts.add_first()
             result = json.loads(client.communicate()[0])
         shell.run("kvorum named get greeting --namespace config | cmp - hello.txt")
         shell.run("kvorum get hello.txt -o - | cmp - hello.txt")

@@ -100,13 +100,16 @@ class Traffic:
         return not is_whole and f"read {fetched.tokens} tokens: {fetched.reason}"
 
 
-if __name__ == "__main__":
-    prod = Path(sys.argv[2])
+def credentials(prod):
+    """Return a client's options for the tenant "alpha" of a directory from `kvorum init`."""
     tls = Tls.from_files(
         ca=prod / "ca.pem", cert=prod / "clients/alpha.pem", key=prod / "clients/alpha.key"
     )
-    token = (prod / "tenants/alpha.token").read_text().strip()
-    with Traffic(sys.argv[1], tls=tls, token=token) as traffic:
+    return {"tls": tls, "token": (prod / "tenants/alpha.token").read_text().strip()}
+
+
+if __name__ == "__main__":
+    with Traffic(sys.argv[1], **credentials(Path(sys.argv[2]))) as traffic:
         # Data from before the upgrade must exist, however slow the machine is.
         eventually(lambda: traffic.rounds >= 3, "three rounds of traffic", deadline_s=120)
         sys.stdout.write(kvorum.client.__file__ + "\n")
