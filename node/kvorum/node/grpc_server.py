@@ -183,7 +183,7 @@ def make_server(
         UnavailableError: `address` cannot be bound.
     """
     config, view = deps.config, deps.node.groups.view
-    interceptor = CallInterceptor(deps.node.admission, config.call_s_max, lambda: view.revision > 0)
+    interceptor = CallInterceptor(deps.node.admission, config.call_s_max, view.caught_up.is_set)
     server = listening_server(interceptor, address, deps.certificates, connections_max(config))
     handlers: frames.Handlers = {}
     generic = frames.generic_only(server, handlers)

@@ -16,6 +16,7 @@ from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.groups.group import CONTROL, CONTROL_SHARD, members_of, shard_group
 from kvorum.node.groups.host import Groups
 from kvorum.node.groups.member_changes import MemberChange
+from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
 
 _LOG: Final = logging.getLogger(__name__)
@@ -86,6 +87,10 @@ class ControlClient:
                     await view.wait_applied(1)
         return view.revision > 0
 
+    async def wait_caught_up(self, deadline_s: float) -> None:
+        """Wait briefly for `ControlView.caught_up`."""
+        await wait_for_event(self._groups.view.caught_up, min(deadline_s / 2, SYNC_TIMEOUT_S))
+
     async def update_shards(self, command: tuple[int, int, int], deadline_s: float) -> None:
         """Apply a namespace's (number, generation, quota in bytes) in the shards' groups.
 
@@ -155,6 +160,8 @@ class ControlClient:
         try:
             async with asyncio.timeout(deadline_s):
                 await self._groups.view.wait_applied(revision)
+            # The revision is that of a command which this run has submitted.
+            self._groups.view.caught_up.set()
             hosts = await self.hosts.settle(deadline_s)
             applied = await others
             return sorted(set(self.others) - set(applied)) + hosts

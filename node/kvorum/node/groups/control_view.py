@@ -143,6 +143,8 @@ class ControlView:
         moves: the batches of the latest migration plan, by number.
         quotas: bytes allowed per node, by tenant.
         policies: the autoscaler's policies, by name.
+        caught_up: set on a member once it has all that was committed before its start. Until then,
+            a namespace that it lacks may exist.
     """
 
     def __init__(
@@ -154,6 +156,7 @@ class ControlView:
         self.leaders: dict[int, LeaderEntry] = {}
         self.quotas: dict[str, int] = {}
         self.policies: dict[str, bytes] = {}
+        self.caught_up = asyncio.Event()
         self._policy_watchers: list[tuple[str, OnPolicy]] = []
         self._source = source
         self._driver = driver

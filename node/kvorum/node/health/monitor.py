@@ -199,6 +199,7 @@ class HealthMonitor:
     async def _refill_arena(self) -> None:
         # Blocks of a namespace that the node does not know yet would be discarded.
         await self._wait_for_current_view()
+        self._node.groups.view.caught_up.set()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._missed_changes.run(), name="missed changes")
             await self.refill.run()

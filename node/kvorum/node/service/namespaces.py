@@ -99,7 +99,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         identity = self._named(request, context, request.tenant)
         known = self._node.driver.record(identity)
         if known is None or known.deleted:
-            await self._node.control.wait_synced(remaining_s())
+            await self._node.control.wait_caught_up(remaining_s())
         record = self._node.driver.namespace(identity)
         return namespace_pb2.GetNamespaceResponse(namespace=self._message(record, context))
 
