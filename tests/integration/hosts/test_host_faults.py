@@ -225,7 +225,8 @@ def test_a_second_shard_takes_half_of_the_directory_and_costs_no_block(tmp_path)
             lambda: fleet.member_counters("directory_locations"),
             holds=lambda counts: sum(counts) == 400 and min(counts) > 150,
         )
-        assert all(is_restored(reader, prompt) for prompt in prompts)
+        # A host that gets the last map only now lists its blocks again, and they miss briefly.
+        eventually(lambda: all(is_restored(reader, prompt) for prompt in prompts))
         assert writer.delete(prompts[0].tokens) == 100
         assert holders(reader, prompts[0]) == []
 
