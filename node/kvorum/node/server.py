@@ -258,9 +258,7 @@ class Node:
             self._membership,
         )
         self._lifecycle.on_rejection = self._on_rejection
-        housekeeper.on_stale = partial(
-            self._lifecycle.record_rejection, "the control group", was_accepted=False
-        )
+        housekeeper.on_stale = partial(self._lifecycle.record_rejection, "the control group")
         workers: dict[str, Worker] = {
             **({"certificates": self.certificates} if self.certificates else {}),
             "clock": self._driver.clock,
