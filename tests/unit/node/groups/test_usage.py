@@ -14,7 +14,7 @@ from kvorum.v1 import usage_pb2
 from tests.unit.consensus.machines.controlling import MEMBERS, SLOTS
 from tests.unit.consensus.machines.proposing import Log
 
-CLOCK = SimpleNamespace(now_ms=lambda: 0, unix_ms=lambda: 0)
+CLOCK = SimpleNamespace(now_ms=lambda: 0, running_ms=lambda: 0, unix_ms=lambda: 0)
 
 
 class Node(Log):
@@ -79,7 +79,7 @@ def test_nothing_is_proposed_unless_every_replica_is_upgraded(monkeypatch, addre
 def test_an_unseen_member_that_is_down_blocks_only_the_first_command(monkeypatch, has_started):
     node = Node()
     node.membership.record_address("k-b-0", "127.0.0.1:1")
-    monkeypatch.setattr(CLOCK, "now_ms", lambda: 60_000)
+    monkeypatch.setattr(CLOCK, "running_ms", lambda: 60_000)
     if has_started:
         node.machine.billing.days[0] = {}
     (error,) = asyncio.run(node.report_all(["a"]))
