@@ -1,6 +1,7 @@
 """Three host nodes without a fault: where bytes go, and that every operation reaches all hosts."""
 
 import asyncio
+import itertools
 import secrets
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -45,7 +46,22 @@ def store_part(client, prompt, first, end):
 
 
 @pytest.mark.smoke
+def open_bulk_session(fleet):
+    """Until host 1 has a bulk session with host 0, it receives that host's blocks over gRPC."""
+    seeds = itertools.count()
+    with fleet.engines(0, 1) as (writer, reader):
+
+        def is_pulled():
+            prompt, before = prompt_of(4, next(seeds)), fleet.counter(0, "bulk_call_bytes_out")
+            store(writer, prompt)
+            eventually(lambda: is_restored(reader, prompt))
+            return fleet.counter(0, "bulk_call_bytes_out") - before >= 4 * BLOCK_BYTES
+
+        eventually(is_pulled)
+
+
 def test_a_store_stays_on_its_host_and_a_remote_hit_crosses_once(fleet):
+    open_bulk_session(fleet)
     prompt, names = prompt_of(40, 1), ("received_bytes", "remote_hit_blocks", "local_hit_blocks")
     before = {name: fleet.counter(1, name) for name in names}
     staged, pulled = (fleet.counter(0, f"bulk_{x}") for x in ("shared_bytes_in", "call_bytes_out"))
