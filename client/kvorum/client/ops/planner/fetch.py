@@ -50,6 +50,7 @@ _CONCLUSIVE: Final = (
     MissReason.NEVER_STORED,
     MissReason.STALE_EPOCH,
 )
+_REMOVED: Final = (MissReason.INVALIDATED, MissReason.EXPIRED, MissReason.EVICTED)
 _INCONCLUSIVE: Final = (MissReason.NODE_DOWN, MissReason.TIMEOUT)
 
 
@@ -103,6 +104,8 @@ class FetchPlan:
 
     def _set_reason(self, block: _Block, reason: MissReason) -> None:
         """On the strong tier a replica's miss holds for all, including those that then fail."""
+        if reason is MissReason.NEVER_STORED and block.reason in _REMOVED:
+            return  # the block was removed before it reached this replica
         if not (self._strong and block.reason in _CONCLUSIVE and reason in _INCONCLUSIVE):
             block.reason = reason
 

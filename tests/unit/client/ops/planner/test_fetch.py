@@ -254,3 +254,13 @@ def test_a_silent_edge_costs_no_attempt_and_is_not_awaited_again() -> None:
             fetch_plan.mark_silent(node, [0], 0.0)
         fetch_plan.done(0, node, MissReason.EVICTED)
     assert fetch_plan.finished()
+
+
+@pytest.mark.parametrize("reason", [MissReason.INVALIDATED, MissReason.EXPIRED, MissReason.EVICTED])
+def test_a_replica_that_never_received_a_block_does_not_hide_why_it_is_gone(reason):
+    plan = FetchPlan([("a", "b")], 2, lambda _: True)
+    for node, outcome in (("a", reason), ("b", MissReason.NEVER_STORED)):
+        assert plan.assign(0.0) == {node: [0]}
+        plan.started(node, [0])
+        plan.done(0, node, outcome)
+    assert plan.prefix() == (0, reason)
