@@ -49,7 +49,7 @@ class Clock:
         return now_ms - self._stalled_until(now_ms)
 
     def stalled_ms(self) -> int:
-        """Return the total time for which the event loop has stalled since `run` began."""
+        """Return the total time for which the event loop has stalled since the first tick."""
         return self._stalled_until(self.now_ms())
 
     def _stalled_until(self, now_ms: int) -> int:
@@ -58,13 +58,17 @@ class Clock:
         # After a stall, other callbacks may run before the overdue tick.
         return self._stalled_ms + max(now_ms - self._tick_ms - _TICK_MS_MAX, 0)
 
+    def tick(self) -> None:
+        """Record that the event loop runs. Without `run`, call it at least three times a second."""
+        now_ms = self.now_ms()
+        self._stalled_ms = self._stalled_until(now_ms)
+        self._tick_ms = now_ms
+
     async def run(self) -> NoReturn:
         """Measure the stalls of the event loop until cancelled."""
         try:
             while True:
-                now_ms = self.now_ms()
-                self._stalled_ms = self._stalled_until(now_ms)
-                self._tick_ms = now_ms
+                self.tick()
                 await asyncio.sleep(_TICK_S)
         finally:
             self._tick_ms = None

@@ -501,6 +501,7 @@ class DataProcess:
 
     async def _tick(self) -> None:
         while True:
+            self._driver.clock.tick()
             self._driver.apply(Tick())
             await asyncio.sleep(_SWITCH_TICK_S if self._driver.engine.is_switching else TICK_S)
 

@@ -111,7 +111,7 @@ class Connection:
         self._is_polling_delivery = False
         self._is_puller = False
         self._hangup_check_s = 0.0
-        self._opened_s = self._progress_s = monotonic()
+        self._opened_s = self._progress_s = self._running_s(monotonic())
         self._moved_bytes = 0
         self._close_at_s: float | None = None  # set by a fatal error
         self._is_closed = False
@@ -381,11 +381,11 @@ class Connection:
             if now_s >= self._close_at_s:
                 self.close()
         elif session is None:
-            if now_s - self._opened_s > settings.auth_s:
+            if self._running_s(now_s) - self._opened_s > settings.auth_s:
                 self._drop("authentication timeout")
         elif now_ms >= session.expires_ms:
             self._fail(UnauthenticatedError("session expired", field="session"))
-        elif self._is_stalled(now_s, settings.stall_s):
+        elif self._is_stalled(self._running_s(now_s), settings.stall_s):
             self._drop("stalled")
         else:
             if self._handler.views is not None:
@@ -394,6 +394,10 @@ class Connection:
             self._deliveries.release_delivered()
             for request in [one for one in self._requests if now_s >= one.deadline_s]:
                 self._abort(request, _deadline_error())
+
+    def _running_s(self, now_s: float) -> float:
+        """Leave out this process's stalls, during which no peer can make progress."""
+        return now_s - self._context.driver.clock.stalled_ms() / 1000
 
     def _is_stalled(self, now_s: float, stall_s: float) -> bool:
         moved_bytes = self.channel.sent_bytes + self.channel.received_bytes

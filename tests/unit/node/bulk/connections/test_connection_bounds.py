@@ -7,6 +7,7 @@ import contextlib
 import random
 import socket
 import struct
+import time
 
 import pytest
 
@@ -136,6 +137,22 @@ async def test_slow_reader_that_makes_progress_is_not_disconnected() -> None:
             await asyncio.sleep(0.15)  # 2.4 s in total, with steady progress
             reply += await rig.call(client.socket.recv, 256 << 10)
         assert rig.server.status()["cut_off"] == 0
+
+
+async def test_the_servers_own_stall_disconnects_no_writer(monkeypatch):
+    async with running() as rig:
+        client = await rig.client()
+        frame = put_frame(item(DATA[:MIB]), payload=DATA[:100], handle=client.handle)
+        await rig.call(client.socket.sendall, frame)
+        await eventually_async(lambda: rig.server.status()["granted_bytes"] == MIB)
+        (connection,) = rig.server._connections
+        clock, now_s = rig.fake_node.driver.clock, time.monotonic()
+        connection.check(now_s, clock.now_ms())
+        monkeypatch.setattr(clock, "stalled_ms", lambda: 12_000)
+        connection.check(now_s + 12, clock.now_ms())
+        assert rig.server.status()["cut_off"] == 0
+        connection.check(now_s + 24, clock.now_ms())
+        assert rig.server.status()["cut_off"] == 1
 
 
 async def test_stalled_writer_is_disconnected() -> None:
