@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import threading
 from pathlib import Path
@@ -178,7 +179,11 @@ async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
         tiered.put(number)
         if number % 10 == 9:
             await eventually_async(lambda want=number - 5: copying.copied_blocks > want)  # type: ignore[misc]
-    assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 8 * MIB
+    file_bytes = 0
+    for path in tmp_path.iterdir():
+        with contextlib.suppress(FileNotFoundError):  # the tier's thread is still removing segments
+            file_bytes += path.stat().st_size
+    assert file_bytes <= 8 * MIB
     found = [await tiered.get(number) for number in range(200)]
     kept = [number for number in range(200) if found[number] == payload(number, SIZE)]
     assert 40 <= len(kept) < 200
