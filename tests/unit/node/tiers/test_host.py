@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import threading
 from pathlib import Path
@@ -28,6 +27,7 @@ from kvorum.node.tiers.settings import TieringSettings
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import payload
+from tests.unit.node.tiers.sizes import file_bytes
 from tests.unit.node.tiers.tiered_driver import SIZE, begin_restore, key, open_tiered
 
 
@@ -179,11 +179,7 @@ async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
         tiered.put(number)
         if number % 10 == 9:
             await eventually_async(lambda want=number - 5: copying.copied_blocks > want)  # type: ignore[misc]
-    file_bytes = 0
-    for path in tmp_path.iterdir():
-        with contextlib.suppress(FileNotFoundError):  # the tier's thread is still removing segments
-            file_bytes += path.stat().st_size
-    assert file_bytes <= 8 * MIB
+    assert file_bytes(tmp_path) <= 8 * MIB
     found = [await tiered.get(number) for number in range(200)]
     kept = [number for number in range(200) if found[number] == payload(number, SIZE)]
     assert 40 <= len(kept) < 200

@@ -14,6 +14,7 @@ from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import payload
+from tests.unit.node.tiers.sizes import file_bytes
 from tests.unit.node.tiers.tiered_driver import SIZE, begin_restore, key, open_tiered
 
 
@@ -147,7 +148,7 @@ async def test_full_disk_keeps_the_head_of_a_prompt_in_use(tmp_path, blocks):
         payload(at, SIZE) for at in range(blocks)
     ]
     assert tiered.count("device_bytes") < 1.2 * (400 + blocks) * SIZE
-    assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 16 * MIB
+    assert file_bytes(tmp_path) <= 16 * MIB
     await tiered.tiers.close()
 
 

@@ -28,6 +28,7 @@ from tests.unit.node.tiers.blocks import (
     payload,
     read_one,
 )
+from tests.unit.node.tiers.sizes import file_bytes
 
 SHAPES = [
     ((1,),),
@@ -267,12 +268,12 @@ async def test_quota_is_never_exceeded_and_the_oldest_segments_are_dropped(
     handles = []
     for number in range(200):
         handles += await opened.write(number)
-        assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 8 * MIB
+        assert file_bytes(tmp_path) <= 8 * MIB
     assert len(opened.lost) > 80
     assert opened.lost == handles[: len(opened.lost)]
     await opened.store.close()
     again = await open_cold_store(tmp_path, bytes_max=4 * MIB, segment_bytes=MIB)
-    assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 4 * MIB
+    assert file_bytes(tmp_path) <= 4 * MIB
     await again.store.close()
 
 
