@@ -13,6 +13,7 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
+from kvorum.core.audit.stamps import HASH_MASK, stamp_bits
 from kvorum.core.checksum import crc32c
 from kvorum.core.columns import fill, flattened, gather, is_uniform, records, scatter, take
 from kvorum.native import accelerated
@@ -375,7 +376,8 @@ def group_of(key: bytes, writer: str, parts: Iterable[tuple[tuple[int, ...], byt
     for frames, checksums in parts:
         fields += (encode_shape(frames), checksums)
     digest = hashlib.sha3_256(b"".join(fields)).digest()
-    return int.from_bytes(digest[:8], "little") or 1
+    (group,) = _stamped([int.from_bytes(digest[:8], "little") or 1], writer)
+    return group
 
 
 def groups_of(
@@ -385,7 +387,15 @@ def groups_of(
     checksums: Sequence[bytes],
 ) -> list[int]:
     """Return `group_of` for many blocks of one part by one writer."""
-    return hash_groups(keys, list(map(_group_head, repeat(writer), frames)), checksums)
+    heads = list(map(_group_head, repeat(writer), frames))
+    return _stamped(hash_groups(keys, heads, checksums), writer)
+
+
+def _stamped(hashes: list[int], writer: str) -> list[int]:
+    """Return the groups with these hashes, which begin with the writer's stamp if it has one."""
+    if bits := stamp_bits(writer):
+        return [bits | number & HASH_MASK for number in hashes]
+    return hashes
 
 
 @accelerated()

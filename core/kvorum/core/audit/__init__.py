@@ -1,0 +1,1 @@
+"""What the cluster records and decides about audits of KV; see docs/design/audit.md."""
