@@ -4,37 +4,34 @@ The two are rarely equal: rounding depends on the batch, and a mixture of expert
 tokens differently. So a layer's *distance* is the upper quartile of |a - b| / (|a| + |b|) over a
 sample of its elements. It is 0 for equal KV and about 1 for unrelated KV. It needs no knowledge of
 the layout, ignores outliers in less than a quarter of the tokens, and notices a change of only the
-keys or only the values.
+keys or only the values. A layer with a non-finite value on either side, sampled or not, is at 1.
+
+This runs in a thread of an engine's worker, where each NumPy call competes with the engine's step
+for the GIL. So each call covers all layers.
 """
 
 from __future__ import annotations
 
 import functools
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from kvorum.client.engines.connector.floats import FORMATS, Bits, FloatFormat, has_non_finite
+
+__all__ = ["FORMATS", "NON_FINITE", "TOLERANCES", "Distance", "FloatFormat", "Sample", "Span"]
+
+NON_FINITE: Final = 1.0
+"""The distance of a layer with a NaN or an infinity. It is above every tolerance."""
+
 _SAMPLES_PER_LAYER: Final = 2_048
 _QUANTILE: Final = 0.75
 
-
-class FloatFormat(NamedTuple):
-    """A floating-point type. Its bias does not matter, because distances are relative."""
-
-    size_bytes: int
-    mantissa_bits: int
-
-
-FORMATS: Final = {
-    "float32": FloatFormat(4, 23),
-    "float16": FloatFormat(2, 10),
-    "bfloat16": FloatFormat(2, 7),
-    "e4m3": FloatFormat(1, 3),
-    "e5m2": FloatFormat(1, 2),
-}
+_Layer: TypeAlias = tuple[str, FloatFormat]
+_Floats: TypeAlias = npt.NDArray[np.float64]
 
 
 class Span(NamedTuple):
@@ -79,32 +76,87 @@ class Sample:
 
     def __init__(self, pieces: int = 1) -> None:
         self._pieces = pieces
-        self.layers: dict[tuple[str, FloatFormat], list[npt.NDArray[np.int64]]] = defaultdict(list)
+        self._non_finite: set[_Layer] = set()
+        self.layers: dict[_Layer, bytes] = {}
 
     def add(self, memory: memoryview, spans: Sequence[Span]) -> None:
-        """Copy elements out of a block."""
-        spans_per_layer = Counter(span.layer for span in spans)
-        for span in spans:
-            piece = memory[span.offset : span.offset + span.size_bytes]
-            elements = np.frombuffer(piece, f"<u{span.format.size_bytes}")
-            count = -(-_SAMPLES_PER_LAYER // (self._pieces * spans_per_layer[span.layer]))
-            bits = elements[_positions(len(elements), count)].astype(np.int64)
-            self.layers[span.layer, span.format].append(bits)
+        """Copy elements out of a block, and search all of its spans for non-finite values."""
+        for float_format, extents, offsets, layers in _plans(tuple(spans), self._pieces):
+            if any(has_non_finite(memory[extent], float_format) for extent in extents):
+                self._non_finite.update(
+                    (span.layer, float_format)
+                    for span in spans
+                    if span.format == float_format
+                    and has_non_finite(memory[span.offset :][: span.size_bytes], float_format)
+                )
+            # An element starts at every byte, because a span need not be aligned.
+            count = len(memory) - float_format.size_bytes + 1
+            elements: Bits = np.ndarray(count, float_format.bits_dtype, memory, strides=(1,))
+            sampled = elements[offsets].tobytes()
+            for layer, part in layers.items():
+                self.layers[layer] = self.layers.get(layer, b"") + sampled[part]
 
     def distances(self, other: Sample) -> list[float]:
         """Return the distance of each layer from a sample of the same spans."""
-        distances = []
-        for (layer, float_format), pieces in self.layers.items():
-            ours, our_step = _decode(np.concatenate(pieces), float_format)
-            their_bits = np.concatenate(other.layers[layer, float_format])
-            theirs, their_step = _decode(their_bits, float_format)
-            # Any noise can round to the neighbouring value, which in FP8 is up to a quarter away.
-            gaps = np.maximum(0.0, np.abs(ours - theirs) - np.maximum(our_step, their_step))
-            sizes = np.abs(ours) + np.abs(theirs)
-            is_used = sizes > 0  # some backends pad heads with zeros
-            if is_used.any():
-                distances.append(float(np.quantile(gaps[is_used] / sizes[is_used], _QUANTILE)))
-        return distances
+        groups: dict[tuple[FloatFormat, int], list[_Layer]] = defaultdict(list)
+        for (name, float_format), sampled in self.layers.items():
+            groups[float_format, len(sampled)].append((name, float_format))
+        found: dict[_Layer, float] = {}
+        for (float_format, _), layers in groups.items():
+            ours, theirs = self._rows(layers, float_format), other._rows(layers, float_format)
+            for row, distance in _row_distances(ours, theirs, float_format).items():
+                found[layers[row]] = distance
+        found |= dict.fromkeys(self._non_finite | other._non_finite, NON_FINITE)
+        return [found[layer] for layer in self.layers if layer in found]
+
+    def _rows(self, layers: Sequence[_Layer], float_format: FloatFormat) -> Bits:
+        joined = b"".join(self.layers[layer] for layer in layers)
+        return np.frombuffer(joined, float_format.bits_dtype).reshape(len(layers), -1)
+
+
+class _Plan(NamedTuple):
+    """How to read the spans of one format, in bytes.
+
+    Attributes:
+        extents: the spans, with adjacent ones merged.
+        offsets: where the sampled elements are in the block.
+        layers: where each layer is among the sampled elements.
+    """
+
+    format: FloatFormat
+    extents: list[slice]
+    offsets: npt.NDArray[np.int64]
+    layers: dict[_Layer, slice]
+
+
+@functools.lru_cache(maxsize=64)
+def _plans(spans: tuple[Span, ...], pieces: int) -> list[_Plan]:
+    formats = dict.fromkeys(span.format for span in spans)
+    return [_plan([span for span in spans if span.format == kind], pieces) for kind in formats]
+
+
+def _plan(spans: Sequence[Span], pieces: int) -> _Plan:
+    float_format = spans[0].format
+    size = float_format.size_bytes
+    by_layer = defaultdict(list)
+    for span in spans:
+        by_layer[span.layer].append(span)
+    offsets, layers, end = [], {}, 0
+    for name, own in by_layer.items():
+        count = -(-_SAMPLES_PER_LAYER // (pieces * len(own)))
+        offsets += [span.offset + size * _positions(span.size_bytes // size, count) for span in own]
+        begin, end = end, end + size * count * len(own)
+        layers[name, float_format] = slice(begin, end)
+    return _Plan(float_format, _extents(spans), np.concatenate(offsets), layers)
+
+
+def _extents(spans: Sequence[Span]) -> list[slice]:
+    extents: list[slice] = []
+    for span in sorted(spans, key=lambda span: span.offset):
+        is_adjacent = extents and extents[-1].stop == span.offset
+        begin = extents.pop().start if is_adjacent else span.offset
+        extents.append(slice(begin, span.offset + span.size_bytes))
+    return extents
 
 
 @functools.lru_cache(maxsize=64)
@@ -113,13 +165,44 @@ def _positions(elements: int, count: int) -> npt.NDArray[np.int64]:
     return np.sort(np.random.default_rng(0).integers(elements, size=count))
 
 
-def _decode(
-    bits: npt.NDArray[np.int64], float_format: FloatFormat
-) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
-    """Return the values and the steps to the next ones. NaN and infinity become large numbers."""
+def _row_distances(our_bits: Bits, their_bits: Bits, float_format: FloatFormat) -> dict[int, float]:
+    """Return the distance of each row that is not all zeros."""
+    ours, our_step = _look_up(our_bits, float_format)
+    theirs, their_step = _look_up(their_bits, float_format)
+    # Any noise can round to the neighbouring value, which in FP8 is up to a quarter away.
+    gaps = np.abs(ours - theirs) - np.maximum(our_step, their_step)
+    # Some backends pad heads with zeros. Those become -inf, and are left out of the quartile.
+    with np.errstate(divide="ignore"):
+        gaps /= np.abs(ours) + np.abs(theirs)
+    gaps.sort()
+    zeros, last = (gaps == -np.inf).sum(axis=1), gaps.shape[1] - 1
+    rows = np.flatnonzero(zeros <= last)
+    ranks = np.rint(zeros + _QUANTILE * (last - zeros)).astype(np.int64)
+    quartiles = np.maximum(0.0, gaps[rows, ranks[rows]])
+    return dict(zip(rows.tolist(), quartiles.tolist(), strict=True))
+
+
+def _look_up(bits: Bits, float_format: FloatFormat) -> tuple[_Floats, _Floats]:
+    """Return what `_decode` does, from a table if the format is small enough for one."""
+    if float_format.size_bytes > 2:
+        return _decode(bits.astype(np.int64), float_format)
+    pairs = _table(float_format).take(bits, axis=0)
+    return pairs[..., 0], pairs[..., 1]
+
+
+@functools.cache
+def _table(float_format: FloatFormat) -> _Floats:
+    return np.stack(_decode(np.arange(2 * float_format.sign_bit), float_format), axis=1)
+
+
+def _decode(bits: npt.NDArray[np.int64], float_format: FloatFormat) -> tuple[_Floats, _Floats]:
+    """Return the values and the steps to the next ones, as finite numbers.
+
+    The bias does not matter, because distances are relative.
+    """
     implicit_bit = 1 << float_format.mantissa_bits
-    is_negative, magnitude = np.divmod(bits, 1 << (8 * float_format.size_bytes - 1))
-    exponent, mantissa = np.divmod(magnitude, implicit_bit)
+    exponent = (bits & (float_format.sign_bit - 1)) >> float_format.mantissa_bits
+    mantissa = bits & (implicit_bit - 1)
     steps = np.exp2(np.maximum(exponent, 1))
     values = np.where(exponent > 0, mantissa + implicit_bit, mantissa) * steps
-    return np.where(is_negative, -values, values), steps
+    return np.where(bits >= float_format.sign_bit, -values, values), steps

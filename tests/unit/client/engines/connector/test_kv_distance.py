@@ -62,3 +62,39 @@ def test_padding_hides_no_difference(kind):
     is_used = np.arange(64) < 8
     assert distance(kind, random_kv(0) * is_used, random_kv(1) * is_used).exceeds(TOLERANCES[8])
     assert distance(kind, np.zeros(SHAPE), np.zeros(SHAPE)) is None
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
+@pytest.mark.parametrize("position", [0, 23_456, -1])
+def test_one_non_finite_value_on_either_side_never_matches(kind, value, position):
+    right, wrong = random_kv(0), random_kv(0)
+    wrong.flat[position] = value
+    for pair in ((right, wrong), (wrong, right), (wrong, wrong)):
+        assert distance(kind, *pair) == (0, 1)
+    assert all(Distance(0, 1).exceeds(tolerance) for tolerance in TOLERANCES.values())
+
+
+def test_a_non_finite_value_among_zeros_is_compared(kind):
+    wrong = np.zeros(SHAPE)
+    wrong.flat[0] = np.nan
+    assert distance(kind, wrong, wrong) == (1, 1)
+
+
+def test_layers_may_differ_in_format_and_pieces_and_bytes_between_them_are_ignored(kind):
+    def sample_of(*blocks):
+        sample = Sample(len(blocks))
+        for block in blocks:
+            data, spans = b"", []
+            for layer, name, kv in zip("abac", (kind, kind, kind, "float16"), block, strict=True):
+                data += b"\xff" * 5
+                encoded = ENCODERS[name](kv).tobytes()
+                spans.append(Span(layer, len(data), len(encoded), FORMATS[name]))
+                data += encoded
+            sample.add(memoryview(data), spans)
+        return sample
+
+    right, wrong = random_kv(0), random_kv(0)
+    wrong[2, 0, 0, 0] = np.nan
+    wrong[3] *= 3
+    distances = sample_of(right, right).distances(sample_of(wrong, right))
+    assert distances == [1, 0, pytest.approx(0.5, abs=0.01)]
