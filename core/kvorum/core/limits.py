@@ -131,6 +131,14 @@ USAGE_SPANS_MAX: Final = 1_024
 """Spans per usage report."""
 USAGE_SPAN_REQUESTS_MAX: Final = 1_048_576
 """Requests per span."""
+AUDIT_NAME_BYTES_MAX: Final = 128
+"""An engine's name in an audit report."""
+AUDIT_ENGINES_MAX: Final = 16_384
+"""A tenant's most recent engines, whose names and last audit reports are kept."""
+AUDIT_LEDGER_BYTES_MAX: Final = 128 << 10
+"""The audit ledger of a namespace."""
+AUDIT_TENANT_BYTES_MAX: Final = 8 << 20
+"""All audit ledgers of a tenant."""
 PRICE_LISTS_MAX: Final = 4_096
 """Price lists per cluster."""
 HOT_PREFIXES_MAX: Final = 1_024

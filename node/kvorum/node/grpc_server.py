@@ -17,6 +17,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import (
     DataProcessHandle,
 )
+from kvorum.node.groups.audit import AuditRecorder
 from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.health.connections import connections_max
@@ -33,6 +34,7 @@ from kvorum.node.resp.forwarding import RespService
 from kvorum.node.resp.store import KeyStore
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import CallInterceptor
+from kvorum.node.service.audit import AuditService
 from kvorum.node.service.autoscaler import AutoscalerService
 from kvorum.node.service.backup import BackupService
 from kvorum.node.service.batches import BatchService
@@ -57,6 +59,8 @@ from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates
 from kvorum.system.grpc_poller import make_poller_nonblocking
 from kvorum.v1 import (
+    audit_pb2,
+    audit_pb2_grpc,
     autoscaler_pb2,
     autoscaler_pb2_grpc,
     backup_pb2,
@@ -116,6 +120,7 @@ _OPTIONS: Final = (
 SERVICES: Final = tuple(
     service.full_name
     for module in (
+        audit_pb2,
         autoscaler_pb2,
         backup_pb2,
         batch_pb2,
@@ -166,6 +171,7 @@ class ServerDependencies:
     edges: EdgeRegistry
     keys: KeyStore
     usage: UsageRecorder
+    audit: AuditRecorder
     channels: PeerChannels
     zone_copies: ZoneCopies
     mirror: HotMirror
@@ -196,11 +202,13 @@ def make_server(
     resp = RespService(deps.node.authorizer, deps.keys)
     resp.add_to(server)
     usage_pb2_grpc.add_UsageServiceServicer_to_server(UsageService(deps.node, deps.usage), server)
+    audit = AuditService(deps.node, deps.audit)
+    audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, server)
     health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
     reflection.enable_server_reflection(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
-    return server, (*streaming, batches, resp, directory)
+    return server, (*streaming, batches, resp, directory, audit)
 
 
 def listening_server(

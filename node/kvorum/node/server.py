@@ -39,6 +39,7 @@ from kvorum.node.engine.events import (
     SegmentEvicted,
 )
 from kvorum.node.groups import Groups
+from kvorum.node.groups.audit import AuditRecorder
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.control_view import engine_policy
 from kvorum.node.groups.edge_registry import EdgeRegistry
@@ -247,6 +248,7 @@ class Node:
         )
         self._edges = EdgeRegistry(self._groups, self._control, self._driver.clock)
         self._usage = UsageRecorder(self._groups, self._membership, self._driver.clock)
+        self._audit = AuditRecorder(self._groups, self._membership, self._driver.clock)
         self._groups.view.watch_policy(TUNING_POLICY, partial(apply_tuning, self._driver))
         self._groups.view.watch_policy(PRICES_POLICY, self._prices.apply)
         housekeeper = Housekeeper(
@@ -286,6 +288,7 @@ class Node:
             "edge registry": self._edges,
             "host registry": self._control.hosts,
             "usage": self._usage,
+            "audit": self._audit,
             "http": self._http,
             "health": self.health,
             "monitor": self._monitor,
@@ -435,6 +438,7 @@ class Node:
             self._edges,
             KeyStore(node, self._replicator, eligibility, self._config),
             self._usage,
+            self._audit,
             self._channels,
             self._zone_copies,
             self._mirror,

@@ -151,6 +151,7 @@ class HelloRequest(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     HAS_LOCAL_PLACEMENT_FIELD_NUMBER: _builtins.int
     HAS_HOST_PLACEMENT_FIELD_NUMBER: _builtins.int
+    HAS_AUDIT_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """Whether the caller is draining."""
     address: _builtins.str
@@ -159,6 +160,8 @@ class HelloRequest(_message.Message):
     """Whether the caller's release has local placement."""
     has_host_placement: _builtins.bool
     """Whether the caller's release has host nodes."""
+    has_audit: _builtins.bool
+    """Whether the caller's release has audit ledgers."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -176,10 +179,11 @@ class HelloRequest(_message.Message):
         address: _builtins.str = ...,
         has_local_placement: _builtins.bool = ...,
         has_host_placement: _builtins.bool = ...,
+        has_audit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_host_placement", b"has_host_placement", "has_local_placement", b"has_local_placement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_audit", b"has_audit", "has_host_placement", b"has_host_placement", "has_local_placement", b"has_local_placement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

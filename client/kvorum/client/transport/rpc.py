@@ -30,6 +30,7 @@ from kvorum.core.errors import (
 from kvorum.placement import Member
 from kvorum.system.channels import open_channel
 from kvorum.v1 import (
+    audit_pb2_grpc,
     autoscaler_pb2_grpc,
     backup_pb2_grpc,
     bulk_pb2_grpc,
@@ -106,6 +107,7 @@ class NodeStubs:
         self.shards = shard_pb2_grpc.ShardServiceStub(control)
         self.autoscaler = autoscaler_pb2_grpc.AutoscalerServiceStub(control)
         self.usage = usage_pb2_grpc.UsageServiceStub(control)
+        self.audit = audit_pb2_grpc.AuditServiceStub(control)
         self.filters = bulk_pb2_grpc.BulkServiceStub(payload[0])
         self.backups = backup_pb2_grpc.BackupServiceStub(payload[0])
         self.named = named_pb2_grpc.NamedServiceStub(payload[0])

@@ -81,6 +81,7 @@ class Kind(enum.IntEnum):
     RETIRE_SHARD = 67
     RECORD_USAGE = 68
     SET_BILLING = 69
+    RECORD_AUDIT = 70
 
 
 KINDS: Final = frozenset(int(kind) for kind in Kind)

@@ -102,6 +102,19 @@ class ClockSkewEstimator:
             await asyncio.sleep(PERIOD_S)
 
 
+def heartbeat_request(lifecycle: Lifecycle, *, draining: bool) -> replication_pb2.HelloRequest:
+    """Return a heartbeat. Its receiver infers this node's release from the fields that are set."""
+    return replication_pb2.HelloRequest(
+        context=request_context(lifecycle.identity.map_digest),
+        caller=lifecycle.answerer(),
+        draining=draining,
+        address=lifecycle.identity.member.address,
+        has_local_placement=True,
+        has_host_placement=True,
+        has_audit=True,
+    )
+
+
 class Heartbeats:
     """Sends a heartbeat to every other member every `interval_s` and records the responses.
 
@@ -173,14 +186,7 @@ class Heartbeats:
             await asyncio.sleep(max(due - loop.time(), 0))
 
     async def _send(self, member: Member) -> None:
-        request = replication_pb2.HelloRequest(
-            context=request_context(self._lifecycle.identity.map_digest),
-            caller=self._lifecycle.answerer(),
-            draining=self._lifecycle.draining,
-            address=self._lifecycle.identity.member.address,
-            has_local_placement=True,
-            has_host_placement=True,
-        )
+        request = heartbeat_request(self._lifecycle, draining=self._lifecycle.draining)
         loop, peer = asyncio.get_running_loop(), self._peers[member.name]
         stalled_ms = self._clock.stalled_ms()
         started_s = time.perf_counter()  # the loop's clock counts whole milliseconds

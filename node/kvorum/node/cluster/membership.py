@@ -35,6 +35,7 @@ class _Member:
     is_legacy: bool | None = None
     has_local_placement: bool = False
     has_host_placement: bool = False
+    has_audit: bool = False
 
 
 class Membership:
@@ -87,10 +88,12 @@ class Membership:
         *,
         has_local_placement: bool = False,
         has_host_placement: bool = False,
+        has_audit: bool = False,
     ) -> None:
         """Record what a member's heartbeat says of it. Release 0.1.0 sends no address."""
         self._member(name).has_local_placement = has_local_placement
         self._member(name).has_host_placement = has_host_placement
+        self._member(name).has_audit = has_audit
         self._member(name).is_legacy = not address
         self._moved.pop(name, None)
         if address:
@@ -135,9 +138,17 @@ class Membership:
         """Return whether a member was last seen running a release after 0.1.0."""
         return name == self._own_name or self._member(name).is_legacy is False
 
+    def has_audit(self, name: str) -> bool:
+        """Return whether a member was last seen running a release after 0.5.0."""
+        return name == self._own_name or self._member(name).has_audit
+
+    def knows_release(self, name: str) -> bool:
+        """Return whether a heartbeat has shown another member's release."""
+        return self._member(name).is_legacy is not None
+
     def awaits_release(self, name: str) -> bool:
         """Return whether a member may be running, but no heartbeat has shown its release yet."""
-        return self._member(name).is_legacy is None and self.state(name) is not MemberState.DOWN
+        return not self.knows_release(name) and self.state(name) is not MemberState.DOWN
 
     def _member(self, name: str) -> _Member:
         """Return a member's record. One that was just retired counts as down."""

@@ -66,7 +66,7 @@ ROUND_S: Final = 1.0
 
 _INCONCLUSIVE: Final = (Outcome.SESSION_EXPIRED, Outcome.SEQUENCE_OLD, Outcome.WINDOW)
 """Outcomes of a retry that say nothing about an earlier attempt."""
-_ADDS_DATA: Final = (Kind.COMMIT, Kind.PUT_NAMED, Kind.IMPORT, Kind.RECORD_USAGE)
+_ADDS_DATA: Final = (Kind.COMMIT, Kind.PUT_NAMED, Kind.IMPORT, Kind.RECORD_USAGE, Kind.RECORD_AUDIT)
 
 
 class Session:

@@ -31,6 +31,7 @@ from typing import Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError, TooLargeError
 from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.heartbeat import heartbeat_request
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
@@ -241,9 +242,7 @@ class ReplicaComparer:
 
     async def announce_drain(self) -> bool:
         """Send a heartbeat that says that this node drains; return whether the peer does too."""
-        request = replication_pb2.HelloRequest(
-            context=self._request_context, caller=self._lifecycle.answerer(), draining=True
-        )
+        request = heartbeat_request(self._lifecycle, draining=True)
         response = await self._peer.call(self._service.Hello, request, HEARTBEAT_DEADLINE_S)
         return response.draining
 

@@ -63,9 +63,11 @@ ENDS_S: Final[ContextVar[float | None]] = ContextVar("ENDS_S", default=None)
 _PREFIX: Final = "/kvorum.v1."
 _GET: Final = "/kvorum.v1.CacheService/Get"
 _PUT: Final = "/kvorum.v1.CacheService/Put"
+_AUDIT: Final = "/kvorum.v1.AuditService/"
 _TIMED: Final = ("/kvorum.v1.CacheService/", "/kvorum.v1.NamedService/")
 _LONG_LIVED: Final = frozenset(
     {
+        "/kvorum.v1.AuditService/WatchAudit",
         "/kvorum.v1.BatchService/Batch",
         "/kvorum.v1.ClusterService/WatchTopology",
         "/kvorum.v1.DirectoryService/PollChanges",
@@ -80,7 +82,8 @@ _LONG_LIVED: Final = frozenset(
 )
 """Long-lived streams. They are exempt from admission and enforce their own timeouts."""
 _FOR_CLIENTS: Final = re.compile(
-    r"\.(Batch|Cache|Named|Bulk|Namespace)Service/|/((Get|Watch)Topology|ListHosts|LookupRemote)$"
+    r"\.(Audit|Batch|Cache|Named|Bulk|Namespace)Service/"
+    r"|/((Get|Watch)Topology|ListHosts|LookupRemote)$"
 )
 _FOR_OPERATORS: Final = re.compile(r"\.(NodeHealth|Membership)Service/|/GetNodeStatus$")
 _PROTECTED_MAX: Final = 4_096
@@ -291,7 +294,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self, method: str, abort: _Abort, context: Context, error: KvorumError
     ) -> NoReturn:
         # Every client checks whether its namespace exists, and "no" is a normal response.
-        if not (method.endswith("/GetNamespace") and isinstance(error, NamespaceNotFoundError)):
+        is_normal = method.endswith("/GetNamespace") and isinstance(error, NamespaceNotFoundError)
+        # Audit calls run in the background, and a whole fleet's fail during an upgrade.
+        if not (is_normal or method.startswith(_AUDIT)):
             self._admission.stats.errors[error.code.name] += 1
         await abort(context, error)
 

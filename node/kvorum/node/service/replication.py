@@ -516,6 +516,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             request.address,
             has_local_placement=request.has_local_placement,
             has_host_placement=request.has_host_placement,
+            has_audit=request.has_audit,
         )
         return replication_pb2.HelloResponse(
             answerer=self._node.lifecycle.answerer(),

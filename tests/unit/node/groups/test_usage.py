@@ -8,7 +8,7 @@ import pytest
 from kvorum.consensus.machines import ControlMachine
 from kvorum.core.errors import OverloadedError, UnavailableError
 from kvorum.node.cluster.membership import Membership
-from kvorum.node.groups import usage
+from kvorum.node.groups import reports, usage
 from kvorum.placement import ClusterMap
 from kvorum.v1 import usage_pb2
 from tests.unit.consensus.machines.controlling import MEMBERS, SLOTS
@@ -49,7 +49,7 @@ class Node(Log):
 
 
 def test_many_reports_take_few_entries_and_no_tenant_waits_for_another(monkeypatch):
-    monkeypatch.setattr(usage, "PROPOSAL_INTERVAL_S", 0)
+    monkeypatch.setattr(reports, "PROPOSAL_INTERVAL_S", 0)
     node = Node()
     for name in ("k-b-0", "k-c-0"):
         node.membership.record_address(name, "127.0.0.1:1")

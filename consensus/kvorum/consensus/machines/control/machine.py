@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final
 from kvorum.consensus.machines.base import SECTION_FIRST, Handler, Machine, Views
 from kvorum.consensus.machines.change_feed import Change
 from kvorum.consensus.machines.command import Header, Kind, Outcome, Result
+from kvorum.consensus.machines.control.audit import AuditState
 from kvorum.consensus.machines.control.billing import BillingState
 from kvorum.consensus.machines.control.commands import (
     ANY_REVISION,
@@ -61,6 +62,7 @@ _COUNTERS: Final = SECTION_FIRST
 _MAP: Final = SECTION_FIRST + 1
 _TABLES: Final = SECTION_FIRST + 2  # plus each table's change kind
 _BILLING: Final = SECTION_FIRST + 48
+_AUDIT: Final = SECTION_FIRST + 49
 _NAME_MAX: Final = limits.NAME_CHARS_MAX
 
 
@@ -147,6 +149,7 @@ class ControlMachine(Machine):
         registry: the nodes and each shard's leader.
         moves: the batches of the latest migration plan.
         billing: usage, price lists and the hot pool.
+        audit: the namespaces' audit ledgers and engines.
     """
 
     name: ClassVar[str] = "control"
@@ -161,6 +164,7 @@ class ControlMachine(Machine):
         self.leases = Leases(LEASE)
         self.moves = Moves(MOVE)
         self.billing = BillingState()
+        self.audit = AuditState(self.namespaces)
         super().__init__()
 
     def handlers(self) -> Mapping[int, Handler]:
@@ -188,6 +192,7 @@ class ControlMachine(Machine):
             Kind.CANCEL_MOVES: self._cancel_moves,
             Kind.RECORD_USAGE: self.billing.record_usage,
             Kind.SET_BILLING: self.billing.set_billing,
+            Kind.RECORD_AUDIT: self.audit.record_audit,
         }
 
     # Reads
@@ -227,6 +232,8 @@ class ControlMachine(Machine):
         (tenant, name), if_revision = read_name(reader), reader.u64()
         reader.end()
         result = self._namespace(self.namespaces.delete(tenant, name, if_revision))
+        if result.outcome is Outcome.OK:
+            self.audit.remove(tenant, name)
         surplus = self.namespaces.excess_tombstone()
         if surplus is not None:
             self.namespaces.purge(surplus)
@@ -466,12 +473,17 @@ class ControlMachine(Machine):
         ]
 
     def sections(self, views: Views, *, frozen: bool) -> Sections:  # noqa: ARG002  # small
-        """Return the counter, map, table and billing sections."""
+        """Return the counter, map, table, billing and audit sections."""
         counters = Writer().u32(self.namespaces.numbers).u64(self.namespaces.forgotten).finish()
         bootstrap = [] if self.slots is None else [self._encoded_map(self.slots)]
         tables = [(_TABLES + table.kind, table.encoded(PIECE_BYTES)) for table in self._tables()]
-        billing = self.billing.encoded(PIECE_BYTES)
-        return [(_COUNTERS, [counters]), (_MAP, bootstrap), *tables, (_BILLING, billing)]
+        return [
+            (_COUNTERS, [counters]),
+            (_MAP, bootstrap),
+            *tables,
+            (_BILLING, self.billing.encoded(PIECE_BYTES)),
+            (_AUDIT, self.audit.encoded(PIECE_BYTES)),
+        ]
 
     def _encoded_map(self, slots: SlotMap) -> bytes:
         return Writer().text(self.cluster).raw(encode_slots(self.epoch, slots)).finish()
@@ -488,6 +500,8 @@ class ControlMachine(Machine):
             reader.end()
         elif section == _BILLING:
             self.billing.load(data)
+        elif section == _AUDIT:
+            self.audit.load(data)
         else:
             for table in self._tables():
                 if section == _TABLES + table.kind:
@@ -496,5 +510,5 @@ class ControlMachine(Machine):
             raise MalformedError(f"unknown section {section}")
 
     def discarded(self) -> list[object]:
-        """Return the days of usage; the rest is small."""
-        return list(self.billing.days.values())
+        """Return the days of usage and the tenants' audit state; the rest is small."""
+        return [*self.billing.days.values(), *self.audit.tenants.values()]
