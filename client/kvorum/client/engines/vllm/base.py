@@ -22,7 +22,7 @@ from vllm.logger import init_logger
 
 from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
-from kvorum.client.engines.vllm import identity, ranks, routes
+from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor, arithmetic_bits
 from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat
 from kvorum.client.engines.vllm.planner import Checks, Planner
@@ -106,7 +106,8 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         side.is_traced = bool(self._vllm_config.observability_config.otlp_traces_endpoint)
         side.is_paused = self._monitor.is_paused
         self._start_actions(side)
-        self._monitor.start(self)
+        groups = releases.groups_of(self._vllm_config, self._kv_cache_config)
+        self._monitor.start(self, [group.page_tokens for group in groups])
         namespace = side.client.namespace
         _LOG.info("Kvorum connector started: namespace=%s %s; %s", namespace, details, data_path())
         if reason:
@@ -146,6 +147,10 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         """Internal: see `WeightsListener`."""
         if self._scheduler:
             self._scheduler.before_step(free_pages)
+
+    @abstractmethod
+    def after_step(self, *, follows_failure: bool) -> None:
+        """Internal: see `WeightsListener`."""
 
     def bypass(self, reason: str) -> None:
         """Internal: see `WeightsListener`."""

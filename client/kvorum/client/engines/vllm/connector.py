@@ -4,9 +4,10 @@
 
 1. In the scheduler: `get_num_new_matched_tokens` and `update_state_after_alloc` for each request
    that it admits, and then `build_connector_meta`.
-2. In each worker, after the forward pass: `start_load_kv`, `wait_for_save`, `get_finished`,
-   `get_block_ids_with_load_errors` and `build_connector_worker_meta`.
-3. In the scheduler: `request_finished` and `update_connector_output`.
+2. In each worker: `bind_connector_metadata`, and after the forward pass `start_load_kv`,
+   `get_finished`, `get_block_ids_with_load_errors` and `build_connector_worker_meta`.
+3. In the scheduler, unless the step has failed: `after_step`, `request_finished` and
+   `update_connector_output`.
 
 With asynchronous scheduling or pipeline stages, later steps reach 1 before this one reaches 3.
 """
@@ -18,15 +19,14 @@ from typing import Any
 
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
-from vllm.distributed.parallel_state import get_pp_group
 
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.auditor import audited_layers
 from kvorum.client.engines.vllm.base import RouteConnector
+from kvorum.client.engines.vllm.finite import FiniteCheck, float_views
 from kvorum.client.engines.vllm.messages import Formats, Results, Transfers
 from kvorum.client.engines.vllm.pages import PagedKv
 from kvorum.client.engines.vllm.planner import Checks
-from kvorum.client.engines.vllm.provenance.held_adapters import holds
 from kvorum.client.engines.vllm.scheduler import Scheduler
 from kvorum.client.engines.vllm.worker import Worker
 from kvorum.core.errors import InvalidArgumentError
@@ -112,6 +112,17 @@ class KvorumConnector(RouteConnector[Scheduler]):
         if self._scheduler:
             self._scheduler.release_pages(call_workers)
 
+    def after_step(self, *, follows_failure: bool) -> None:
+        """Internal: see `WeightsListener`."""
+        if self._scheduler and follows_failure:
+            self._scheduler.recover_saves(self._monitor.run_in_workers)
+        self._send_last_saves()
+
+    def _send_last_saves(self) -> None:
+        """An in-process engine takes no step after its last request."""
+        if self._scheduler and self._monitor.is_in_process and not self._scheduler.has_requests:
+            self._scheduler.send_saves(self._monitor.run_in_workers)
+
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
@@ -143,7 +154,9 @@ class KvorumConnector(RouteConnector[Scheduler]):
 
     def request_finished(self, request: Any, block_ids: object) -> tuple[bool, Any]:
         """Let vLLM free the request; its saves hold their own references to pages."""
-        return False, self._scheduler.finished(request) if self._scheduler else None
+        report = self._scheduler.finished(request) if self._scheduler else None
+        self._send_last_saves()
+        return False, report
 
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
         """See `request_finished`."""
@@ -175,9 +188,18 @@ class KvorumConnector(RouteConnector[Scheduler]):
                 '"MultiConnector"',
             )
         self._kv = PagedKv(kv_caches.values(), self._kv_cache_config.num_blocks)
+        views = float_views(self._vllm_config, kv_caches)
+        self._finite = FiniteCheck(views.values(), self._kv_cache_config.num_blocks)
         audited = audited_layers(self._vllm_config, kv_caches)
         self._audited = {kv_caches[name].data_ptr(): kind for name, kind in audited.items()}
         self._describe(kv_caches, self._kv.page_bytes, is_auditable=bool(audited))
+
+    def bind_connector_metadata(self, connector_metadata: Any) -> None:
+        """Start the saves. Their pages are from earlier steps, so they need not follow this one."""
+        super().bind_connector_metadata(connector_metadata)
+        worker, transfers = self._step()
+        while worker and transfers.saves:
+            worker.start_save(transfers.saves.pop(0))
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         """Start this step's loads."""
@@ -194,23 +216,13 @@ class KvorumConnector(RouteConnector[Scheduler]):
         """Return at once: a request is scheduled only after its whole load."""
 
     def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **_: Any) -> None:
-        """Do nothing: saves start after the forward pass, which CUDA graphs can then capture."""
+        """Do nothing: saves start outside the forward pass, which CUDA graphs can then capture."""
 
     def wait_for_save(self) -> None:
-        """Start this step's saves, without waiting for them."""
-        worker, transfers = self._step()
-        while worker and transfers.saves:
-            save = transfers.saves.pop(0)
-            has_adapter = save.extras is not None and save.extras.adapter
-            if has_adapter and not holds(self._vllm_config, transfers.adapters):
-                worker.refuse_save(save)
-            else:
-                worker.start_save(save)
+        """Do nothing: vLLM may also call this for a step that fails."""
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
         """Collect the transfers that have ended; return the requests whose loads did."""
-        if not get_pp_group().is_last_rank:
-            self.wait_for_save()  # with speculation, vLLM may call it on the last stage only
         if self._worker is None:
             return None, set()
         results, self._failed_pages = self._worker.take_results()
@@ -239,6 +251,7 @@ class KvorumConnector(RouteConnector[Scheduler]):
                 self._page_tokens,
                 ranks.position(self._vllm_config.parallel_config),
                 formats=self._audited,
+                finite=self._finite,
             )
         if self._worker is not None and transfers.session is not None:
             self._worker.use(transfers.session.fingerprint)

@@ -122,7 +122,7 @@ class Save(NamedTuple):
 
 @dataclass
 class Transfers(KVConnectorMetadata):  # type: ignore[misc]  # vLLM is untyped here
-    """The transfers to start after one forward pass. There is no session before the handshake."""
+    """The transfers to start in one step. There is no session before the handshake."""
 
     session: Session | None
     loads: list[Load]
@@ -131,8 +131,6 @@ class Transfers(KVConnectorMetadata):  # type: ignore[misc]  # vLLM is untyped h
     """The ids of earlier saves to cancel, unless they have started."""
     given_up: list[str] = field(default_factory=list)
     """The requests whose loads to cancel, likewise."""
-    adapters: list[tuple[int, str]] = field(default_factory=list)
-    """Ids and identities of adapters. A worker that then holds others saves no adapter's KV."""
     is_idle: bool = False
     """Whether the engine has nothing to do until a transfer ends or a request arrives."""
 
@@ -150,12 +148,14 @@ class SaveResult(NamedTuple):
     """One worker no longer reads the pages of a save. It spent `seconds` of all threads' time.
 
     For an audit, `is_stored` says whether it could fetch the block, and `distances` has its layers.
+    `non_finite_block` is the position in the save from which its KV was refused.
     """
 
     save_id: int
     is_stored: bool
     seconds: float
     distances: Sequence[float] = ()
+    non_finite_block: int | None = None
 
 
 @dataclass

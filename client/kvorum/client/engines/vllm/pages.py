@@ -70,6 +70,17 @@ class PagedKv:
         return torch.cuda.current_stream(self.device).record_event(event)
 
     @contextlib.contextmanager
+    def side_stream(self, after: Any) -> Iterator[None]:
+        """Launch a thread's work beside the engine's, once the event `after` has passed."""
+        with contextlib.ExitStack() as stack:
+            if self._stream is not None:
+                stack.enter_context(torch.cuda.device(self.device))  # a new thread is on device 0
+                stack.enter_context(torch.cuda.stream(self._stream))
+            if after is not None:
+                after.synchronize()
+            yield
+
+    @contextlib.contextmanager
     def on_device(self, host: torch.Tensor, after: Any) -> Iterator[torch.Tensor]:
         """Yield memory like `host` on the device once the event `after` has passed.
 
@@ -80,11 +91,7 @@ class PagedKv:
             if not self.uses_device_buffer:
                 yield host
                 return
-            if self._stream is not None:
-                stack.enter_context(torch.cuda.device(self.device))  # a new thread is on device 0
-                stack.enter_context(torch.cuda.stream(self._stream))
-            if after is not None:
-                after.synchronize()
+            stack.enter_context(self.side_stream(after))
             stack.enter_context(self._lock)
             if self._stream is not None:
                 stack.callback(lambda: self.record_event().synchronize())

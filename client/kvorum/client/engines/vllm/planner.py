@@ -65,6 +65,7 @@ _UNSAVED_PARAMS: Final = RequestParams(save=False)
 _WARN_INTERVAL_S: Final = 10.0
 _UNSAVED_WARNING: Final = "Kvorum saves skipped, because stores are too slow or fail"
 _UNVERIFIED_WARNING: Final = "Kvorum saves skipped, because the origin of their KV is unknown"
+_NON_FINITE_WARNING: Final = "Kvorum saves refused, because their KV has a NaN or an infinity"
 _GIVEN_UP_WARNING: Final = "Kvorum hits recomputed, because earlier loads were too slow"
 _UNLOADED_WARNINGS: Final = {
     Unloaded.HOST_CACHE: "Kvorum hits recomputed, because the host cache has no room",
@@ -163,6 +164,7 @@ class Planner(ABC, Generic[Found]):
     def observe_step(self, output: Any) -> None:
         """Check the adapters and take the measurements of the step that `output` describes."""
         self._waited_s = 0.0
+        self.provenance.steps.plan(output)
         for request in list(self._prefilling.values()):
             self._observe_first_token(request)
         for request_id, tokens in output.num_scheduled_tokens.items():
@@ -480,10 +482,16 @@ class Planner(ABC, Generic[Found]):
         tokens = state.end_tokens - max(state.start_tokens, state.saved_tokens)
         is_wanted = self.may_save and state.params.save and state.load is not LoadPhase.REMOTE
         if is_wanted and tokens > 0:
-            process_metrics().record_unverified(tokens)
-            if has_keys:  # otherwise the log has the reason for its bypass
-                self._warn_of_tokens(_UNVERIFIED_WARNING, tokens)
+            if has_keys:
+                self._count_refused(state, tokens)
+            else:  # the log has the reason for its bypass
+                process_metrics().record_unverified(tokens)
         return True
+
+    def _count_refused(self, state: RequestState[Found], tokens: int) -> None:
+        process_metrics().record_unverified(tokens)
+        warning = _UNVERIFIED_WARNING if state.is_finite else _NON_FINITE_WARNING
+        self._warn_of_tokens(warning, tokens)
 
     def _count_unsaved(self, tokens: int) -> None:
         if tokens > 0:

@@ -41,7 +41,7 @@ NEEDS: Final = {
     "model_executor.parameter:SharedWeightParameter": "partitions",
     "lora.request:LoRARequest": "is_3d_lora_weight load_inplace lora_int_id lora_name lora_path",
     "v1.core.kv_cache_manager:KVCacheManager": "allocate_slots free get_block_ids "
-    "reset_prefix_cache usage",
+    "evict_blocks reset_prefix_cache usage",
     "v1.engine.core:EngineCore": "collective_rpc model_executor reset_encoder_cache",
     "v1.engine.core:EngineCoreProc": "input_queue",
     "config:KVTransferConfig": "kv_load_failure_policy",
@@ -49,7 +49,7 @@ NEEDS: Final = {
     "tracing:instrument_manual": "",
     "v1.core.block_pool:BlockPool": "blocks touch free_blocks get_num_free_blocks",
     "v1.core.sched.scheduler:Scheduler": "failed_recving_kv_req_ids finished_recving_kv_req_ids "
-    "pause_state",
+    "pause_state update_from_output _preempt_request",
     "v1.core.sched.output:KVConnectorBlockState": "get_block_ids",
     "v1.kv_cache_interface:KVCacheConfig": "kv_tp_replicas kv_cache_layout "
     "prefix_cacheable_group_ids",
@@ -63,13 +63,16 @@ TIER_NEEDS: Final = {
     f"{_CONNECTORS}.offloading_connector:OffloadingConnector": "connector_scheduler "
     "connector_worker",
     f"{_CONNECTORS}.offloading.common:OffloadingConnectorMetadata": "load_jobs store_jobs",
+    f"{_CONNECTORS}.offloading.common:OffloadingWorkerMetadata": "completed_jobs",
     f"{_CONNECTORS}.offloading.config:build_offloading_config": "",
     f"{_CONNECTORS}.offloading.scheduler:OffloadingConnectorScheduler": "_req_status",
     "v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
     "v1.kv_offload.cpu.manager:CPUOffloadingManager": "_get_num_free_chunks "
     "_num_evictable_cache_chunks",
     "v1.kv_offload.cpu.shared_offload_region:SharedOffloadRegion": "create_kv_memoryview cleanup",
-    "v1.kv_offload.tiering.manager:TieringOffloadingManager": "primary_tier prepare_store",
+    "v1.kv_offload.tiering.manager:TieringOffloadingManager": "primary_tier prepare_store "
+    "complete_store",
+    "v1.kv_offload.base:OffloadingWorker": "submit_store",
     "v1.kv_offload.base:ReqContext": "get_offload_key_position",
     "v1.kv_offload.tiering.base:JobResult": "successful_keys",
     "v1.kv_offload.tiering.base:SecondaryTierManager": "_primary_kv_view lookup submit_load "

@@ -111,6 +111,7 @@ class RequestState(Generic[Found]):
         hit_tokens: end of the tokens that were offered to vLLM.
         saved_tokens: leading tokens that the cluster holds or that are being saved.
         complete_tokens: leading tokens that were ready to be saved.
+        is_finite: False once a worker has found a NaN or an infinity in its KV.
     """
 
     request: Any
@@ -137,6 +138,7 @@ class RequestState(Generic[Found]):
     hit_tokens: int = 0
     saved_tokens: int = 0
     complete_tokens: int = 0
+    is_finite: bool = True
 
     def advance(self, phase: Phase) -> None:
         """Enter a phase unless it has passed: vLLM allocates again after a load, for example."""

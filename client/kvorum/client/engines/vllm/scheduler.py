@@ -3,6 +3,9 @@
 In each step vLLM calls `match` and `allocated` for the requests that it admits, then `plan`, and
 after the forward pass `apply` and `finished`. The next step may be planned before those two.
 
+A save is planned with the step that completes its pages, but sent only once the scheduler has that
+step's output: with the next step, or by `send_saves` if none may follow.
+
 A save takes a reference to its pages in vLLM's block pool until every worker has read them, so
 finishing, preempting or aborting the request cannot overwrite them. That costs nothing until other
 requests need those pages, so every save is queued, and only then are the newest dropped.
@@ -22,7 +25,7 @@ import numpy as np
 from kvorum.client import Fingerprint, Hit, KeyExtras
 from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.engines.connector.load_queue import BYTES_PER_S_MIN
-from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
+from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.messages import (
     Load,
     LoadResult,
@@ -41,7 +44,7 @@ from kvorum.client.engines.vllm.request_state import (
     SavePhase,
 )
 from kvorum.client.engines.vllm.requests import BlockKeys
-from kvorum.client.engines.vllm.worker import finish_saves
+from kvorum.client.engines.vllm.worker import finish_saves, start_saves
 from kvorum.client.metrics import Unloaded
 from kvorum.client.prompts.chains import ChainOps
 
@@ -106,6 +109,9 @@ class Scheduler(Planner[Hit]):
         self._aborted_loads: list[str] = []
         self._loads: dict[str, _RunningLoad] = {}
         self._saves: dict[int, _RunningSave] = {}
+        self._unsent: dict[int, tuple[int, Save]] = {}
+        """By id, the saves that the workers lack, each after the number of its step."""
+        self._last_sent_id = -1
         self._save_ids = itertools.count()
         self._held_pages = 0
         self._saved_pages: dict[int, tuple[object, float]] = {}
@@ -151,6 +157,7 @@ class Scheduler(Planner[Hit]):
 
     def plan(self, output: Any) -> Transfers:
         """Return the transfers of the step that `output` describes."""
+        confirmed = self._take_confirmed()
         self.observe_step(output)
         dropped = self._drop_saves(output.num_scheduled_tokens, is_engine_waiting=self.is_paused())
         saves = []
@@ -162,16 +169,28 @@ class Scheduler(Planner[Hit]):
                 saves.append(audit)
             if save := self._plan_save(state, output):
                 saves.append(save)
+        self._unsent.update({save.save_id: (self.provenance.steps.planned, save) for save in saves})
         loads, self._new_loads = self._new_loads, []
         late = self._load_queue.step(time.monotonic(), output.total_num_scheduled_tokens)
         given_up = [*self._aborted_loads, *map(str, late)]
         self._aborted_loads = []
-        adapters = self.provenance.adapters.unconfirmed
         is_idle = self.steps_alone and not any(
             state.phase is Phase.RUNNING or (state.pending and not state.pending.done())
             for state in self._states.values()
         )
-        return Transfers(self._session, loads, saves, dropped, given_up, adapters, is_idle)
+        return Transfers(self._session, loads, confirmed, dropped, given_up, is_idle)
+
+    def send_saves(self, call_workers: Callable[..., list[Any]]) -> None:
+        """Start the confirmed saves without a step."""
+        if saves := self._take_confirmed():
+            call_workers(start_saves, args=(self._session.writer, saves))
+
+    def recover_saves(self, call_workers: Callable[..., list[Any]]) -> None:
+        """End the saves that were sent: a failed step may have lost them or their results."""
+        if sent := [save_id for save_id in self._saves if save_id not in self._unsent]:
+            call_workers(finish_saves, args=(self._session.writer, sent))
+            for save_id in sent:
+                self._abandon(save_id)
 
     def apply(self, results: Results) -> None:
         """Account for the transfers that workers have ended."""
@@ -222,9 +241,19 @@ class Scheduler(Planner[Hit]):
         if self._held_pages:
             dropped = self._drop_saves({}, is_engine_waiting=True)
             last_id = min(call_workers(finish_saves, args=(self._session.writer, dropped)))
+            if self._unsent and last_id >= self._last_sent_id:  # else a step has earlier ones
+                self.send_saves(call_workers)
+                last_id = min(call_workers(finish_saves, args=(self._session.writer, [])))
+            for save_id in list(self._unsent):
+                self._abandon(save_id)
             for save_id, save in self._saves.items():
                 if save_id <= last_id:
                     self._release(save, 0.0)
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether any request is unfinished."""
+        return bool(self._states)
 
     @property
     def is_saving(self) -> bool:
@@ -338,6 +367,44 @@ class Scheduler(Planner[Hit]):
         timeout_s = _SAVE_BASE_S + len(pages) * self._page_bytes / BYTES_PER_S_MIN
         return Save(save_id, token_ids, lookup.extras, blocks.start, page_ids, timeout_s, stored)
 
+    def _take_confirmed(self) -> list[Save]:
+        """Return the unsent saves whose steps have succeeded, with the expected adapters."""
+        ended, confirmed = self.provenance.steps.ended, []
+        for save in [save for step, save in self._unsent.values() if step <= ended]:
+            self.provenance.adapters.confirm()
+            running = self._saves[save.save_id]
+            if running.is_dropped or not self.provenance.is_known(running.state):
+                self._abandon(save.save_id)
+                continue
+            del self._unsent[save.save_id]
+            self._last_sent_id = save.save_id
+            confirmed.append(save)
+        return confirmed
+
+    def _abandon(self, save_id: int) -> None:
+        """End a save or an audit whose pages no worker reads."""
+        self._unsent.pop(save_id, None)
+        save = self._saves.pop(save_id)
+        if not save.is_audit:
+            self._record_failure(save.state, save.pages)
+        self._release(save, 0.0)
+
+    def _record_failure(self, state: RequestState[Hit], pages: list[Any]) -> None:
+        """Account for pages that were not stored, and stop their request's saves."""
+        state.stop_saving()
+        if self.provenance.is_known(state):
+            self._count_unsaved(len(pages) * self._page_tokens)
+        else:
+            self._count_refused(state, len(pages) * self._page_tokens)
+
+    def _refuse(self, save: _RunningSave, first_block: int) -> None:
+        """Keep a request, and later ones that hit its non-finite pages, from saving."""
+        pages = save.pages[first_block * self._block_pages :]
+        save.state.is_finite = False
+        if save.holds_pages:
+            self.provenance.foreign.mark(page.block_id for page in pages)
+        self._record_failure(save.state, pages)
+
     def _drop_saves(self, scheduled: Mapping[str, int], *, is_engine_waiting: bool) -> list[int]:
         """Return the ids of the newest prompts' saves, as far as they delay other requests."""
         by_request: dict[str, list[int]] = {}
@@ -387,7 +454,8 @@ class Scheduler(Planner[Hit]):
             self._saved_pages[page.block_id] = page.block_hash, ended_s
 
     def _end_save(self, result: SaveResult) -> None:
-        save = self._saves[result.save_id]
+        if (save := self._saves.get(result.save_id)) is None:  # abandoned after a failed step
+            return
         save.results.append(result)
         if len(save.results) < self._workers:
             return
@@ -398,14 +466,14 @@ class Scheduler(Planner[Hit]):
             self._end_audit(save.state, distances if is_stored else [])
             self._release(save, 0.0)
             return
+        refused = [one.non_finite_block for one in save.results if one.non_finite_block is not None]
+        if refused:
+            self._refuse(save, min(refused))
+            self._release(save, 0.0)
+            return
         self._admission.observe(pages * is_stored, max(result.seconds for result in save.results))
         if not is_stored:
-            save.state.stop_saving()
-            self.provenance.adapters.confirm()  # the workers may have refused it
-            if self.provenance.is_known(save.state):
-                self._count_unsaved(pages * self._page_tokens)
-            else:
-                process_metrics().record_unverified(pages * self._page_tokens)
+            self._record_failure(save.state, save.pages)
         self._trace_transfer("save", save.state, save.started_s, pages * is_stored, pages)
         self._release(save, time.monotonic() if is_stored else 0.0)
 

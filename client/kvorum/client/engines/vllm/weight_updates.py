@@ -20,7 +20,7 @@ import functools
 import inspect
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -30,6 +30,7 @@ from kvorum.client.engines.vllm import releases, weights
 from kvorum.client.engines.vllm.loaded_weights import checksum_weights
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
+from kvorum.client.engines.vllm.provenance.steps import WithdrawnPages
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.core.errors import KvorumError
 
@@ -79,6 +80,9 @@ class WeightsListener(Protocol):
     def before_step(self, free_pages: Callable[[Any], bool]) -> None:
         """Undo the loads that were for other weights or adapters than their requests would get."""
 
+    def after_step(self, *, follows_failure: bool) -> None:
+        """Act on a step whose output the scheduler is about to process."""
+
 
 class WeightMonitor:
     """Intercepts calls of the engine core and the scheduler, whose constructors are its callers.
@@ -87,6 +91,7 @@ class WeightMonitor:
         revision: identifies the weights that the engine was started with.
         listener: set once the connector has started.
         provenance: tracks the adapters, and the pages of other connectors.
+        is_in_process: whether the engine takes steps only while its user waits for a request.
 
     Raises:
         FingerprintError: there is no `revision`, and the weights are not in local files.
@@ -99,7 +104,7 @@ class WeightMonitor:
         self._scheduler = caller_with("schedule")
         self._core = caller_with("model_executor")
         # Only an engine core in a process of its own has this queue.
-        self._is_in_process = not hasattr(self._core, "input_queue")
+        self.is_in_process = not hasattr(self._core, "input_queue")
         self._is_cache_empty = True
         self._may_have_changed = False
         self._epoch = secrets.token_hex(16)
@@ -111,10 +116,11 @@ class WeightMonitor:
         self._tensor_names: set[str] = set()
         self.revision = revision or self._identify_start(is_complete=is_complete)
         self._revisions[self._current] = self.revision
-        self._adapters = AdapterMonitor(vllm_config, self._run_in_workers)
+        self._adapters = AdapterMonitor(vllm_config, self.run_in_workers)
         self.provenance = Provenance(self._adapters, ForeignPages(kv_cache_manager))
         self._free_pages = functools.partial(releases.free_loaded_pages, self._scheduler)
         intercept(self._scheduler, "schedule", self._schedule)
+        intercept(self._scheduler, "update_from_output", self._update)
         intercept(self._cache, "reset_prefix_cache", self._reset)
         if self._core is None:
             _LOG.warning("Kvorum found no engine core, and detects weight updates only by a reset")
@@ -123,14 +129,16 @@ class WeightMonitor:
         if self._adapters.is_enabled:
             intercept(self._core.model_executor, "add_lora", self._change_adapters)
             intercept(self._core.model_executor, "remove_lora", self._change_adapters)
-        if self._is_in_process:
+        if self.is_in_process:
             intercept(self._scheduler, "add_request", self._add_request)
 
-    def start(self, connector: WeightsListener) -> None:
-        """Report to a connector, before it admits its first request."""
+    def start(self, connector: WeightsListener, page_tokens: Sequence[int]) -> None:
+        """Report to a connector, before it admits its first request. `page_tokens` is by group."""
         self.listener = connector
-        if self._scheduler.connector is not connector:
-            intercept(self._cache, "allocate_slots", self.provenance.foreign.allocate)
+        self.provenance.foreign.has_other_connectors = self._scheduler.connector is not connector
+        intercept(self._cache, "allocate_slots", self.provenance.foreign.allocate)
+        withdrawn = WithdrawnPages(self._cache, page_tokens)
+        intercept(self._scheduler, "_preempt_request", withdrawn.preempt)
 
     def is_paused(self) -> bool:
         """Return whether the engine is paused, as it is before an update."""
@@ -163,10 +171,23 @@ class WeightMonitor:
             self._check(self.listener)
         if self.listener:
             self.listener.before_step(self._free_pages)
-        output = schedule(*args, **kwargs)
+        try:
+            output = schedule(*args, **kwargs)
+        except BaseException:
+            self.provenance.origins.invalidate_all()  # no step will write the pages that it hashed
+            raise
         if self._cache.usage:
             self._is_cache_empty = False
         return output
+
+    def _update(
+        self, update: Callable[..., Any], scheduler_output: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if follows_failure := self.provenance.accept_step(scheduler_output):
+            _LOG.warning("Kvorum detected a failed step, and saves no KV that may depend on it")
+        if self.listener:
+            self.listener.after_step(follows_failure=follows_failure)
+        return update(scheduler_output, *args, **kwargs)
 
     def _add_request(self, add_request: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Check before each batch, because the user can write to the model without any call."""
@@ -177,7 +198,7 @@ class WeightMonitor:
     def _reset(self, reset: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
         self._adapters.confirm()
         self._may_have_changed = True
-        if self._is_in_process:  # its user may have written to the model directly
+        if self.is_in_process:  # its user may have written to the model directly
             self._epoch = secrets.token_hex(16)
         self._release_pages()
         is_reset = reset(*args, **kwargs)
@@ -192,7 +213,7 @@ class WeightMonitor:
         if self._core is not None:
             self.listener.release_pages(self._core.model_executor.collective_rpc)
 
-    def _run_in_workers(self, function: Callable[..., Any], args: Any = ()) -> list[Any]:
+    def run_in_workers(self, function: Callable[..., Any], args: Any = ()) -> list[Any]:
         """Make a call that does not count as an update."""
         return self._core.model_executor.collective_rpc(function, args=args) if self._core else []
 
@@ -240,7 +261,7 @@ class WeightMonitor:
         if not (is_from_files and self._tensor_names) or len(self._revisions) >= _CHECKPOINTS_MAX:
             return
         # Workers in other processes have their own copy of the configuration.
-        model, load = self._run_in_workers(_weight_source)[0]
+        model, load = self.run_in_workers(_weight_source)[0]
         if not weights.is_local(model.model):
             return  # vLLM does not record which commit of a repository it reloaded
         files = weights.model_files(model, load)
@@ -282,7 +303,7 @@ class WeightMonitor:
 
     def _checksum(self) -> tuple[str, bool]:
         """Return the checksum of all ranks, and whether equal weights have an equal one."""
-        ranks = self._run_in_workers(checksum_weights)
+        ranks = self.run_in_workers(checksum_weights)
         if not ranks or None in ranks:
             return secrets.token_hex(32), False
         # vLLM divides experts among data-parallel engines, and prefetching reuses layers' memory.

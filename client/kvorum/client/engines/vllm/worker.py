@@ -1,7 +1,7 @@
 """The worker side of the direct route: moves pages between vLLM and the cluster.
 
-After each forward pass, vLLM's calls lead to `start_load`, `give_up_loads`, `drop_saves`,
-`start_save` and `take_results`.
+In each step, vLLM's calls lead to `start_save` for the pages of earlier steps, and after the
+forward pass to `start_load`, `give_up_loads`, `drop_saves` and `take_results`.
 
 A transfer is split into windows that fit a staging buffer. Each thread has one buffer, which bounds
 the memory. The windows of a load are fetched in parallel, and those of a save are stored in order.
@@ -27,6 +27,7 @@ from vllm.logger import init_logger
 from kvorum.client import Client, Fingerprint, Hit
 from kvorum.client.engines.connector.kv_distance import FloatFormat, Sample, Span
 from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.vllm.finite import FiniteCheck, SaveChecks
 from kvorum.client.engines.vllm.messages import (
     Load,
     LoadResult,
@@ -78,9 +79,10 @@ class Worker:
         page_tokens: the tokens of a page, over all ranks.
         position: which KV this worker holds.
         formats: the element types of the layers that an audit compares, by their address.
+        finite: checks the pages of each save.
     """
 
-    def __init__(  # described above
+    def __init__(  # noqa: PLR0913  # described above
         self,
         settings: ConnectorSettings,
         kv: PagedKv,
@@ -89,6 +91,7 @@ class Worker:
         position: Position,
         *,
         formats: Mapping[int, FloatFormat],
+        finite: FiniteCheck | None = None,
     ) -> None:
         fingerprint = session.fingerprint
         self._kv = kv
@@ -112,12 +115,15 @@ class Worker:
         self._load_numbers = itertools.count()
         self._loader = ThreadPoolExecutor(self._threads, "kvorum-load")
         self._saver = ThreadPoolExecutor(self._threads, "kvorum-save")
+        self._checks = SaveChecks(kv, finite or FiniteCheck((), 0), self._block_pages)
         settings = replace(settings, host=session.home or settings.host)
         self._open = functools.partial(settings.open_client, part=part, writer=session.writer)
         self._fingerprint = fingerprint
         self._client: Future[Client] = self._saver.submit(self._open, fingerprint)
         self._saves: dict[int, Future[None]] = {}
         self._last_save_id = -1
+        self._dropped_early: set[int] = set()
+        """Saves that a call has dropped before their step arrived. Their pages may be reused."""
         self._local = threading.local()
         self._lock = threading.Lock()
         """Guards `_queued_loads` and the fields of each `_RunningLoad`."""
@@ -154,17 +160,15 @@ class Worker:
                 if running := self._queued_loads.get(request_id):
                     self._give_up(running)
 
-    def refuse_save(self, save: Save) -> None:
-        """Report a save as failed."""
-        self._last_save_id = save.save_id
-        self._saved.append(SaveResult(save.save_id, is_stored=False, seconds=0.0))
-
     def start_save(self, save: Save) -> None:
         """Queue a save, unless another rank stores the same KV."""
         self._last_save_id = save.save_id
-        if self._is_writer:
+        if save.save_id in self._dropped_early:
+            self._saved.append(SaveResult(save.save_id, is_stored=False, seconds=0.0))
+        elif self._is_writer:
             after = self._kv.record_event()
-            running = self._saver.submit(self._run_save, save, after, time.monotonic())
+            check = self._checks.submit(save, after)
+            running = self._saver.submit(self._run_save, save, after, check, time.monotonic())
             self._saves[save.save_id] = running
             running.add_done_callback(lambda _: self._saves.pop(save.save_id))
         else:
@@ -172,6 +176,8 @@ class Worker:
 
     def drop_saves(self, save_ids: list[int]) -> None:
         """Cancel those of the saves that have not started."""
+        dropped = (*self._dropped_early, *save_ids)
+        self._dropped_early = {save_id for save_id in dropped if save_id > self._last_save_id}
         for save_id in save_ids:
             if (running := self._saves.get(save_id)) and running.cancel():
                 self._saved.append(SaveResult(save_id, is_stored=False, seconds=0.0))
@@ -179,6 +185,7 @@ class Worker:
     def finish_saves(self) -> int:
         """Wait for the saves until their deadlines, and return the id of the last one."""
         wait(self._saves.copy().values())
+        self._checks.drain()  # the check of a dropped save reads pages too
         return self._last_save_id
 
     def wait_for_result(self) -> None:
@@ -203,6 +210,7 @@ class Worker:
         self._loader.shutdown(cancel_futures=True)
         self._shared.close()
         self._saver.shutdown()
+        self._checks.close()
         _close(self._client)
         self._kv.pinned_areas.close()
 
@@ -273,12 +281,14 @@ class Worker:
             )
         return fetched.tokens // self._block_tokens * len(buffer.blocks[0])
 
-    def _run_save(self, save: Save, after: Any, queued_s: float) -> None:
+    def _run_save(self, save: Save, after: Any, check: Future[int | None], queued_s: float) -> None:
         started_s, is_stored = time.monotonic(), False
         deadline = started_s + save.timeout_s * (started_s < queued_s + SAVE_QUEUE_S_MAX)
-        distances = None
+        distances = non_finite = None
         try:
             if save.stored is None:
+                if (non_finite := check.result()) is not None:
+                    save = save._replace(pages=save.pages[: non_finite * self._block_pages])
                 order = self._save_order(save, deadline)
                 is_stored = all(self._store(save, blocks, after, deadline) for blocks in order)
             else:
@@ -287,7 +297,9 @@ class Worker:
         except Exception:  # noqa: BLE001  # an unreported save would hold its pages forever
             _LOG.exception("Kvorum save failed")
         seconds = (time.monotonic() - started_s) / self._threads
-        self._saved.append(SaveResult(save.save_id, is_stored, seconds, distances or ()))
+        self._saved.append(
+            SaveResult(save.save_id, is_stored, seconds, distances or (), non_finite)
+        )
         self._ended.set()
 
     def _save_order(self, save: Save, deadline: float) -> Iterator[range]:
@@ -342,6 +354,12 @@ class Worker:
                 return False
             blocks = blocks[len(window) :]
         return True
+
+
+def start_saves(_vllm_worker: object, writer: str, saves: list[Save]) -> None:
+    """Run `Worker.start_save` in one of vLLM's workers, which has had the steps of these saves."""
+    for save in saves:
+        _WORKERS[writer].start_save(save)
 
 
 def finish_saves(_vllm_worker: object, writer: str, dropped: list[int]) -> int:

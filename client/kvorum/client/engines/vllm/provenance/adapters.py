@@ -36,11 +36,6 @@ class AdapterMonitor:
         self._versions_in_step: dict[str, Versions] = {}
         self.refresh()
 
-    @property
-    def unconfirmed(self) -> list[tuple[int, str]]:
-        """The ids and identities that the saves of this step rely on, if it loads an adapter."""
-        return [(at, origin.adapter) for at, origin in self._unconfirmed if origin.is_known]
-
     def expect(self, lora: Any, threads: futures.Executor) -> futures.Future[Adapter]:
         """Return the adapter with which a `LoRARequest` or None would run now."""
         if lora is None:

@@ -1,7 +1,8 @@
 """Tracks the pages that another connector of a `MultiConnector` loaded, or that depend on those.
 
 Nothing says which weights computed them: a prefill engine may be one checkpoint ahead. They stay in
-vLLM's prefix cache, where requests that Kvorum would otherwise save can hit them.
+vLLM's prefix cache, where requests that Kvorum would otherwise save can hit them. Pages with
+non-finite KV are marked in the same way.
 """
 
 from __future__ import annotations
@@ -18,10 +19,12 @@ class ForeignPages:
 
     Attributes:
         requests: the ids of the requests that have such pages.
+        has_other_connectors: False if every load is Kvorum's.
     """
 
     def __init__(self, kv_cache_manager: Any) -> None:
         self.requests: set[str] = set()
+        self.has_other_connectors = False
         self._cache = kv_cache_manager
         self._pages: set[int] = set()
         self._last_load: dict[str, set[int]] = {}
@@ -30,8 +33,8 @@ class ForeignPages:
     def allocate(self, allocate: Callable[..., Any], request: Any, *args: Any, **named: Any) -> Any:
         """Wrap `KVCacheManager.allocate_slots`. A load counts as foreign until `claim_load`."""
         blocks, request_id = allocate(request, *args, **named), request.request_id
-        if blocks is None:
-            return None
+        if blocks is None or not (self.has_other_connectors or self._pages or self.requests):
+            return blocks
         hit = named.get("new_computed_blocks")
         hit_pages = set() if hit is None else _page_ids(hit.get_block_ids())
         if not self._pages.isdisjoint(hit_pages):
@@ -48,6 +51,10 @@ class ForeignPages:
         else:
             self._pages -= new_pages
         return blocks
+
+    def mark(self, page_ids: Iterable[int]) -> None:
+        """Mark pages until vLLM allocates them again."""
+        self._pages.update(page_ids)
 
     def claim_load(self, request_id: str) -> None:
         """Record that vLLM has chosen Kvorum for the load that it has just allocated."""

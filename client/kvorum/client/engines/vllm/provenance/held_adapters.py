@@ -41,12 +41,6 @@ def held_adapters(worker: Any, may_be_written: bool) -> dict[int, Adapter] | Non
         return None
 
 
-def holds(vllm_config: Any, expected: Iterable[tuple[int, str]]) -> bool:
-    """Return whether this worker has an adapter of each of these ids and identities."""
-    recorder = _RECORDERS.get(vllm_config.instance_id)
-    return all(recorder and recorder.identity(at) == identity for at, identity in expected)
-
-
 class _Recorder:
     """Replaces `_load_adapter` of a worker's LoRA manager, which thereby keeps it alive."""
 
@@ -63,11 +57,6 @@ class _Recorder:
     @property
     def _models(self) -> Any:
         return self.manager._adapter_manager  # noqa: SLF001  # vLLM has no getter
-
-    def identity(self, lora_id: int) -> str | None:
-        """Return the recorded identity of an adapter."""
-        model = self._models.list_adapters().get(lora_id)
-        return self._adapters.get(model, UNKNOWN_ADAPTER).identity if model else None
 
     def report(self, *, may_be_written: bool) -> dict[int, Adapter]:
         """Return all adapters. Slots are read once for each new adapter, or if `may_be_written`."""

@@ -26,7 +26,7 @@ class Origin:
     Attributes:
         adapter: the adapter's identity; empty for none.
         salt: separates their hashes from those of other origins; empty for vLLM's own hashes.
-        is_valid: False once one of the requests has run with something else.
+        is_valid: False once one of the requests has run with something else, or a step has failed.
     """
 
     adapter: str
@@ -55,7 +55,8 @@ class Origins:
             origin = Origin(adapter, self._new_salt(label))
         self._origins[label, adapter] = origin
         if len(self._origins) > _ORIGINS_MAX:
-            del self._origins[next(iter(self._origins))]  # the least recently used
+            # The least recently used, which `invalidate_all` could no longer reach.
+            self._origins.pop(next(iter(self._origins))).is_valid = False
         return origin
 
     def invalidate_all(self) -> None:

@@ -10,6 +10,7 @@ from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER,
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor, resolved
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN, Origin, Origins, salt_hashes
+from kvorum.client.engines.vllm.provenance.steps import Steps
 from kvorum.client.engines.vllm.request_state import RequestState
 
 _RESTARTS_MAX: Final = 8
@@ -27,6 +28,7 @@ class Provenance:
         self.adapters = adapters
         self.foreign = foreign
         self.origins = Origins()
+        self.steps = Steps()
         self.on_rehash: Callable[[Any], None] = lambda _: None
 
     def expect(
@@ -64,7 +66,16 @@ class Provenance:
             uses = [(state.request.lora_request, state.origin or unknown) for state in scheduled]
             self.adapters.observe_step(uses)
 
+    def accept_step(self, step: Any) -> bool:
+        """Record that the scheduler has a step's output; return whether an earlier one failed."""
+        failed = self.steps.accept(step)
+        if any(earlier.total_num_scheduled_tokens for earlier in failed):
+            self.origins.invalidate_all()  # later steps may have read its pages already
+        return bool(failed)
+
     def is_known(self, state: RequestState[Any]) -> bool:
         """Return whether all of a request's KV belongs to the identity in its keys."""
+        if not state.is_finite:
+            return False
         is_foreign = state.request.request_id in self.foreign.requests
         return state.origin is not None and state.origin.is_known and not is_foreign

@@ -27,6 +27,7 @@ from typing import Any, Final
 
 import vllm.envs
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.distributed.parallel_state import get_pp_group
@@ -44,6 +45,7 @@ from kvorum.client.engines.vllm.messages import Formats
 from kvorum.client.engines.vllm.planner import Checks
 from kvorum.client.engines.vllm.tier import cpu, shares
 from kvorum.client.engines.vllm.tier.audit import TierAudit, merge_spans, row_spans
+from kvorum.client.engines.vllm.tier.checked_copies import CopyChecks, CopyLedger
 from kvorum.client.engines.vllm.tier.host_cache import HostCache, cache_bytes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.mover import Assignment, Mover, Movers
@@ -135,6 +137,8 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         tier.scheduler = scheduler
         scheduler.needs_last_boundary = _needs_last_boundary(offloading.config)
         self._select_copies(scheduler)
+        self._ledger = CopyLedger(checks.provenance.steps, config.parallel_config.world_size)
+        intercept(offloading.manager, "complete_store", self._ledger.complete_store)
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
         if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
             message = "Kvorum restores at most %d tokens of a prompt; raise cpu_bytes_to_use"
@@ -198,6 +202,9 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         ) -> Any:
             if not scheduler.may_use_host_cache(req_context.req_id):
                 return prepare([], req_context, **options)
+            # vLLM also offers pages that a preempted, aborted or failed request has not written.
+            end = scheduler.written_tokens(req_context.req_id)
+            keys = [key for key in keys if (req_context.get_offload_key_position(key) or 1) <= end]
             wanted = [
                 key
                 for key in keys
@@ -209,6 +216,11 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             return result
 
         intercept(self.connector_scheduler.manager, "prepare_store", prepare_store)
+
+    def after_step(self, *, follows_failure: bool) -> None:
+        """Stop waiting for copies whose end a failed step may have reported."""
+        if follows_failure:
+            self._copying.clear()
 
     def use_weights(self, weights: WeightsId) -> None:
         """Also empty the host cache, which a plain reset of the prefix cache keeps."""
@@ -257,6 +269,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         copies = super().build_connector_meta(scheduler_output)
         if self._scheduler:
             self._scheduler.end_step(scheduler_output)
+            self._ledger.plan(copies.store_jobs)
         self._is_reset = False
         workers = self._vllm_config.parallel_config.world_size
         self._copying.update(dict.fromkeys([*copies.store_jobs, *copies.load_jobs], workers))
@@ -280,13 +293,16 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
     def update_connector_output(self, connector_output: Any) -> None:
         """Start the saves of the rows that have reached the host cache."""
         self._monitor.provenance.adapters.confirm()
-        report = connector_output.kv_connector_worker_meta
-        if self._worker_movers and isinstance(report, StepReport):
-            self._worker_movers.receive(report.results)
-            report = report.copies
-            connector_output = replace(connector_output, kv_connector_worker_meta=report)
-        if completed := getattr(report, "completed_jobs", None):
-            self._copying -= Counter(completed)
+        if self._scheduler:
+            report = connector_output.kv_connector_worker_meta or StepReport(None, [])
+            if self._worker_movers:
+                self._worker_movers.receive(report.results)
+            for job_id in report.non_finite:
+                self._scheduler.refuse(self._ledger.refuse(job_id))
+            copies = report.copies or OffloadingWorkerMetadata()
+            self._copying -= Counter(copies.completed_jobs)
+            copies = replace(copies, completed_jobs=self._ledger.confirm(copies.completed_jobs))
+            connector_output = replace(connector_output, kv_connector_worker_meta=copies)
         super().update_connector_output(connector_output)
 
     def request_finished(self, request: Any, block_ids: Any) -> Any:
@@ -313,6 +329,8 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         def get_worker(create: Callable[[Any], Any], caches: Any) -> Any:
             worker = create(caches)
             spans.update(row_spans(*configs, kv_caches, spec, caches))
+            self._checks = CopyChecks(*configs, kv_caches, spec, caches)
+            intercept(worker, "submit_store", self._checks.submit_store)
             return worker
 
         intercept(spec, "get_worker", get_worker)  # only this call shows how vLLM fills a row
@@ -349,10 +367,12 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
 
     def build_connector_worker_meta(self) -> Any:
         """Report the copies and the moves that have ended."""
-        if self._share_worker is None or self._format is not None:
+        if self._format is not None:
             return super().build_connector_worker_meta()
-        copies, results = super().build_connector_worker_meta(), self._share_worker.take_results()
-        return StepReport(copies, results) if copies or results else None
+        copies = super().build_connector_worker_meta()
+        results = self._share_worker.take_results() if self._share_worker else []
+        non_finite = self._checks.take_failed(copies.completed_jobs if copies else ())
+        return StepReport(copies, results, non_finite) if copies or results else None
 
 
 def _needs_last_boundary(config: Any) -> bool:

@@ -146,6 +146,16 @@ class TierScheduler(Planner[StoredRows]):
             return False
         return self.provenance.is_known(state)
 
+    def written_tokens(self, request_id: str) -> int:
+        """Return the tokens that a request's pages have once its steps have succeeded."""
+        state = self._states[request_id]
+        return state.end_tokens if state.preemptions == state.request.num_preemptions else 0
+
+    def refuse(self, request_id: str) -> None:
+        """Record that a request's KV is not finite."""
+        if state := self._states.get(request_id):
+            state.is_finite = False
+
     def observe_copy(self, request_id: str, keys: Iterable[bytes]) -> None:
         """Record that vLLM fills these rows from a request's pages."""
         state = self._states[request_id]

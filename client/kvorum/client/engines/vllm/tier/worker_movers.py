@@ -82,13 +82,15 @@ class StepReport(KVConnectorWorkerMetadata):  # type: ignore[misc]  # vLLM is un
 
     copies: Any
     results: ShareResults
+    non_finite: set[int] = field(default_factory=set)
+    """The ids of those copies that have a NaN or an infinity."""
 
     def aggregate(self, other: StepReport) -> StepReport:
         """Combine the reports of two workers."""
         copies = self.copies or other.copies
         if self.copies and other.copies:
             copies = self.copies.aggregate(other.copies)
-        return StepReport(copies, self.results + other.results)
+        return StepReport(copies, self.results + other.results, self.non_finite | other.non_finite)
 
 
 class WorkerMovers:

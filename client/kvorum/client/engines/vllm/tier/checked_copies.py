@@ -1,0 +1,119 @@
+"""Keeps unconfirmed and non-finite KV out of the host cache, from where any request may save it.
+
+1. `CopyLedger.plan` records the copies of a step.
+2. In each worker, `CopyChecks` queues a check of a copy's pages just before the copy itself, and
+   reports a failure together with the copy's end.
+3. `CopyLedger.confirm` passes that end on to vLLM once the step has ended too.
+4. `CopyLedger.complete_store` makes vLLM discard the rows of a request that has failed a check.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kvorum.client.engines.vllm import releases, routes
+from kvorum.client.engines.vllm.finite import FiniteCheck, Verdict, float_views
+from kvorum.client.engines.vllm.provenance.steps import Steps
+
+
+class CopyChecks:
+    """The checks of one worker. The arguments are those of `row_spans`."""
+
+    def __init__(
+        self,
+        vllm_config: Any,
+        kv_cache_config: Any,
+        tensors: Mapping[str, Any],
+        spec: Any,
+        caches: Any,
+    ) -> None:
+        views = float_views(vllm_config, tensors)
+        groups = releases.groups_of(vllm_config, kv_cache_config)
+        self._caches = caches
+        self._checks = []
+        for group in spec.config.groups:
+            layers = [views[name] for name in group.layer_names if name in views]
+            kinds = groups[group.group_id].kinds
+            # The windows of latent attention include compressor states, which are not KV of tokens.
+            if vllm_config.model_config.use_mla and not kinds <= routes.FULL_KINDS | {"Mamba"}:
+                layers = []
+            self._checks.append(FiniteCheck(layers, kv_cache_config.num_blocks))
+        self._verdicts: dict[int, list[Verdict]] = {}
+
+    def submit_store(
+        self, submit: Callable[..., Any], job_id: int, pages: Any, *args: Any, **named: Any
+    ) -> Any:
+        """Wrap `OffloadingWorker.submit_store`, whose copy follows the current stream."""
+        groups = zip(self._checks, releases.pages_by_group(pages, self._caches), strict=True)
+        self._verdicts[job_id] = [check.launch(page_ids) for check, page_ids in groups]
+        return submit(job_id, pages, *args, **named)
+
+    def take_failed(self, ended: Iterable[int]) -> set[int]:
+        """Return the copies with non-finite KV among those that have ended, after their checks."""
+        return {
+            job_id
+            for job_id in ended
+            for verdict in self._verdicts.pop(job_id, ())
+            if verdict.first_non_finite() is not None
+        }
+
+
+@dataclass(slots=True)
+class _Copy:
+    request_id: str
+    step: int
+    workers: int
+    """Those whose report vLLM still lacks."""
+    is_refused: bool = False
+
+
+class CopyLedger:
+    """The scheduler's record of the copies to the host cache."""
+
+    def __init__(self, steps: Steps, workers: int) -> None:
+        self._steps = steps
+        self._workers = workers
+        self._copies: dict[int, _Copy] = {}
+        self._early: Counter[int] = Counter()
+        """Reports that have arrived before the output of their copy's step."""
+        self._discarded: set[str] = set()
+        """The requests whose copies in the latest result of `confirm` are refused."""
+
+    def plan(self, store_jobs: Mapping[int, Any]) -> None:
+        """Record the copies of the latest step."""
+        for job_id, job in store_jobs.items():
+            self._copies[job_id] = _Copy(job.req_id, self._steps.planned, self._workers)
+
+    def refuse(self, job_id: int) -> str:
+        """Refuse a copy and the later ones of its request; return that request's id."""
+        request_id = self._copies[job_id].request_id
+        for other_id, copy in self._copies.items():
+            if copy.request_id == request_id and other_id >= job_id:
+                copy.is_refused = True
+        return request_id
+
+    def confirm(self, reports: Mapping[int, int]) -> dict[int, int]:
+        """Take the number of workers that have ended each job; return those that vLLM may see."""
+        self._early.update(reports)
+        self._discarded.clear()
+        confirmed = {}
+        for job_id in list(self._early):
+            if copy := self._copies.get(job_id):  # otherwise a load
+                if copy.step > self._steps.ended:
+                    continue
+                if copy.is_refused:
+                    self._discarded.add(copy.request_id)
+                copy.workers -= self._early[job_id]
+                if copy.workers <= 0:
+                    del self._copies[job_id]
+            confirmed[job_id] = self._early.pop(job_id)
+        return confirmed
+
+    def complete_store(
+        self, complete: Callable[..., Any], keys: Any, req_context: Any, success: bool = True
+    ) -> Any:
+        """Wrap `OffloadingManager.complete_store`."""
+        return complete(keys, req_context, success and req_context.req_id not in self._discarded)
