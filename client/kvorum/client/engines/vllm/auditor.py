@@ -6,18 +6,20 @@ the cluster's where it would otherwise save it.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any, Final
 
 from vllm.logger import init_logger
 
 from kvorum.client.engines.connector import audit
 from kvorum.client.engines.connector.audit import AuditMode, AuditPolicy
-from kvorum.client.engines.connector.kv_distance import FORMATS, TOLERANCES, Distance, FloatFormat
+from kvorum.client.engines.connector.kv_distance import TOLERANCES, Distance
 from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.vllm.precision import arithmetic_bits, audited_layers
 from kvorum.client.engines.vllm.request_state import Audit, RequestState
 from kvorum.client.metrics import AuditResult, Unloaded
+
+__all__ = ["FAILURE", "Auditor", "arithmetic_bits", "audited_layers"]
 
 _LOG: Final = init_logger("vllm.kvorum")
 
@@ -83,41 +85,3 @@ class Auditor:
             self.must_stop = self.policy.mode is AuditMode.STOP
             action = "neither loads nor saves until a restart" if self.must_stop else "continues"
             _LOG.error("Kvorum audit failed: namespace=%s: %s; it %s", namespace, FAILURE, action)
-
-
-def arithmetic_bits(vllm_config: Any) -> int:
-    """Return the key of `TOLERANCES` for an engine. An unknown quantization gets the widest."""
-    model = vllm_config.model_config
-    if model.quantization is None:
-        return 8 if str(vllm_config.cache_config.cache_dtype).startswith("fp8") else 16
-    # Each method has its own fields, and DeepSeek names the type of its experts outside of them.
-    text = str([model.quantization, model.quantization_config, model.hf_config.to_dict()])
-    widths = re.findall(r"(?:fp|int|bits\W+)([2-8])(?!\d)", text.lower())
-    return 8 if set(widths) == {"8"} else 4
-
-
-def audited_layers(vllm_config: Any, tensors: Mapping[str, Any]) -> dict[str, FloatFormat]:
-    """Return the element type of each of a worker's layers whose KV can be compared."""
-    modules = vllm_config.compilation_config.static_forward_context
-    formats = {}
-    for name, tensor in tensors.items():
-        encoding = getattr(modules[name], "kv_cache_dtype", None)  # only attention has one
-        if encoding is None or _is_draft(vllm_config, name):
-            continue
-        dtype = str(tensor.dtype).removeprefix("torch.")
-        # Scales and 16-bit parts within FP8 pages are too few of the bytes to move the quartile.
-        if tensor.itemsize == 1 and str(encoding).startswith("fp8"):
-            dtype = "e5m2" if "e5m2" in encoding else "e4m3"
-        if dtype in FORMATS:
-            formats[name] = FORMATS[dtype]
-    return formats
-
-
-def _is_draft(vllm_config: Any, layer: str) -> bool:
-    """A draft model's KV changes no answer, and vLLM may update or skip that model."""
-    if vllm_config.speculative_config is None:
-        return False
-    number = re.search(r"\.(\d+)\.", layer)
-    if number is None or re.search("draft|mtp", layer):
-        return True
-    return bool(int(number[1]) >= vllm_config.model_config.get_total_num_hidden_layers())
