@@ -15,6 +15,7 @@ import socket
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -262,10 +263,40 @@ def _model_settings(vllm_config: Any) -> dict[str, Any]:
     settings = {name: getattr(model, name) for name in _MODEL_OPTIONS}
     media = model.multimodal_config
     settings |= {name: getattr(media, name) if media else None for name in _MEDIA_OPTIONS}
+    settings |= _encoder_settings(media) if media else {}
     settings |= {"config": config, "cache_dtype": vllm_config.cache_config.cache_dtype}
     settings["draft"] = _draft(vllm_config)
     if "long_factor" in str(config):  # LongRoPE selects its factors by the maximum length
         settings["max_model_len"] = model.max_model_len
+    return settings
+
+
+def _encoder_settings(media: Any) -> dict[str, Any]:
+    """Return further options that change the KV of media. Omitting defaults keeps namespaces."""
+    settings = {}
+    method = getattr(media, "video_pruning_method", "evs")
+    if media.video_pruning_rate and method != "evs":
+        settings["video_pruning_method"] = method
+    if dtype := getattr(media, "mm_encoder_attn_dtype", None):
+        settings["mm_encoder_attn_dtype"] = dtype
+    if path := getattr(media, "mm_encoder_fp8_scale_path", None):
+        try:
+            settings["mm_encoder_fp8_scales"] = Path(path).read_bytes().hex()
+        except OSError as error:
+            raise FingerprintError(f"cannot read the encoder's FP8 scales: {error}") from error
+    return settings
+
+
+def _decoder_settings(media: Any) -> list[object]:
+    """Return the options, other than defaults, that turn a file into frames or samples.
+
+    vLLM's identifier of an item does not always cover them. They are not in the fingerprint,
+    because vLLM itself sets them for some models, whose namespaces would change.
+    """
+    options = getattr(media, "media_io_kwargs", None) or {}
+    settings: list[object] = [item for item in sorted(options.items()) if item[1]]
+    if (loader := getattr(vllm.envs, "VLLM_VIDEO_LOADER_BACKEND", "opencv")) != "opencv":
+        settings.append(loader)
     return settings
 
 
@@ -308,6 +339,7 @@ class RequestKeys:
             vllm_config.cache_config.enable_prefix_caching
             or (media and media.mm_processor_cache_gb)
         )
+        self._decoder = _decoder_settings(media)
         lora = vllm_config.lora_config
         self._adapts_encoder = bool(lora and lora.enable_tower_connector_lora)
         self.variant = ""
@@ -333,7 +365,11 @@ class RequestKeys:
             cache_salt=digest(request.cache_salt) if request.cache_salt else None,
             adapter=self.variant + adapter or None,
             media=[
-                MediaHash(item.mm_position.offset, item.mm_position.length, digest(item.identifier))
+                MediaHash(
+                    item.mm_position.offset,
+                    item.mm_position.length,
+                    digest(item.identifier, *self._decoder),
+                )
                 for item in request.mm_features
             ],
         )

@@ -1,0 +1,66 @@
+"""Options that change the KV of media separate engines, and the others change no key."""
+
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("vllm")
+
+from vllm.config import MultiModalConfig
+
+from kvorum.client.engines.vllm import identity
+from kvorum.client.engines.vllm.weights import digest
+
+
+def config_of(**options):
+    model = SimpleNamespace(
+        architecture="model",
+        hf_config=SimpleNamespace(to_dict=dict),
+        multimodal_config=MultiModalConfig(**options),
+        **dict.fromkeys(identity._MODEL_OPTIONS),
+    )
+    cache = SimpleNamespace(cache_dtype="auto", enable_prefix_caching=True)
+    return SimpleNamespace(
+        model_config=model, cache_config=cache, speculative_config=None, lora_config=None
+    )
+
+
+def fingerprint(**options):
+    return identity.tier_fingerprint(config_of(**options), {}, "rows", "weights", is_portable=False)
+
+
+def media_hash(**options):
+    video = SimpleNamespace(identifier="video", mm_position=SimpleNamespace(offset=0, length=9))
+    request = SimpleNamespace(
+        prompt_embeds=None, resumable=False, cache_salt=None, mm_features=[video]
+    )
+    return identity.RequestKeys(config_of(**options)).extras(request).media[0]
+
+
+def test_defaults_add_nothing():
+    assert not identity._encoder_settings(MultiModalConfig(video_pruning_rate=0.5))
+    assert media_hash(media_io_kwargs={"video": {}}) == identity.MediaHash(0, 9, digest("video"))
+
+
+def test_the_pruning_method_counts_only_if_videos_are_pruned():
+    method, rate = {"video_pruning_method": "vidcom2"}, {"video_pruning_rate": 0.5}
+    assert fingerprint(**method) == fingerprint()
+    assert fingerprint(**method, **rate) != fingerprint(**rate)
+
+
+def test_an_fp8_encoder_is_identified_by_the_content_of_its_scales(tmp_path):
+    def scaled(name, content):
+        path = tmp_path / name
+        path.write_text(content)
+        return fingerprint(mm_encoder_attn_dtype="fp8", mm_encoder_fp8_scale_path=str(path))
+
+    assert fingerprint() != fingerprint(mm_encoder_attn_dtype="fp8") != scaled("a", "1")
+    assert scaled("a", "1") == scaled("b", "1") != scaled("b", "2")
+
+
+def test_decoding_options_separate_media_within_a_namespace(monkeypatch):
+    options, default = {"media_io_kwargs": {"video": {"fps": 1}}}, media_hash()
+    assert fingerprint(**options) == fingerprint()
+    assert media_hash(**options) != default
+    monkeypatch.setattr(identity.vllm, "envs", SimpleNamespace(VLLM_VIDEO_LOADER_BACKEND="other"))
+    assert media_hash() != default
