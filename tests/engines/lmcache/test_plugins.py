@@ -120,6 +120,22 @@ def test_an_object_of_another_dtype_or_shape_is_not_loaded(adapter, other):
     assert load(adapter, [KEY], [memory_object(2, **other)]) == []
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float8_e4m3fn])
+def test_a_store_ends_before_a_token_of_nans(adapter, dtype):
+    keys = [replace(KEY, chunk_hash=bytes([at])) for at in range(3)]
+    objects = [memory_object(at, dtype) for at in range(3)]
+    objects[1].tensor[1, 3, 77] = torch.nan
+    assert not store(adapter, keys, objects)
+    eventually(lambda: lookup(adapter, keys) == [0], "only the first chunk is found")
+
+
+def test_float32_state_in_a_bfloat16_object_is_stored(adapter):
+    state = memory_object(1)
+    state.raw_data.view(torch.float32).normal_()
+    assert state.tensor.isnan().any()
+    assert store(adapter, [KEY], [state])
+
+
 def test_a_chunk_of_a_70b_model_round_trips(adapter):
     stored, target = (memory_object(seed, shape=(2, 80, 256, 1_024)) for seed in (1, 2))
     assert store(adapter, [KEY], [stored])
@@ -224,6 +240,17 @@ def test_in_process_mode_shares_full_and_partial_chunks(open_manager):
 
     assert remote.remove(keys[0])
     eventually(lambda: not remote.contains(keys[0]), "the chunk is deleted")
+
+
+@pytest.mark.parametrize("value", [torch.nan, -torch.inf])
+def test_in_process_stores_end_before_a_non_finite_value(open_manager, value):
+    manager, keys = open_manager(), [chunk_key(at) for at in range(3)]
+    objects = [memory_object(at) for at in range(3)]
+    objects[1].tensor[1, 3, 77, 5] = value
+    remote = remote_of(manager)
+    asyncio.run(remote.connection.batched_put(keys, objects))
+    eventually(lambda: remote.contains(keys[0]), "the first chunk is found")
+    assert not any(map(remote.contains, keys[1:]))
 
 
 def test_in_process_keys_and_layouts_separate_chunks(open_manager):

@@ -206,6 +206,6 @@ def randomized(pool):
     """Fill the first 8 pages with random bytes, through SGLang's own method."""
     for number in range(8):
         page = pool.get_dummy_flat_data_page()
-        page.view(torch.uint8).random_()
+        page.view(torch.uint8).random_().bitwise_and_(0xBF)  # finite in every type
         pool.set_from_flat_data_page(number * l3_page_span(pool), page)
     return pool

@@ -112,6 +112,38 @@ def test_pages_move_between_pools_by_both_interfaces(open_backend, make_pool, la
     assert missing is None
 
 
+@pytest.mark.parametrize("value", [torch.nan, -torch.inf])
+@pytest.mark.parametrize(
+    ("make_pool", "layout"), [pair for pair in POOLS if pair[0] is not hicache.nvfp4_pool]
+)
+def test_a_backup_ends_before_a_non_finite_page(open_backend, make_pool, layout, value):
+    pool = filled(make_pool(layout))
+    backend, damaged = open_backend(pool), page(pool, 3).clone()
+    damaged[-1] = value
+    pool.set_from_flat_data_page(indices(pool, 3)[0], damaged)
+    stored = backend.batch_set_v1(list("abcd"), indices(pool, 7, 2, 3, 4))
+    assert stored == [True, True, False, False]
+    assert not backend.batch_set(list("efg"), [page(pool, number) for number in (2, 3, 4)])
+    eventually(lambda: "".join(filter(backend.exists, "abcdefg")) == "abe", "the finite prefixes")
+
+
+@pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.float8_e5m2])
+def test_untyped_fp8_may_have_any_byte_but_no_head_of_nans(open_backend, dtype):
+    pool = mha_pool(shape=(3, 2, 64), dtype=torch.uint8)
+    pool.kv_buffer.random_()
+    pool.kv_buffer[1, 20, 2, 0] = torch.tensor(torch.nan).to(dtype).view(torch.uint8)
+    assert open_backend(pool).batch_set_v1(["a", "b"], indices(pool, 0, 1)) == [True, False]
+
+
+def test_non_finite_mamba_state_is_not_stored(open_backend):
+    backend = open_backend(mha_pool())
+    pool = randomized(mamba_pool(dtype=torch.float32, extra=(torch.float32,)))
+    backend.register_mem_host_pool_v2(pool, "mamba")
+    pool.slot_state_buffers[0].fill_(-torch.inf)
+    pool.temporal_buffer[2].view(-1)[5] = torch.inf
+    assert backend.batch_set_v2([transfer("mamba", pool, a=1, b=2)]) == {"mamba": [True, False]}
+
+
 def test_single_pages_and_clear(open_backend):
     pool = filled(mha_pool())
     backend = open_backend(pool)

@@ -29,8 +29,10 @@ from sglang.srt.runtime_context import get_parallel
 
 from kvorum.client.buffers.tensors import byte_view
 from kvorum.client.engines import sglang_identity, sglang_updates
+from kvorum.client.engines.connector.floats import has_non_finite
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
+from kvorum.client.engines.sglang_finite import PageScanner, checked_format
 from kvorum.core.errors import InvalidArgumentError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -156,7 +158,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         extra_info: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> dict[str, list[bool]]:
         """Load pages directly into their pools."""
-        return self._transfer(self._get, transfers)
+        return self._transfer(self._get_slots, transfers)
 
     def batch_set_v2(
         self,
@@ -164,7 +166,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         extra_info: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> dict[str, list[bool]]:
         """Store pages directly from their pools."""
-        return self._transfer(self._put, transfers)
+        return self._transfer(self._put_slots, transfers)
 
     def batch_get_v1(
         self,
@@ -173,7 +175,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         extra_info: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> list[bool]:
         """Load pages directly into the host pool."""
-        return self._get(self._pools[PoolName.KV].pages(keys, host_indices))
+        return self._get_slots(self._pools[PoolName.KV], keys, host_indices)
 
     def batch_set_v1(
         self,
@@ -182,7 +184,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         extra_info: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> list[bool]:
         """Store pages directly from the host pool."""
-        return self._put(self._pools[PoolName.KV].pages(keys, host_indices))
+        return self._put_slots(self._pools[PoolName.KV], keys, host_indices)
 
     def get(
         self, key: str, target_location: torch.Tensor | None = None, target_sizes: object = None
@@ -221,7 +223,17 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         target_sizes: object = None,  # noqa: ARG002  # SGLang's signature
     ) -> bool:
         """Store flat pages; return whether all were accepted."""
-        return all(self._put(self._flat_pages(keys, values or target_locations or ())))
+        tensors = values or target_locations or ()
+        pages = self._flat_pages(keys, tensors)
+
+        def count_finite() -> int:
+            for at, (page, tensor) in enumerate(zip(pages, tensors, strict=True)):
+                float_format = checked_format(self.mem_pool_host, tensor)
+                if float_format and tensor.numel() and has_non_finite(page.runs[0], float_format):
+                    return at
+            return len(pages)
+
+        return all(self._put(pages, count_finite))
 
     def clear(self) -> None:
         """Invalidate the pages of every server in this namespace, or raise `KvorumError`."""
@@ -269,19 +281,38 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
     def _get(self, pages: Sequence[Value]) -> list[bool]:
         return [False] * len(pages) if self._must_bypass() else self._store.get(pages)
 
-    def _put(self, pages: Sequence[Value]) -> list[bool]:
-        """Store the missing pages: SGLang also backs up those that another server has stored."""
+    def _get_slots(self, pool: _Pool, keys: Sequence[str], slots: torch.Tensor) -> list[bool]:
+        return self._get(pool.pages(keys, slots))
+
+    def _put_slots(self, pool: _Pool, keys: Sequence[str], slots: torch.Tensor) -> list[bool]:
+        return self._put(pool.pages(keys, slots), lambda: pool.finite_pages(slots))
+
+    def _put(self, pages: Sequence[Value], count_finite: Callable[[], int]) -> list[bool]:
+        """Store the missing pages: SGLang also backs up those that another server has stored.
+
+        The pages from the first non-finite one on fail, which makes SGLang end the backup.
+        """
         if self._must_bypass():
-            kv_pages = sum(_SIDE_POOL.encode() not in page.key for page in pages)
-            process_metrics().record_unverified(kv_pages * self._store.tokens_per_key)
+            self._record_unverified(pages)
             return [True] * len(pages)  # as if evicted at once; SGLang logs every failed write
+        finite = count_finite()
+        pages, dropped = pages[:finite], pages[finite:]
+        if dropped:
+            _LOG.warning("non-finite KV is not stored: pages=%d", len(dropped))
+            self._record_unverified(dropped)
         sizes = self._store.sizes([page.key for page in pages])
         missing = [page for page, size in zip(pages, sizes, strict=True) if not size]
         stored = iter(self._store.put(missing))
-        return [size > 0 or next(stored) for size in sizes]
+        return [size > 0 or next(stored) for size in sizes] + [False] * len(dropped)
+
+    def _record_unverified(self, pages: Sequence[Value]) -> None:
+        kv_pages = sum(_SIDE_POOL.encode() not in page.key for page in pages)
+        process_metrics().record_unverified(kv_pages * self._store.tokens_per_key)
 
     def _transfer(
-        self, operation: Callable[[list[Value]], list[bool]], transfers: Sequence[PoolTransfer]
+        self,
+        operation: Callable[[_Pool, Sequence[str], torch.Tensor], list[bool]],
+        transfers: Sequence[PoolTransfer],
     ) -> dict[str, list[bool]]:
         """Run `operation` on each transfer. An unknown pool or a wrong number of slots fails it."""
         results: dict[str, list[bool]] = {}
@@ -289,7 +320,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
             pool, keys = self._pools.get(transfer.name), transfer.keys or ()
             slots = () if transfer.host_indices is None else transfer.host_indices
             if pool and len(slots) == len(keys) * pool.page_slots:
-                done = operation(pool.pages(keys, slots)) if keys else []
+                done = operation(pool, keys, slots) if keys else []
             else:
                 _LOG.warning(
                     "transfer skipped: pool=%s registered=%s keys=%d slots=%d",
@@ -319,6 +350,7 @@ class _Pool:
         self._prefix = prefix
         # Each contiguous part of page 0: its memory, offset and size, and the distance to page 1.
         self._parts: list[tuple[memoryview, int, int, int]] = []
+        self._scanners: list[PageScanner] = []
         for first, second in zip(_page_views(host, 0), _page_views(host, 1), strict=True):
             storage = torch.empty(0, dtype=torch.uint8).set_(first.untyped_storage())
             memory = byte_view(storage, "pool", writable=True)
@@ -327,6 +359,14 @@ class _Pool:
                 (memory, part.data_ptr() - storage.data_ptr(), part.nbytes, stride)
                 for part in _contiguous_parts(first)
             ]
+            if float_format := checked_format(host, first):
+                self._scanners.append(PageScanner(memory, first, stride, float_format))
+
+    def finite_pages(self, slots: torch.Tensor) -> int:
+        starts = slots[:: self.page_slots].tolist()
+        for scanner in self._scanners:
+            starts = starts[: scanner.finite_pages(starts, self.page_slots)]
+        return len(starts)
 
     def keys(self, keys: Sequence[str]) -> list[bytes]:
         return [(self._prefix + key).encode() for key in keys]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import itertools
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Self, TypeAlias
@@ -197,6 +199,24 @@ def copy_out(layers: Sequence[LayerKv], shape: CacheShape, start: int, stop: int
         target[0].copy_(keys[0, :, start:stop])
         target[1].copy_(values[0, :, start:stop])
     return out
+
+
+def finite_tokens(layers: Sequence[LayerKv], tokens: int) -> int:
+    """Return how many of the first `tokens` precede every NaN and infinity.
+
+    It computes on the layers' devices without a copy of the KV, and waits for them.
+    """
+    by_device = defaultdict(list)
+    for tensor in itertools.chain.from_iterable(layers):
+        by_device[tensor.device].append(tensor.detach())
+    for tensors in by_device.values():
+        bounds = [bound for tensor in tensors for bound in (tensor.amin(), tensor.amax())]
+        if torch.stack(bounds).isfinite().all():
+            continue
+        for tensor in tensors:
+            is_finite = tensor.amin((0, 1, 3)).isfinite() & tensor.amax((0, 1, 3)).isfinite()
+            tokens = int(is_finite[:tokens].cumprod(0).sum())
+    return tokens
 
 
 def nbytes(layers: Sequence[LayerKv]) -> int:

@@ -21,6 +21,7 @@ from kvorum.client.engines.huggingface.kv_cache import (
     Model,
     copy_out,
     fill,
+    finite_tokens,
     layers_of,
     nbytes,
     text_config,
@@ -170,12 +171,18 @@ class ModelConnector:
         self, tokens: npt.NDArray[np.uint32], start: int, cache: DynamicCache, extras: KeyExtras
     ) -> int:
         """Queue the blocks from token `start` on; return how many the queue took."""
+        if len({layer.get_seq_length() for layer in cache.layers}) > 1:
+            self.bypass("a forward pass skipped or repeated a layer")
+            self._record_unverified(len(tokens) - start)
+            return 0
         size, layers = self._block_tokens, layers_of(cache)
         blocks = (len(tokens) - start) // size
         unsent = [(keys[:, :, start:], values[:, :, start:]) for keys, values in layers]
 
         def truncate(room_bytes: int) -> StoreJob | None:
             kept = min(blocks, room_bytes // (size * self._shape.token_bytes))
+            if kept > 0:  # the copy below waits for the device anyway
+                kept = (self._finite_end(layers, start, start + kept * size) - start) // size
             if kept < 1:
                 return None
             # A copy, because a view would keep the whole cache in memory.
@@ -184,8 +191,20 @@ class ModelConnector:
             run = partial(self._send, tokens[: start + kept * size], start, head, extras)
             return StoreJob(run, nbytes(head), kept)
 
-        run = partial(self._send, tokens, start, unsent, extras)
-        return self.queue.submit(StoreJob(run, nbytes(layers), blocks, truncate))
+        def send() -> StoreResult:
+            end = self._finite_end(layers, start, len(tokens))
+            return self._send(tokens[:end], start, unsent, extras)
+
+        return self.queue.submit(StoreJob(send, nbytes(layers), blocks, truncate))
+
+    def _finite_end(self, layers: Sequence[LayerKv], start: int, end: int) -> int:
+        """Shorten the blocks from token `start` to `end` to those before any non-finite KV."""
+        finite = finite_tokens(layers, end)
+        kept = max(start, self.storable_tokens(finite))
+        if kept < end:
+            _LOG.warning("non-finite KV is not stored: first_token=%d", finite)
+            self._record_unverified(end - kept)
+        return kept
 
     def _send(
         self,

@@ -54,7 +54,7 @@ class StoreStats:
         stored: newly stored.
         already_stored: already present in the cluster.
         staged: waiting at a node for the parts of other ranks.
-        refused: rejected by the cluster, or skipped because an earlier window was.
+        refused: rejected by the cluster, or skipped after a rejected window or non-finite KV.
         failures: number of errors by class name.
     """
 

@@ -25,7 +25,7 @@ from lmcache.v1.platform import create_event_notifier
 
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.lmcache.objects import value_of
+from kvorum.client.engines.lmcache.objects import put_finite, value_of
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -185,7 +185,8 @@ class KvorumL2Adapter(L2AdapterInterface):  # type: ignore[misc]  # LMCache is u
         self._store.close()
 
     def _put(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> L2StoreResult:
-        stored = self._store.put(_values(keys, objects))
+        # LMCache gives a whole Mamba page the type of its first state, and does not mark it.
+        stored = put_finite(self._store, [_key(key) for key in keys], objects, is_mixed=True)
         sizes = [memory.get_size() for memory in itertools.compress(objects, stored)]
         if sizes:
             self._notify_keys_stored(list(itertools.compress(keys, stored)), sizes)

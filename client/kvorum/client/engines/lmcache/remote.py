@@ -18,7 +18,7 @@ from lmcache.v1.memory_management import MemoryObj
 
 from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.lmcache.objects import value_of
+from kvorum.client.engines.lmcache.objects import put_finite, value_of
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 
 _THREADS: Final = 2
@@ -127,8 +127,9 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
 
     async def batched_put(self, keys: Sequence[CacheEngineKey], memory_objs: _Objects) -> None:
         """Store chunks. LMCache releases the objects afterwards."""
-        values = [value_of(_key(key), one) for key, one in zip(keys, memory_objs, strict=True)]
-        await asyncio.wrap_future(self._writes.submit(self._store.put, values))
+        names = [_key(key) for key in keys]
+        storing = self._writes.submit(put_finite, self._store, names, memory_objs, is_mixed=False)
+        await asyncio.wrap_future(storing)
 
     def remove_sync(self, key: CacheEngineKey) -> bool:
         """Delete a chunk."""
