@@ -42,8 +42,8 @@ def finish_steps(engine):
 def fail_step(engine, *, keeps_reports=True):
     """Make the next step with tokens compute wrong KV and raise, and then abort all requests.
 
-    With `keeps_reports`, the scheduler still learns which transfers have ended, as it does between
-    two steps on a GPU. Otherwise vLLM waits for its own transfers forever.
+    With `keeps_reports`, the scheduler still learns which transfers have ended, as it can from an
+    earlier output on a GPU. Otherwise vLLM waits for its own transfers forever.
     """
     core, scheduler = engine.core, engine.core.scheduler
     update, lost = scheduler.update_from_output, []

@@ -71,6 +71,13 @@ def test_a_failed_step_is_saved_by_neither_its_request_nor_a_retry(engine, promp
     assert_right_hit(engine, prompt)
 
 
+def test_an_engine_becomes_idle_after_a_failed_step(engine, prompt):
+    compute_first_chunk(engine, prompt)
+    faults.fail_step(engine)
+    engine.settle()
+    assert stored_tokens(engine, prompt) <= 256
+
+
 def test_a_withdrawn_chunk_is_computed_before_it_is_saved(engine, prompt):
     assert faults.withdraw_chunk(engine, prompt)
     engine.settle()

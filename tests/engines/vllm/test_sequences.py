@@ -2,7 +2,7 @@
 
 Each seeded sequence has its own prompts and adapter names. Afterwards, new engines of each
 checkpoint get every prompt with every adapter, and their hits must give the answers of an engine
-without a connector. The operations use only vLLM's interfaces.
+without a connector. Apart from the faults, the operations use only vLLM's interfaces.
 """
 
 import contextlib
@@ -14,6 +14,7 @@ import pytest
 from vllm.lora.request import LoRARequest
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from tests.engines.vllm import faults
 from tests.engines.vllm.engine import plain_llm, sampling, start
 from tests.engines.vllm.models import save_adapter, save_family, tokens
 
@@ -41,6 +42,9 @@ class Sequence:
         ("reset", 2),
         ("pause", 1),
         ("abort", 1),
+        ("failed_step", 0.5),
+        ("withdrawn_step", 1),
+        ("non_finite_step", 0.5),
     )
 
     def __init__(self, seed, engine, checkpoints, versions, directory):
@@ -75,6 +79,7 @@ class Sequence:
         earlier = self.adapters[0]
         self.write(version, earlier.lora_path)
         assert self.api.reset_prefix_cache()  # which keeps the host cache
+        faults.erase_pages(self.engine)
         adapter = LoRARequest(earlier.lora_name, next(ADAPTER_IDS), earlier.lora_path)
         (result,) = answers(self.engine.llm, [self.prompts[prompt]], adapter)
         self.finish()
@@ -96,10 +101,20 @@ class Sequence:
 
     def step(self):
         for _ in range(self.random.randint(1, 3)):
-            for state in self.engine.scheduler._states.values():  # or most steps would only wait
-                if state.pending:
-                    state.pending.result()
-            self.api.step()
+            faults.step(self.engine)
+
+    def failed_step(self):
+        self.request()
+        faults.fail_step(self.engine)
+
+    def withdrawn_step(self):
+        self.finish()
+        faults.withdraw_chunk(self.engine, self.prompts[1], self.adapters[self.choose_adapter()])
+
+    def non_finite_step(self):
+        self.request()
+        with faults.wrong_layers(float("nan")):
+            self.step()
 
     def finish(self):
         self.engine.step_until(lambda: not self.is_busy())
@@ -166,7 +181,7 @@ def run_sequences(cluster, directory, kind, seeds, **arguments):
     versions = [save_adapter(directory / f"version-{at}", at) for at in range(VERSIONS)]
     adapters = [*(LoRARequest(path, 1 + at, path) for at, path in enumerate(versions)), None]
     sequences, seen = [], {checkpoint: [] for checkpoint in checkpoints}
-    steps = {"max_num_batched_tokens": 192, "max_num_seqs": 2}
+    steps = {"max_num_batched_tokens": 192, "max_num_seqs": 2, "scheduling_policy": "priority"}
     with start(checkpoints[0], cluster, **LORA, **steps, **arguments) as engine:
         engine.checkpoint = checkpoints[0]
         for seed in seeds:

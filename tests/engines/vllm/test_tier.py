@@ -184,7 +184,7 @@ class TestRequests:
             monkeypatch,
             "_preempt_request",
             lambda *_, **__: preempted.append(1),
-            type(engine.core.scheduler),
+            engine.core.scheduler,
         )
         outputs = engine.generate_all(prompts, max_tokens=200)
         assert preempted

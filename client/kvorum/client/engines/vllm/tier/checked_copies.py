@@ -82,6 +82,11 @@ class CopyLedger:
         self._discarded: set[str] = set()
         """The requests whose copies in the latest result of `confirm` are refused."""
 
+    @property
+    def has_early_reports(self) -> bool:
+        """Whether `confirm` has kept any report back."""
+        return bool(self._early)
+
     def plan(self, store_jobs: Mapping[int, Any]) -> None:
         """Record the copies of the latest step."""
         for job_id, job in store_jobs.items():

@@ -36,6 +36,7 @@ from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
 from vllm.v1.kv_offload.base import (
     get_offload_group_idx,
 )
+from vllm.v1.outputs import KVConnectorOutput
 
 from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.connector.shared_files import SharedFiles
@@ -218,9 +219,11 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         intercept(self.connector_scheduler.manager, "prepare_store", prepare_store)
 
     def after_step(self, *, follows_failure: bool) -> None:
-        """Stop waiting for copies whose end a failed step may have reported."""
-        if follows_failure:
+        """Pass on the reports that have waited for this step."""
+        if follows_failure:  # its output may have had the end of any copy
             self._copying.clear()
+        if self._ledger.has_early_reports:  # vLLM makes this call only if there is a new one
+            self.update_connector_output(KVConnectorOutput())
 
     def use_weights(self, weights: WeightsId) -> None:
         """Also empty the host cache, which a plain reset of the prefix cache keeps."""
