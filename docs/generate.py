@@ -36,6 +36,7 @@ from kvorum.core.settings import DURATION, SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import NodeConfig
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
+from kvorum.node.metrics import audits as audit_metrics
 from kvorum.node.metrics import autoscaler as autoscaler_metrics
 from kvorum.node.metrics import catalog
 from kvorum.offload import OffloadSettings
@@ -390,6 +391,7 @@ SECTIONS: Final[dict[str, Callable[[], str]]] = {
     "node metrics": lambda: "\n".join(
         f"### {title}\n\n{metrics(listed)}" for title, listed in catalog.SECTIONS.items()
     ),
+    "audit metrics": lambda: metrics(audit_metrics.METRICS),
     "autoscaler metrics": lambda: metrics(autoscaler_metrics.METRICS),
     "host metrics": lambda: metrics(HOST_METRICS),
     "shared metrics": lambda: ", ".join(f"`{one.name}`" for one in catalog.SHARED_METRICS) + "\n",

@@ -11,7 +11,7 @@ from deploy.grafana import generate
 from kvorum.client import metrics
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
-from kvorum.node.metrics import autoscaler, catalog
+from kvorum.node.metrics import audits, autoscaler, catalog
 
 ROOT = Path(__file__).parents[1]
 ALERTS = (ROOT / "deploy/prometheus/alerts.yml").read_text()
@@ -40,6 +40,7 @@ def test_only_existing_metrics_are_named(path):
         metric.name
         for metric in (
             *catalog.METRICS,
+            *audits.METRICS,
             *autoscaler.METRICS,
             *metrics.METRICS,
             *EDGE_METRICS,

@@ -432,6 +432,44 @@ tests:
         eval_time: 12m
         exp_samples: [{labels: '{instance="a"}', value: 1}]
 
+  - name: KvorumEngineStopped
+    interval: 1m
+    input_series:
+      - series: kvorum_audit_engine_stopped{cluster="k",tenant="t",cache_namespace="chat",member="a",engine="000bad",engine_name="gpu-7",state="faulty_writer"}
+        values: _x5 1x15 stale
+      - series: kvorum_audit_engine_stopped{cluster="k",tenant="t",cache_namespace="chat",member="b",engine="000bad",engine_name="gpu-7",state="faulty_writer"}
+        values: _x5 1x15 stale
+    alert_rule_test:
+      - {alertname: KvorumEngineStopped, eval_time: 4m, exp_alerts: []}
+      - alertname: KvorumEngineStopped
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: k, tenant: t, cache_namespace: chat, engine: 000bad, engine_name: gpu-7, state: faulty_writer}
+            exp_annotations:
+              summary: "Audits stopped the engine gpu-7 (000bad) from using t/chat: faulty_writer."
+              runbook_url: docs/guides/runbooks.md#kvorumenginestopped
+      - {alertname: KvorumEngineStopped, eval_time: 22m, exp_alerts: []}
+
+  - name: KvorumWrongKvRemoved
+    interval: 1m
+    input_series:
+      - series: kvorum_audit_recent_finding_tokens{cluster="k",tenant="t",cache_namespace="chat",member="a",writer="000bad",writer_name="gpu-7",state="disputed"}
+        values: 256x30
+      - series: kvorum_audit_recent_finding_tokens{cluster="k",tenant="t",cache_namespace="chat",member="a",writer="000bad",writer_name="gpu-7",state="removed"}
+        values: _x5 768x15 stale
+      - series: kvorum_audit_recent_finding_tokens{cluster="k",tenant="t",cache_namespace="chat",member="b",writer="000bad",writer_name="gpu-7",state="removed"}
+        values: _x5 768x15 stale
+    alert_rule_test:
+      - {alertname: KvorumWrongKvRemoved, eval_time: 4m, exp_alerts: []}
+      - alertname: KvorumWrongKvRemoved
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: k, tenant: t, cache_namespace: chat, writer: 000bad, writer_name: gpu-7}
+            exp_annotations:
+              summary: "Audits removed 768 tokens from t/chat, for wrong KV of the engine gpu-7 (000bad)."
+              runbook_url: docs/guides/runbooks.md#kvorumwrongkvremoved
+      - {alertname: KvorumWrongKvRemoved, eval_time: 22m, exp_alerts: []}
+
   - name: KvorumLatencyHigh
     interval: 1m
     input_series:

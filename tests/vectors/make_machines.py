@@ -25,6 +25,7 @@ from kvorum.consensus.machines import (
     ShardMachine,
 )
 from kvorum.consensus.machines.control import commands as control
+from kvorum.consensus.machines.control.audit import EngineEntry, Update, encode_bodies
 from kvorum.consensus.machines.control.billing import HotPrefix, Prices, Report, Totals, encode_body
 from kvorum.consensus.machines.control.migrations import PlanMoves, StepMove, cancel_moves
 from kvorum.consensus.machines.control.nodes import NodeState
@@ -73,6 +74,7 @@ def vectors() -> list[dict[str, Any]]:
         _log(ControlMachine(), _control()),
         _log(ControlMachine(), _retirement()),
         _log(ControlMachine(), _billing()),
+        _log(ControlMachine(), _audit()),
     ]
 
 
@@ -233,6 +235,17 @@ def _billing() -> Iterable[Step]:
     totals = Totals(1, 2_048, 0, Decimal(2_048), Decimal("793.6"))
     reports = [Report("alpha", "chat", 20_000, CLIENT, number, totals) for number in (1, 1, 2)]
     yield "usage with a duplicate", Kind.RECORD_USAGE, encode_body(reports), now
+
+
+def _audit() -> Iterable[Step]:
+    now = Proposal(stamp_ms=1_000)
+    create = control.create_namespace("t", "n", FINGERPRINT, NamespacePolicy(replicas=2))
+    yield "namespace", Kind.CREATE_NAMESPACE, create, now
+    engines = (EngineEntry(0xBAD, "gpu-7", 1_700_000_000_000, 48, is_advisory=False),)
+    (body,) = encode_bodies(Update("t", name, 0, b"\x08\x01", engines) for name in "nnx")
+    yield "a ledger, a conflict and an unknown namespace", Kind.RECORD_AUDIT, body, now
+    (body,) = encode_bodies([Update("t", "n", 0, None, engines)])
+    yield "heartbeat", Kind.RECORD_AUDIT, body, now
 
 
 if __name__ == "__main__":

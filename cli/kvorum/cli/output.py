@@ -127,12 +127,16 @@ def _line(value: Mapping[str, Any]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table of text; the columns in `left` are left-aligned and the others right-aligned."""
+    """A table of text; the columns in `left` are left-aligned and the others right-aligned.
+
+    On a narrow terminal, the columns in `folded` continue on further lines.
+    """
 
     title: str
     columns: tuple[str, ...]
     rows: list[tuple[str, ...]]
     left: Collection[str] = ()
+    folded: Collection[str] = ()
 
     @property
     def widths(self) -> list[int]:
@@ -144,7 +148,9 @@ class Table:
         """Return the table without one of its columns."""
         at = self.columns.index(column)
         rows = [row[:at] + row[at + 1 :] for row in self.rows]
-        return Table(self.title, self.columns[:at] + self.columns[at + 1 :], rows, self.left)
+        return Table(
+            self.title, self.columns[:at] + self.columns[at + 1 :], rows, self.left, self.folded
+        )
 
     def fitted(self, width: int, dispensable: Collection[str]) -> Table:
         """Drop `dispensable` columns, in order, until the table fits into `width`."""
@@ -182,7 +188,10 @@ class Table:
         )
         for column in self.columns:
             side: Literal["left", "right"] = "left" if column in self.left else "right"
-            table.add_column(column, justify=side, no_wrap=True)
+            if column in self.folded:
+                table.add_column(column, justify=side, overflow="fold")
+            else:
+                table.add_column(column, justify=side, no_wrap=True)
         for row in self.rows:
             table.add_row(*(rich.text.Text(cell, style=styles.get(cell, "")) for cell in row))
         return table

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.miss_reason import WireEnum
@@ -192,6 +193,8 @@ class NodeStatus:
         loop_delay_s: recent 90th percentile of the time that work waited for its event loops.
         round_trip_s: recent 90th percentile of its heartbeats' round trips, by member.
         prices: the prices that it applies; None if its release has none.
+        audits: the calling tenant's namespaces in which audits of KV have differed, as in
+            `kvorum status --json`. Only the members of shard 0 have them.
     """
 
     info: NodeInfo
@@ -217,6 +220,7 @@ class NodeStatus:
     loop_delay_s: float = 0.0
     round_trip_s: Mapping[str, float] = field(default_factory=dict)
     prices: ZonePrices | None = None
+    audits: tuple[Mapping[str, Any], ...] = ()
 
     @property
     def reachable(self) -> bool:

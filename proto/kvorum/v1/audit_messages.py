@@ -92,12 +92,13 @@ def ledger_message(ledger: Ledger) -> audit_pb2.AuditLedger:
 
 def ledger_of(message: audit_pb2.AuditLedger) -> Ledger:
     """Return the ledger in a message. A state of a later release reads as one that loads no KV."""
-    findings = tuple(map(_finding_of, message.findings))
-    engines = tuple(map(_record_of, message.engines))
+    findings = tuple(map(finding_of, message.findings))
+    engines = tuple(map(record_of, message.engines))
     return Ledger(**_fields(Ledger, message, findings=findings, engines=engines))
 
 
-def _finding_of(message: audit_pb2.AuditFinding) -> Finding:
+def finding_of(message: audit_pb2.AuditFinding) -> Finding:
+    """Return the finding in a message."""
     fields = _fields(
         Finding,
         message,
@@ -109,6 +110,7 @@ def _finding_of(message: audit_pb2.AuditFinding) -> Finding:
     return Finding(**fields)
 
 
-def _record_of(message: audit_pb2.AuditEngine) -> EngineRecord:
+def record_of(message: audit_pb2.AuditEngine) -> EngineRecord:
+    """Return the engine's record in a message."""
     state = _ENGINE_STATES.get(message.state, EngineState.PAUSED)
     return EngineRecord(**_fields(EngineRecord, message, state=state))

@@ -491,3 +491,83 @@ class AuditEngine(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AuditEngine: _TypeAlias = AuditEngine  # noqa: Y015
+
+@_typing.final
+class AuditStatus(_message.Message):
+    """What an operator sees of a namespace's audits."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    UNIX_MS_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    ENGINES_FIELD_NUMBER: _builtins.int
+    DELETED_BLOCKS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The namespace's tenant."""
+    namespace: _builtins.str
+    """Name of the namespace."""
+    unix_ms: _builtins.int
+    """The responding node's time."""
+    deleted_blocks: _builtins.int
+    """Blocks that its engines have deleted since it was created."""
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditFinding]:
+        """The findings that changed in the last day, latest first."""
+
+    @_builtins.property
+    def engines(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditEngineStatus]:
+        """The engines that these name, and those that are not serving and either run or were stopped in
+        the last day. Faulty ones come first, and then paused ones.
+        """
+
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        unix_ms: _builtins.int = ...,
+        findings: _abc.Iterable[Global___AuditFinding] | None = ...,
+        engines: _abc.Iterable[Global___AuditEngineStatus] | None = ...,
+        deleted_blocks: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_blocks", b"deleted_blocks", "engines", b"engines", "findings", b"findings", "namespace", b"namespace", "tenant", b"tenant", "unix_ms", b"unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuditStatus: _TypeAlias = AuditStatus  # noqa: Y015
+
+@_typing.final
+class AuditEngineStatus(_message.Message):
+    """What an operator sees of an engine."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORD_FIELD_NUMBER: _builtins.int
+    IS_RUNNING_FIELD_NUMBER: _builtins.int
+    DELETED_BLOCKS_FIELD_NUMBER: _builtins.int
+    is_running: _builtins.bool
+    """Whether it has reported in the last 150 seconds."""
+    deleted_blocks: _builtins.int
+    """Blocks that it has deleted."""
+    @_builtins.property
+    def record(self) -> Global___AuditEngine:
+        """The ledger's record."""
+
+    def __init__(
+        self,
+        *,
+        record: Global___AuditEngine | None = ...,
+        is_running: _builtins.bool = ...,
+        deleted_blocks: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_blocks", b"deleted_blocks", "is_running", b"is_running", "record", b"record"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuditEngineStatus: _TypeAlias = AuditEngineStatus  # noqa: Y015

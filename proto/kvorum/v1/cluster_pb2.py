@@ -22,11 +22,12 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from kvorum.v1 import audit_pb2 as kvorum_dot_v1_dot_audit__pb2
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 from kvorum.v1 import shard_pb2 as kvorum_dot_v1_dot_shard__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvorum/v1/cluster.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\x1a\x15kvorum/v1/shard.proto\"@\n\x12GetTopologyRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"\xdc\x01\n\x13GetTopologyResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x12\n\nmap_digest\x18\x04 \x01(\x0c\x12\"\n\x07members\x18\x05 \x03(\x0b\x32\x11.kvorum.v1.Member\x12!\n\x05slots\x18\x06 \x03(\x0b\x32\x12.kvorum.v1.SlotRun\x12#\n\x07offload\x18\x07 \x01(\x0b\x32\x12.kvorum.v1.Offload\":\n\x07Offload\x12\r\n\x05share\x18\x01 \x01(\x01\x12 \n\x05\x65\x64ges\x18\x02 \x03(\x0b\x32\x11.kvorum.v1.Member\"W\n\x14WatchTopologyRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x13\n\x0b\x61\x66ter_epoch\x18\x02 \x01(\x04\"\xe4\x01\n\x15WatchTopologyResponse\x12\x30\n\x08topology\x18\x01 \x01(\x0b\x32\x1e.kvorum.v1.GetTopologyResponse\x12\x11\n\thot_slots\x18\x02 \x03(\r\x12#\n\x07offload\x18\x03 \x01(\x0b\x32\x12.kvorum.v1.Offload\x12\'\n\x07mirrors\x18\x04 \x03(\x0b\x32\x16.kvorum.v1.SlotMirrors\x12 \n\x13\x63luster_incarnation\x18\x05 \x01(\x04H\x00\x88\x01\x01\x42\x16\n\x14_cluster_incarnation\"9\n\x0bSlotMirrors\x12\x0c\n\x04slot\x18\x01 \x01(\r\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06shards\x18\x03 \x03(\r\"\x80\x01\n\x06Member\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12%\n\x05state\x18\x05 \x01(\x0e\x32\x16.kvorum.v1.MemberState\x12\x13\n\x0bincarnation\x18\x06 \x01(\x04\"\'\n\x07SlotRun\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\r\n\x05shard\x18\x02 \x01(\r\"Y\n\x14GetNodeStatusRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x15\n\rwith_activity\x18\x02 \x01(\x08\"\x87\x08\n\x15GetNodeStatusResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12%\n\x05state\x18\x02 \x01(\x0e\x32\x16.kvorum.v1.MemberState\x12\x10\n\x08uptime_s\x18\x03 \x01(\x01\x12\x0f\n\x07version\x18\x04 \x01(\t\x12\r\n\x05shard\x18\x05 \x01(\r\x12\x13\n\x0b\x61rena_bytes\x18\x06 \x01(\x04\x12\x12\n\nused_bytes\x18\x07 \x01(\x04\x12\x14\n\x0cpinned_bytes\x18\x08 \x01(\x04\x12\x14\n\x0cstaged_bytes\x18\t \x01(\x04\x12\x16\n\x0eresident_bytes\x18\n \x01(\x04\x12\x0e\n\x06\x62locks\x18\x0b \x01(\x04\x12\x13\n\x0blookup_hits\x18\x0c \x01(\x04\x12\x15\n\rlookup_misses\x18\r \x01(\x04\x12<\n\x06misses\x18\x0e \x03(\x0b\x32,.kvorum.v1.GetNodeStatusResponse.MissesEntry\x12@\n\x08\x63ounters\x18\x0f \x03(\x0b\x32..kvorum.v1.GetNodeStatusResponse.CountersEntry\x12$\n\x05peers\x18\x10 \x03(\x0b\x32\x15.kvorum.v1.PeerStatus\x12.\n\nnamespaces\x18\x11 \x03(\x0b\x32\x1a.kvorum.v1.NamespaceStatus\x12&\n\x06groups\x18\x12 \x03(\x0b\x32\x16.kvorum.v1.GroupStatus\x12\x41\n\thot_slots\x18\x13 \x03(\x0b\x32..kvorum.v1.GetNodeStatusResponse.HotSlotsEntry\x12\x10\n\x08http_url\x18\x14 \x01(\t\x12\x14\n\x0cloop_delay_s\x18\x15 \x01(\x01\x12\x46\n\x0cround_trip_s\x18\x16 \x03(\x0b\x32\x30.kvorum.v1.GetNodeStatusResponse.RoundTripSEntry\x12)\n\x08\x61\x63tivity\x18\x17 \x01(\x0b\x32\x17.kvorum.v1.NodeActivity\x12%\n\x06prices\x18\x18 \x01(\x0b\x32\x15.kvorum.v1.ZonePrices\x1a-\n\x0bMissesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rHotSlotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x31\n\x0fRoundTripSEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"j\n\nZonePrices\x12\x18\n\x10\x63ross_zone_price\x18\x01 \x01(\x01\x12\x11\n\tgpu_price\x18\x02 \x01(\x01\x12\x1b\n\x13prefill_bytes_per_s\x18\x03 \x01(\x01\x12\x12\n\ncopy_share\x18\x04 \x01(\x01\"^\n\x0cNodeActivity\x12)\n\x07samples\x18\x01 \x03(\x0b\x32\x18.kvorum.v1.TrafficSample\x12#\n\x05moves\x18\x02 \x03(\x0b\x32\x14.kvorum.v1.MoveBatch\"{\n\rTrafficSample\x12\x0e\n\x06unix_s\x18\x01 \x01(\x04\x12\x13\n\x0blookup_hits\x18\x02 \x01(\x04\x12\x15\n\rlookup_misses\x18\x03 \x01(\x04\x12\x10\n\x08requests\x18\x04 \x01(\x04\x12\r\n\x05p50_s\x18\x05 \x01(\x01\x12\r\n\x05p99_s\x18\x06 \x01(\x01\"\x8f\x02\n\x0bGroupStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0e\n\x06leader\x18\x03 \x01(\t\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08is_voter\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x15\n\rapplied_index\x18\x07 \x01(\x04\x12\x11\n\tlog_bytes\x18\x08 \x01(\x04\x12\x0e\n\x06halted\x18\t \x01(\t\x12\x34\n\x07refused\x18\n \x03(\x0b\x32#.kvorum.v1.GroupStatus.RefusedEntry\x1a.\n\x0cRefusedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xec\x01\n\nPeerStatus\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x11\n\tconnected\x18\x03 \x01(\x08\x12\x13\n\x0blag_entries\x18\x04 \x01(\x04\x12\x11\n\tlag_bytes\x18\x05 \x01(\x04\x12\x0e\n\x06lag_ms\x18\x06 \x01(\x04\x12\x1a\n\x12overflowed_entries\x18\x07 \x01(\x04\x12\x18\n\x10\x63\x61pacity_entries\x18\x08 \x01(\x04\x12\x16\n\x0e\x63\x61pacity_bytes\x18\t \x01(\x04\x12\x15\n\rpayload_bytes\x18\n \x01(\x04\x12\x12\n\nwire_bytes\x18\x0b \x01(\x04\"\xb7\x01\n\x0fNamespaceStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x12\n\nused_bytes\x18\x03 \x01(\x04\x12\x13\n\x0blookup_hits\x18\x04 \x01(\x04\x12\x15\n\rlookup_misses\x18\x05 \x01(\x04\x12\x18\n\x10\x63ross_zone_bytes\x18\x06 \x01(\x04\x12\x12\n\ngeneration\x18\x07 \x01(\r\x12\x18\n\x10predates_restart\x18\x08 \x01(\x08\"R\n\x10\x44rainNodeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\".\n\x11\x44rainNodeResponse\x12\x19\n\x11remaining_entries\x18\x01 \x01(\x04\"s\n\x13ReadmitVoterRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\x04\"\x16\n\x14ReadmitVoterResponse*r\n\x0bMemberState\x12\x1c\n\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fMEMBER_STATE_UP\x10\x01\x12\x15\n\x11MEMBER_STATE_DOWN\x10\x02\x12\x19\n\x15MEMBER_STATE_DRAINING\x10\x03\x32\xa1\x03\n\x0e\x43lusterService\x12L\n\x0bGetTopology\x12\x1d.kvorum.v1.GetTopologyRequest\x1a\x1e.kvorum.v1.GetTopologyResponse\x12T\n\rWatchTopology\x12\x1f.kvorum.v1.WatchTopologyRequest\x1a .kvorum.v1.WatchTopologyResponse0\x01\x12R\n\rGetNodeStatus\x12\x1f.kvorum.v1.GetNodeStatusRequest\x1a .kvorum.v1.GetNodeStatusResponse\x12\x46\n\tDrainNode\x12\x1b.kvorum.v1.DrainNodeRequest\x1a\x1c.kvorum.v1.DrainNodeResponse\x12O\n\x0cReadmitVoter\x12\x1e.kvorum.v1.ReadmitVoterRequest\x1a\x1f.kvorum.v1.ReadmitVoterResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvorum/v1/cluster.proto\x12\tkvorum.v1\x1a\x15kvorum/v1/audit.proto\x1a\x16kvorum/v1/common.proto\x1a\x15kvorum/v1/shard.proto\"@\n\x12GetTopologyRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"\xdc\x01\n\x13GetTopologyResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x12\n\nmap_digest\x18\x04 \x01(\x0c\x12\"\n\x07members\x18\x05 \x03(\x0b\x32\x11.kvorum.v1.Member\x12!\n\x05slots\x18\x06 \x03(\x0b\x32\x12.kvorum.v1.SlotRun\x12#\n\x07offload\x18\x07 \x01(\x0b\x32\x12.kvorum.v1.Offload\":\n\x07Offload\x12\r\n\x05share\x18\x01 \x01(\x01\x12 \n\x05\x65\x64ges\x18\x02 \x03(\x0b\x32\x11.kvorum.v1.Member\"W\n\x14WatchTopologyRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x13\n\x0b\x61\x66ter_epoch\x18\x02 \x01(\x04\"\xe4\x01\n\x15WatchTopologyResponse\x12\x30\n\x08topology\x18\x01 \x01(\x0b\x32\x1e.kvorum.v1.GetTopologyResponse\x12\x11\n\thot_slots\x18\x02 \x03(\r\x12#\n\x07offload\x18\x03 \x01(\x0b\x32\x12.kvorum.v1.Offload\x12\'\n\x07mirrors\x18\x04 \x03(\x0b\x32\x16.kvorum.v1.SlotMirrors\x12 \n\x13\x63luster_incarnation\x18\x05 \x01(\x04H\x00\x88\x01\x01\x42\x16\n\x14_cluster_incarnation\"9\n\x0bSlotMirrors\x12\x0c\n\x04slot\x18\x01 \x01(\r\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06shards\x18\x03 \x03(\r\"\x80\x01\n\x06Member\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12%\n\x05state\x18\x05 \x01(\x0e\x32\x16.kvorum.v1.MemberState\x12\x13\n\x0bincarnation\x18\x06 \x01(\x04\"\'\n\x07SlotRun\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\r\n\x05shard\x18\x02 \x01(\r\"Y\n\x14GetNodeStatusRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x15\n\rwith_activity\x18\x02 \x01(\x08\"\xaf\x08\n\x15GetNodeStatusResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12%\n\x05state\x18\x02 \x01(\x0e\x32\x16.kvorum.v1.MemberState\x12\x10\n\x08uptime_s\x18\x03 \x01(\x01\x12\x0f\n\x07version\x18\x04 \x01(\t\x12\r\n\x05shard\x18\x05 \x01(\r\x12\x13\n\x0b\x61rena_bytes\x18\x06 \x01(\x04\x12\x12\n\nused_bytes\x18\x07 \x01(\x04\x12\x14\n\x0cpinned_bytes\x18\x08 \x01(\x04\x12\x14\n\x0cstaged_bytes\x18\t \x01(\x04\x12\x16\n\x0eresident_bytes\x18\n \x01(\x04\x12\x0e\n\x06\x62locks\x18\x0b \x01(\x04\x12\x13\n\x0blookup_hits\x18\x0c \x01(\x04\x12\x15\n\rlookup_misses\x18\r \x01(\x04\x12<\n\x06misses\x18\x0e \x03(\x0b\x32,.kvorum.v1.GetNodeStatusResponse.MissesEntry\x12@\n\x08\x63ounters\x18\x0f \x03(\x0b\x32..kvorum.v1.GetNodeStatusResponse.CountersEntry\x12$\n\x05peers\x18\x10 \x03(\x0b\x32\x15.kvorum.v1.PeerStatus\x12.\n\nnamespaces\x18\x11 \x03(\x0b\x32\x1a.kvorum.v1.NamespaceStatus\x12&\n\x06groups\x18\x12 \x03(\x0b\x32\x16.kvorum.v1.GroupStatus\x12\x41\n\thot_slots\x18\x13 \x03(\x0b\x32..kvorum.v1.GetNodeStatusResponse.HotSlotsEntry\x12\x10\n\x08http_url\x18\x14 \x01(\t\x12\x14\n\x0cloop_delay_s\x18\x15 \x01(\x01\x12\x46\n\x0cround_trip_s\x18\x16 \x03(\x0b\x32\x30.kvorum.v1.GetNodeStatusResponse.RoundTripSEntry\x12)\n\x08\x61\x63tivity\x18\x17 \x01(\x0b\x32\x17.kvorum.v1.NodeActivity\x12%\n\x06prices\x18\x18 \x01(\x0b\x32\x15.kvorum.v1.ZonePrices\x12&\n\x06\x61udits\x18\x19 \x03(\x0b\x32\x16.kvorum.v1.AuditStatus\x1a-\n\x0bMissesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rHotSlotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x31\n\x0fRoundTripSEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"j\n\nZonePrices\x12\x18\n\x10\x63ross_zone_price\x18\x01 \x01(\x01\x12\x11\n\tgpu_price\x18\x02 \x01(\x01\x12\x1b\n\x13prefill_bytes_per_s\x18\x03 \x01(\x01\x12\x12\n\ncopy_share\x18\x04 \x01(\x01\"^\n\x0cNodeActivity\x12)\n\x07samples\x18\x01 \x03(\x0b\x32\x18.kvorum.v1.TrafficSample\x12#\n\x05moves\x18\x02 \x03(\x0b\x32\x14.kvorum.v1.MoveBatch\"{\n\rTrafficSample\x12\x0e\n\x06unix_s\x18\x01 \x01(\x04\x12\x13\n\x0blookup_hits\x18\x02 \x01(\x04\x12\x15\n\rlookup_misses\x18\x03 \x01(\x04\x12\x10\n\x08requests\x18\x04 \x01(\x04\x12\r\n\x05p50_s\x18\x05 \x01(\x01\x12\r\n\x05p99_s\x18\x06 \x01(\x01\"\x8f\x02\n\x0bGroupStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0e\n\x06leader\x18\x03 \x01(\t\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08is_voter\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x15\n\rapplied_index\x18\x07 \x01(\x04\x12\x11\n\tlog_bytes\x18\x08 \x01(\x04\x12\x0e\n\x06halted\x18\t \x01(\t\x12\x34\n\x07refused\x18\n \x03(\x0b\x32#.kvorum.v1.GroupStatus.RefusedEntry\x1a.\n\x0cRefusedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xec\x01\n\nPeerStatus\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x11\n\tconnected\x18\x03 \x01(\x08\x12\x13\n\x0blag_entries\x18\x04 \x01(\x04\x12\x11\n\tlag_bytes\x18\x05 \x01(\x04\x12\x0e\n\x06lag_ms\x18\x06 \x01(\x04\x12\x1a\n\x12overflowed_entries\x18\x07 \x01(\x04\x12\x18\n\x10\x63\x61pacity_entries\x18\x08 \x01(\x04\x12\x16\n\x0e\x63\x61pacity_bytes\x18\t \x01(\x04\x12\x15\n\rpayload_bytes\x18\n \x01(\x04\x12\x12\n\nwire_bytes\x18\x0b \x01(\x04\"\xb7\x01\n\x0fNamespaceStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x12\n\nused_bytes\x18\x03 \x01(\x04\x12\x13\n\x0blookup_hits\x18\x04 \x01(\x04\x12\x15\n\rlookup_misses\x18\x05 \x01(\x04\x12\x18\n\x10\x63ross_zone_bytes\x18\x06 \x01(\x04\x12\x12\n\ngeneration\x18\x07 \x01(\r\x12\x18\n\x10predates_restart\x18\x08 \x01(\x08\"R\n\x10\x44rainNodeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\".\n\x11\x44rainNodeResponse\x12\x19\n\x11remaining_entries\x18\x01 \x01(\x04\"s\n\x13ReadmitVoterRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\x04\"\x16\n\x14ReadmitVoterResponse*r\n\x0bMemberState\x12\x1c\n\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fMEMBER_STATE_UP\x10\x01\x12\x15\n\x11MEMBER_STATE_DOWN\x10\x02\x12\x19\n\x15MEMBER_STATE_DRAINING\x10\x03\x32\xa1\x03\n\x0e\x43lusterService\x12L\n\x0bGetTopology\x12\x1d.kvorum.v1.GetTopologyRequest\x1a\x1e.kvorum.v1.GetTopologyResponse\x12T\n\rWatchTopology\x12\x1f.kvorum.v1.WatchTopologyRequest\x1a .kvorum.v1.WatchTopologyResponse0\x01\x12R\n\rGetNodeStatus\x12\x1f.kvorum.v1.GetNodeStatusRequest\x1a .kvorum.v1.GetNodeStatusResponse\x12\x46\n\tDrainNode\x12\x1b.kvorum.v1.DrainNodeRequest\x1a\x1c.kvorum.v1.DrainNodeResponse\x12O\n\x0cReadmitVoter\x12\x1e.kvorum.v1.ReadmitVoterRequest\x1a\x1f.kvorum.v1.ReadmitVoterResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,58 +44,58 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETNODESTATUSRESPONSE_ROUNDTRIPSENTRY']._serialized_options = b'8\001'
   _globals['_GROUPSTATUS_REFUSEDENTRY']._loaded_options = None
   _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_options = b'8\001'
-  _globals['_MEMBERSTATE']._serialized_start=3411
-  _globals['_MEMBERSTATE']._serialized_end=3525
-  _globals['_GETTOPOLOGYREQUEST']._serialized_start=85
-  _globals['_GETTOPOLOGYREQUEST']._serialized_end=149
-  _globals['_GETTOPOLOGYRESPONSE']._serialized_start=152
-  _globals['_GETTOPOLOGYRESPONSE']._serialized_end=372
-  _globals['_OFFLOAD']._serialized_start=374
-  _globals['_OFFLOAD']._serialized_end=432
-  _globals['_WATCHTOPOLOGYREQUEST']._serialized_start=434
-  _globals['_WATCHTOPOLOGYREQUEST']._serialized_end=521
-  _globals['_WATCHTOPOLOGYRESPONSE']._serialized_start=524
-  _globals['_WATCHTOPOLOGYRESPONSE']._serialized_end=752
-  _globals['_SLOTMIRRORS']._serialized_start=754
-  _globals['_SLOTMIRRORS']._serialized_end=811
-  _globals['_MEMBER']._serialized_start=814
-  _globals['_MEMBER']._serialized_end=942
-  _globals['_SLOTRUN']._serialized_start=944
-  _globals['_SLOTRUN']._serialized_end=983
-  _globals['_GETNODESTATUSREQUEST']._serialized_start=985
-  _globals['_GETNODESTATUSREQUEST']._serialized_end=1074
-  _globals['_GETNODESTATUSRESPONSE']._serialized_start=1077
-  _globals['_GETNODESTATUSRESPONSE']._serialized_end=2108
-  _globals['_GETNODESTATUSRESPONSE_MISSESENTRY']._serialized_start=1914
-  _globals['_GETNODESTATUSRESPONSE_MISSESENTRY']._serialized_end=1959
-  _globals['_GETNODESTATUSRESPONSE_COUNTERSENTRY']._serialized_start=1961
-  _globals['_GETNODESTATUSRESPONSE_COUNTERSENTRY']._serialized_end=2008
-  _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_start=2010
-  _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_end=2057
-  _globals['_GETNODESTATUSRESPONSE_ROUNDTRIPSENTRY']._serialized_start=2059
-  _globals['_GETNODESTATUSRESPONSE_ROUNDTRIPSENTRY']._serialized_end=2108
-  _globals['_ZONEPRICES']._serialized_start=2110
-  _globals['_ZONEPRICES']._serialized_end=2216
-  _globals['_NODEACTIVITY']._serialized_start=2218
-  _globals['_NODEACTIVITY']._serialized_end=2312
-  _globals['_TRAFFICSAMPLE']._serialized_start=2314
-  _globals['_TRAFFICSAMPLE']._serialized_end=2437
-  _globals['_GROUPSTATUS']._serialized_start=2440
-  _globals['_GROUPSTATUS']._serialized_end=2711
-  _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_start=2665
-  _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_end=2711
-  _globals['_PEERSTATUS']._serialized_start=2714
-  _globals['_PEERSTATUS']._serialized_end=2950
-  _globals['_NAMESPACESTATUS']._serialized_start=2953
-  _globals['_NAMESPACESTATUS']._serialized_end=3136
-  _globals['_DRAINNODEREQUEST']._serialized_start=3138
-  _globals['_DRAINNODEREQUEST']._serialized_end=3220
-  _globals['_DRAINNODERESPONSE']._serialized_start=3222
-  _globals['_DRAINNODERESPONSE']._serialized_end=3268
-  _globals['_READMITVOTERREQUEST']._serialized_start=3270
-  _globals['_READMITVOTERREQUEST']._serialized_end=3385
-  _globals['_READMITVOTERRESPONSE']._serialized_start=3387
-  _globals['_READMITVOTERRESPONSE']._serialized_end=3409
-  _globals['_CLUSTERSERVICE']._serialized_start=3528
-  _globals['_CLUSTERSERVICE']._serialized_end=3945
+  _globals['_MEMBERSTATE']._serialized_start=3474
+  _globals['_MEMBERSTATE']._serialized_end=3588
+  _globals['_GETTOPOLOGYREQUEST']._serialized_start=108
+  _globals['_GETTOPOLOGYREQUEST']._serialized_end=172
+  _globals['_GETTOPOLOGYRESPONSE']._serialized_start=175
+  _globals['_GETTOPOLOGYRESPONSE']._serialized_end=395
+  _globals['_OFFLOAD']._serialized_start=397
+  _globals['_OFFLOAD']._serialized_end=455
+  _globals['_WATCHTOPOLOGYREQUEST']._serialized_start=457
+  _globals['_WATCHTOPOLOGYREQUEST']._serialized_end=544
+  _globals['_WATCHTOPOLOGYRESPONSE']._serialized_start=547
+  _globals['_WATCHTOPOLOGYRESPONSE']._serialized_end=775
+  _globals['_SLOTMIRRORS']._serialized_start=777
+  _globals['_SLOTMIRRORS']._serialized_end=834
+  _globals['_MEMBER']._serialized_start=837
+  _globals['_MEMBER']._serialized_end=965
+  _globals['_SLOTRUN']._serialized_start=967
+  _globals['_SLOTRUN']._serialized_end=1006
+  _globals['_GETNODESTATUSREQUEST']._serialized_start=1008
+  _globals['_GETNODESTATUSREQUEST']._serialized_end=1097
+  _globals['_GETNODESTATUSRESPONSE']._serialized_start=1100
+  _globals['_GETNODESTATUSRESPONSE']._serialized_end=2171
+  _globals['_GETNODESTATUSRESPONSE_MISSESENTRY']._serialized_start=1977
+  _globals['_GETNODESTATUSRESPONSE_MISSESENTRY']._serialized_end=2022
+  _globals['_GETNODESTATUSRESPONSE_COUNTERSENTRY']._serialized_start=2024
+  _globals['_GETNODESTATUSRESPONSE_COUNTERSENTRY']._serialized_end=2071
+  _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_start=2073
+  _globals['_GETNODESTATUSRESPONSE_HOTSLOTSENTRY']._serialized_end=2120
+  _globals['_GETNODESTATUSRESPONSE_ROUNDTRIPSENTRY']._serialized_start=2122
+  _globals['_GETNODESTATUSRESPONSE_ROUNDTRIPSENTRY']._serialized_end=2171
+  _globals['_ZONEPRICES']._serialized_start=2173
+  _globals['_ZONEPRICES']._serialized_end=2279
+  _globals['_NODEACTIVITY']._serialized_start=2281
+  _globals['_NODEACTIVITY']._serialized_end=2375
+  _globals['_TRAFFICSAMPLE']._serialized_start=2377
+  _globals['_TRAFFICSAMPLE']._serialized_end=2500
+  _globals['_GROUPSTATUS']._serialized_start=2503
+  _globals['_GROUPSTATUS']._serialized_end=2774
+  _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_start=2728
+  _globals['_GROUPSTATUS_REFUSEDENTRY']._serialized_end=2774
+  _globals['_PEERSTATUS']._serialized_start=2777
+  _globals['_PEERSTATUS']._serialized_end=3013
+  _globals['_NAMESPACESTATUS']._serialized_start=3016
+  _globals['_NAMESPACESTATUS']._serialized_end=3199
+  _globals['_DRAINNODEREQUEST']._serialized_start=3201
+  _globals['_DRAINNODEREQUEST']._serialized_end=3283
+  _globals['_DRAINNODERESPONSE']._serialized_start=3285
+  _globals['_DRAINNODERESPONSE']._serialized_end=3331
+  _globals['_READMITVOTERREQUEST']._serialized_start=3333
+  _globals['_READMITVOTERREQUEST']._serialized_end=3448
+  _globals['_READMITVOTERRESPONSE']._serialized_start=3450
+  _globals['_READMITVOTERRESPONSE']._serialized_end=3472
+  _globals['_CLUSTERSERVICE']._serialized_start=3591
+  _globals['_CLUSTERSERVICE']._serialized_end=4008
 # @@protoc_insertion_point(module_scope)

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from kvorum.v1 import audit_pb2 as _audit_pb2
 from kvorum.v1 import common_pb2 as _common_pb2
 from kvorum.v1 import shard_pb2 as _shard_pb2
 import builtins as _builtins
@@ -471,6 +472,7 @@ class GetNodeStatusResponse(_message.Message):
     ROUND_TRIP_S_FIELD_NUMBER: _builtins.int
     ACTIVITY_FIELD_NUMBER: _builtins.int
     PRICES_FIELD_NUMBER: _builtins.int
+    AUDITS_FIELD_NUMBER: _builtins.int
     state: Global___MemberState.ValueType
     """Its state."""
     uptime_s: _builtins.float
@@ -541,6 +543,12 @@ class GetNodeStatusResponse(_message.Message):
     def prices(self) -> Global___ZonePrices:
         """The prices that it applies."""
 
+    @_builtins.property
+    def audits(self) -> _containers.RepeatedCompositeFieldContainer[_audit_pb2.AuditStatus]:
+        """The caller's namespaces in which audits have differed: at most 32, the most urgent first. Empty
+        unless the node has a replica of the control group.
+        """
+
     def __init__(
         self,
         *,
@@ -568,10 +576,11 @@ class GetNodeStatusResponse(_message.Message):
         round_trip_s: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         activity: Global___NodeActivity | None = ...,
         prices: Global___ZonePrices | None = ...,
+        audits: _abc.Iterable[_audit_pb2.AuditStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "prices", b"prices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "prices", b"prices", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "audits", b"audits", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "prices", b"prices", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import click
 
 from kvorum.cli.commands.edges import edge_reports, edge_table
+from kvorum.cli.commands.status_audits import audit_headline, audit_reports, audit_tables
 from kvorum.cli.commands.status_hosts import host_reports, host_tables, shown_hosts
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import (
@@ -52,6 +53,9 @@ _STYLES: Final = {
     "degraded": "yellow",
     "not serving": "yellow",
     "drive fault": "yellow",
+    "paused": "yellow",
+    "faulty reader": "bold red",
+    "faulty writer": "bold red",
     "down": "bold red",
 }
 _LEFT: Final = frozenset(
@@ -121,6 +125,7 @@ def report(
         "edges": edge_reports(edges),
         "groups": _groups(ordered),
         "namespaces": _namespaces(nodes, gib_price),
+        "audits": audit_reports(nodes),
         "hosts": of_hosts,
         "host_total": host_total,
         "total": total,
@@ -338,7 +343,9 @@ def headline(report: dict[str, Any]) -> str:
         f"{total['nodes_up']} of {total['nodes']} nodes up in "
         f"{format_count(len(report['zones']), 'zone')} and "
         f"{format_count(len(report['shards']), 'shard')}, {serving}"
-        f"hit ratio {_percent(total['hit_ratio'])}" + (f", slow: {slow}" if slow else "")
+        f"hit ratio {_percent(total['hit_ratio'])}"
+        + (f", slow: {slow}" if slow else "")
+        + audit_headline(report["audits"])
     )
 
 
@@ -400,6 +407,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
     )
     found = (
         problems,
+        *audit_tables(report["audits"]),
         nodes,
         disks,
         *host_tables(report["hosts"]),

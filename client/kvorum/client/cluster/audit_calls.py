@@ -93,7 +93,7 @@ class AuditCalls:
             KvorumError: no member responded, or the namespace does not exist.
         """
         meta = await self._metadata()
-        if known_version is None:
+        if known_version is None or self._latest()[0] > known_version:
             await self._read(meta, ends_s=0.0)
         else:
             ends_s = time.monotonic() + WAIT_S

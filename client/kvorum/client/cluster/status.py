@@ -22,6 +22,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.zone_prices import ZonePrices
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
+from kvorum.v1.audit_status import describe_audit
 
 _SLOW_S: Final = 0.25
 """A node that has not sent its status after this long is pinged."""
@@ -81,6 +82,7 @@ async def _status(
         loop_delay_s=response.loop_delay_s,
         round_trip_s=dict(response.round_trip_s),
         prices=_prices(response.prices) if response.HasField("prices") else None,
+        audits=tuple(map(describe_audit, response.audits)),
     )
 
 

@@ -211,8 +211,23 @@ groups:
         expr: max_over_time(kvorum_client_audit_failed[15m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "The engine {{ $labels.instance }} loaded KV that differs from what it computes."
+          summary: "The engine {{ $labels.instance }} and the stored KV repeatedly differ."
           runbook_url: docs/guides/runbooks.md#kvorumauditfailed
+
+      # These two need only the members' metrics, which end by themselves.
+      - alert: KvorumEngineStopped
+        expr: max by (cluster, tenant, cache_namespace, engine, engine_name, state) (kvorum_audit_engine_stopped) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Audits stopped the engine {{ $labels.engine_name }} ({{ $labels.engine }}) from using {{ $labels.tenant }}/{{ $labels.cache_namespace }}: {{ $labels.state }}."
+          runbook_url: docs/guides/runbooks.md#kvorumenginestopped
+
+      - alert: KvorumWrongKvRemoved
+        expr: max by (cluster, tenant, cache_namespace, writer, writer_name) (kvorum_audit_recent_finding_tokens{state="removed"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Audits removed {{ $value }} tokens from {{ $labels.tenant }}/{{ $labels.cache_namespace }}, for wrong KV of the engine {{ $labels.writer_name }} ({{ $labels.writer }})."
+          runbook_url: docs/guides/runbooks.md#kvorumwrongkvremoved
 
       - alert: KvorumLatencyHigh
         expr: histogram_quantile(0.99, sum by (job, operation, le) (rate(kvorum_client_call_duration_seconds_bucket[5m]))) > 2

@@ -107,7 +107,8 @@ class AuditRecorder:
         machine = await self._groups.read_control(_PROPOSAL_S)
         updates = {}
         for name, waiting in batch.items():
-            reports = [report for _, (_, report), _ in waiting]
+            # A sender that has timed out is already trying another member.
+            reports = [report for _, (_, report), done in waiting if not done.cancelled()]
             try:
                 audit = find_audit(machine, name)
                 update = await _derive_update(name, audit, reports, self._clock.unix_ms())
@@ -172,11 +173,24 @@ async def _derive_update(
         if is_running(entry, now_ms) and not entry.is_advisory
     }
     ledger = before
-    for report in reports:
+    for report in _relevant(reports, before):
         ledger = rules.apply(ledger, report, names=names, active=active, now_ms=now_ms)
         await asyncio.sleep(0)  # a batch on a full ledger would stall the loop
     encoded = None if ledger == before else ledger_message(ledger).SerializeToString()
     return Update(name.tenant, name.name, version, encoded, due)
+
+
+def _relevant(reports: Sequence[Report], ledger: Ledger) -> list[Report]:
+    """Return the reports that the rules must see. Each takes milliseconds on a full ledger.
+
+    The heartbeat of an engine that the ledger does not mention only makes the changes that need
+    time. Any other report makes those too.
+    """
+    mentioned = {record.engine for record in ledger.engines}
+    mentioned.update(report.engine for report in reports if report.opinions)
+    for finding in ledger.findings:
+        mentioned.update(finding.after_load, finding.differing, finding.matching)
+    return [report for report in reports if report.engine in mentioned] or list(reports[:1])
 
 
 def _is_due(known: EngineEntry | None, report: Report, now_ms: int) -> bool:

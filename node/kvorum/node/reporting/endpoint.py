@@ -6,7 +6,7 @@ import asyncio
 import copy
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Final
@@ -19,12 +19,14 @@ from kvorum.node.groups.control_view import ControlView
 from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.http import Access, Request, Response, Route
 from kvorum.node.ipc.messages import GetTimings
-from kvorum.node.metrics import autoscaler
+from kvorum.node.metrics import audits, autoscaler
 from kvorum.node.metrics.catalog import METRICS, Snapshot
+from kvorum.node.reporting.audits import audit_statuses
 from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.system.exposition import families
-from kvorum.v1 import cluster_pb2
+from kvorum.v1 import audit_pb2, cluster_pb2
+from kvorum.v1.audit_status import describe_audit
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 
 if TYPE_CHECKING:
@@ -91,7 +93,9 @@ class MetricsEndpoint:
         policies = self._node.groups.view.policies if member.shard == CONTROL_SHARD else {}
         state = decode_state(policies.get(STATE_POLICY, b""))
         of_autoscaler = () if state is None else families(autoscaler.METRICS, state, labels)
-        return await scrape(chain(families(METRICS, await self._snapshot(), labels), of_autoscaler))
+        audited = await audit_statuses(self._node.groups.control, self._node.driver.clock.unix_ms())
+        of_node = families(METRICS, await self._snapshot(), labels)
+        return await scrape(chain(of_node, of_autoscaler, _audit_families(audited, labels)))
 
     async def _snapshot(self) -> Snapshot:
         node, disk_bytes = self._node, await self._disk_bytes()
@@ -145,6 +149,14 @@ class MetricsEndpoint:
             return {}
         # As in `df`, blocks that are reserved for root are neither used nor free.
         return {"state_dir": (usage.used + usage.free, usage.free)}
+
+
+def _audit_families(
+    statuses: Iterable[audit_pb2.AuditStatus], labels: Mapping[str, str]
+) -> Iterator[Family]:
+    """Yield the audits' metrics. As a generator, it runs in the scrape's thread."""
+    if described := [describe_audit(status) for status in statuses]:
+        yield from families(audits.METRICS, described, labels)
 
 
 def block_tokens_of(view: ControlView) -> dict[str, int]:

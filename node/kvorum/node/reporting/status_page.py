@@ -23,6 +23,7 @@ from kvorum.node.reporting.monitor import SAMPLE_S, SAMPLES_MAX, Monitor
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_POLICY, SHARE_POLICY, decode_edges, decode_share
 from kvorum.v1 import cluster_pb2
+from kvorum.v1.audit_status import describe_audit
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 
 _Status: TypeAlias = cluster_pb2.GetNodeStatusResponse
@@ -119,7 +120,7 @@ def summary(
     """Return what the page displays. A member without a status is down."""
     latencies, slots = node_latencies(statuses), cluster_map.slots.counts()
     leaders = _leaders(statuses)
-    # The replica of the control group that has applied the most knows the migrations best.
+    # The replica of the control group that has applied the most knows migrations and audits best.
     informed = max(statuses.values(), key=_control_index, default=_Status())
     members = cluster_map.members
     nodes = [_node(one, statuses.get(one.name), latencies.get(one.name)) for one in members]
@@ -137,6 +138,7 @@ def summary(
         "leaders": leaders,
         "nodes": nodes,
         "namespaces": _namespaces(statuses.values()),
+        "audits": [describe_audit(audit) for audit in informed.audits],
         "samples": _samples(host_samples, *(one.activity.samples for one in statuses.values())),
         "moves": [
             {name: getattr(one, name) for name in ("source", "target", "slots", "step", "since_s")}

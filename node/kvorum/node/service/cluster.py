@@ -16,6 +16,7 @@ from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.engine.status import NamespaceUsage
 from kvorum.node.groups.edge_registry import OffloadFeed
 from kvorum.node.replication.replicator import PeerReport, Replicator
+from kvorum.node.reporting.audits import STATUS_NAMESPACES_MAX, audit_statuses
 from kvorum.node.reporting.monitor import Monitor
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
@@ -144,6 +145,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         """Return the state of this node, with the namespaces of the caller's tenant."""
         caller = self._node.authorizer.caller(request.context, context)
         response = await self.status(caller.tenant)
+        now_ms = self._node.driver.clock.unix_ms()
+        audits = await audit_statuses(self._node.groups.control, now_ms, caller.tenant)
+        response.audits.extend(audits[:STATUS_NAMESPACES_MAX])
         if request.with_activity and caller.tenant is None:
             response.activity.CopyFrom(self._monitor.activity())
         return response

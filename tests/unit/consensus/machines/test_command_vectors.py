@@ -28,7 +28,9 @@ def maker() -> ModuleType:
     return module
 
 
-@pytest.mark.parametrize("vector", VECTORS, ids=["shard", "control", "retirement", "billing"])
+@pytest.mark.parametrize(
+    "vector", VECTORS, ids=["shard", "control", "retirement", "billing", "audit"]
+)
 def test_vector_log_yields_the_recorded_results_and_digest(vector: dict[str, Any]) -> None:
     machine = MACHINES[vector["machine"]]()
     results = {

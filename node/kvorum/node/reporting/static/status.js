@@ -11,6 +11,10 @@ const TONES = {
   up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn", "drive suspended": "warn",
   "not replicating": "warn", "not serving": "warn", "drive fault": "warn", down: "bad",
 };
+const AUDIT_TONES = {
+  serving: "good", paused: "warn", faulty_reader: "bad", faulty_writer: "bad",
+  reported: "info", disputed: "warn", dismissed: "muted", removed: "bad",
+};
 
 function el(tag, className, ...children) {
   const element = document.createElement(tag);
@@ -249,6 +253,36 @@ function hostVerdict(hosts = []) {
   return faulty ? badge(`${faulty} ${faulty === 1 ? "host needs" : "hosts need"} attention`, "warn") : "";
 }
 
+const auditName = (audit) => `${audit.tenant}/${audit.namespace}`;
+const auditBadge = ({ state }) => badge(state.replace("_", " "), AUDIT_TONES[state]);
+const auditAge = ({ age_s: age }) => duration(age === null ? null : Math.round(age));
+
+function engineLabel(audit, id) {
+  if (id === null) return "unknown";
+  return el("div", "engine", el("code", "muted", id), " ", audit.engines.find((engine) => engine.id === id)?.name ?? "");
+}
+
+function showAudits(audits) {
+  const engines = audits.flatMap((audit) => audit.engines.map((engine) => [
+    auditName(audit), engineLabel(audit, engine.id),
+    el("span", "", engine.running || engine.state !== "serving" ? auditBadge(engine) : "", " ", engine.running ? "" : badge("gone", "muted")),
+    auditAge(engine), count(engine.deleted_blocks),
+  ]));
+  const findings = audits.flatMap((audit) => audit.findings.map((finding) => [
+    auditName(audit), auditBadge(finding), auditAge(finding),
+    `${count(finding.first_token)} to ${count(finding.first_token + finding.tokens - 1)}`,
+    engineLabel(audit, finding.writer), el("div", "", ...finding.readers.map((id) => engineLabel(audit, id))),
+  ]));
+  show("audit-totals", ...audits.map((audit) => fact(`blocks deleted in ${auditName(audit)}`, count(audit.deleted_blocks))));
+  show("audit-engines", table(["tenant/namespace", "engine", "state", "for", "blocks it deleted"], engines, ""));
+  show("audit-findings", table(["tenant/namespace", "finding", "ago", "tokens", "writer", "readers that differed"], findings, ""));
+}
+
+function auditVerdict(audits = []) {
+  const stopped = audits.flatMap((audit) => audit.engines).filter((engine) => engine.running && engine.state !== "serving").length;
+  return stopped ? badge(`${stopped} ${stopped === 1 ? "engine" : "engines"} stopped by audits`, "bad") : "";
+}
+
 function edgeNodes({ edges, offloaded }) {
   const rows = edges.map((edge) => [
     edge.name, badge(edge.state, TONES[edge.state]), edge.zone, edge.address,
@@ -263,9 +297,11 @@ function edgeNodes({ edges, offloaded }) {
 function render(data) {
   document.title = `Kvorum ${data.cluster}`;
   show("cluster", data.cluster);
-  show("verdict", verdict(data), " ", hostVerdict(data.hosts));
+  show("verdict", verdict(data), " ", hostVerdict(data.hosts), " ", auditVerdict(data.audits));
   show("source", `epoch ${data.epoch} · from ${data.served_by} at ${new Date().toLocaleTimeString("en-GB")}`);
   show("totals", ...totals(data));
+  document.getElementById("audits").hidden = !data.audits?.length;
+  if (data.audits?.length) showAudits(data.audits);
   show("hit-chart", chart(data.samples, [hitRatio], (share) => `${Math.round(100 * share)} %`, 1));
   show("latency-chart", chart(data.samples, [(s) => s.p50_s || null, (s) => s.p99_s || null], duration));
   document.getElementById("autoscaler").hidden = !data.autoscaler;
