@@ -74,6 +74,7 @@ class Unloaded(StrEnum):
 
     AUDIT = "audit"
     BREAK_EVEN = "break_even"
+    DISPUTED = "disputed"
     HOST_CACHE = "host_cache"
     LOAD_FAILED = "load_failed"
     LOOKUP_LATE = "lookup_late"
@@ -190,6 +191,11 @@ class ClientMetrics:
         with self._lock:
             self._counts.audits[result] += 1
             self._counts.audit_distances = tuple(map(max, self._counts.audit_distances, distances))
+            self._counts.has_audit_failed = has_failed
+
+    def record_audit_state(self, *, has_failed: bool) -> None:
+        """Internal: set whether audits keep the engine from using the cache, or would."""
+        with self._lock:
             self._counts.has_audit_failed = has_failed
 
     def record_call(self, operation: str, started_s: float, tokens: int, *, ok: bool) -> None:
@@ -331,7 +337,7 @@ METRICS: Final[tuple[Metric[_Counts], ...]] = (
     Metric(
         "kvorum_client_audits_total",
         "counter",
-        "Hits whose last block vLLM computed again, to compare it with the stored one. "
+        "Hits that vLLM computed again, whole or their last block, to compare the stored KV. "
         f"result is one of {', '.join(AuditResult)}.",
         ("result",),
         lambda now: {(result.value,): now.audits[result] for result in AuditResult},
@@ -346,7 +352,8 @@ METRICS: Final[tuple[Metric[_Counts], ...]] = (
     Metric(
         "kvorum_client_audit_failed",
         "gauge",
-        "1 after repeated differences, which stop loads and saves unless the audit only reports.",
+        "1 while audits have paused or stopped the engine's loads and saves. "
+        "If the audit only reports, 1 after repeated differences.",
         (),
         lambda now: {(): int(now.has_audit_failed)},
     ),

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections import Counter
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -14,15 +15,17 @@ import vllm
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client import Client
+from kvorum.client.cluster.audit_calls import AuditCalls
 from kvorum.client.engines.connector import audit
 from kvorum.client.engines.connector.keyed import KeyedStore
-from kvorum.client.engines.vllm.auditor import Auditor, arithmetic_bits
+from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.tier import audit as tier_audit
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from tests.engines.environments import ROOT
 from tests.engines.vllm.engine import intercept, metric, start, unloaded
 from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
 from tests.engines.vllm.wheels import cpu_build
+from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
@@ -64,7 +67,11 @@ def transpose(memory):
 
 @both_routes
 @pytest.mark.parametrize("fault", ["checkpoint", "layout"])
-def test_wrong_hits_stop_an_engine_with_default_options(cluster, tmp_path, caplog, kind, fault):
+def test_wrong_hits_pause_an_engine_even_if_it_cannot_report(
+    cluster, tmp_path, caplog, monkeypatch, kind, fault
+):
+    monkeypatch.setattr(AuditCalls, "report", mock.AsyncMock(side_effect=UnavailableError("down")))
+    monkeypatch.setattr("kvorum.core.audit.rules._PAUSE_MS", 3_600_000)
     model, other = (save_family(tmp_path / str(seed), kind, seed=seed) for seed in (70, 71))
     options = {"weights_revision": f"audit of {fault}"}
     with pytest.MonkeyPatch.context() as patch:
@@ -78,10 +85,11 @@ def test_wrong_hits_stop_an_engine_with_default_options(cluster, tmp_path, caplo
             send_all(writer)
     with start(model, cluster, options, asynchronous=True) as engine:
         with audits() as results:
-            for _ in range(12):
+            for _ in range(24):
                 if not engine.scheduler.auditor.must_stop:
                     send_all(engine)
-        assert results == {"difference": 3}
+        assert results["difference"] >= 3
+        assert "match" not in results
         assert metric("kvorum_client_audit_failed") == 1
         assert f"Kvorum audit failed: namespace={engine.client.namespace}" in caplog.text
         stores, fetched = (metric(f"kvorum_client_{x}_bytes_total") for x in ("stored", "fetched"))
@@ -91,6 +99,10 @@ def test_wrong_hits_stop_an_engine_with_default_options(cluster, tmp_path, caplo
         assert engine.generate(PROMPTS[1]).cached_tokens == 0
         assert metric("kvorum_client_stored_bytes_total") == stores
         assert metric("kvorum_client_fetched_bytes_total") == fetched
+        engine.scheduler.auditor._paused_until_s = 0.0
+        engine.generate(PROMPTS[2])  # with the weights that it got during the pause
+        assert engine.generate(PROMPTS[2]).cached_tokens
+        assert metric("kvorum_client_audit_failed") == 0
 
 
 @both_routes
@@ -117,26 +129,10 @@ def test_in_report_mode_an_engine_keeps_loading(cluster, tmp_path, monkeypatch, 
                 engine.generate(PROMPTS[0])
         assert (results, metric("kvorum_client_audit_failed")) == ({"difference": 4}, 1)
         assert caplog.text.count("Kvorum audit failed") == 1
+        link = engine.scheduler.auditor.link
+        ledger = eventually(lambda: link.ledger, holds=lambda found: found.findings)
+        assert ([finding.state for finding in ledger.findings], ledger.epoch) == (["reported"], 0)
         assert engine.generate(PROMPTS[0]).cached_tokens == HIT
-
-
-@pytest.mark.parametrize(
-    ("method", "config", "kv_dtype", "bits"),
-    [
-        (None, {}, "auto", 16),
-        (None, {}, "fp8_e4m3", 8),
-        ("fp8", {"fmt": "e4m3", "weight_block_size": [128, 128]}, "auto", 8),
-        ("fp8", {"expert_dtype": "fp4"}, "auto", 4),
-        ("compressed-tensors", {"input_activations": {"num_bits": 8}}, "auto", 8),
-        ("modelopt", {"quant_algo": "NVFP4", "kv_cache_quant_algo": "FP8"}, "fp8", 4),
-        ("a plug-in", {}, "auto", 4),
-    ],
-)
-def test_the_tolerance_follows_the_coarsest_arithmetic(method, config, kv_dtype, bits):
-    hf_config = SimpleNamespace(to_dict=lambda: config)
-    model = SimpleNamespace(quantization=method, quantization_config=None, hf_config=hf_config)
-    cache = SimpleNamespace(cache_dtype=kv_dtype)
-    assert arithmetic_bits(SimpleNamespace(model_config=model, cache_config=cache)) == bits
 
 
 @pytest.mark.usefixtures("every_hit")

@@ -95,11 +95,11 @@ def test_a_lookup_probes_few_rows_of_small_windows():
     }
     stored, probes = set(), []
 
-    def sizes(names):
+    def locate(names):
         probes.append(len(names))
-        return [name in stored for name in names]
+        return [[name] if name in stored else [] for name in names]
 
-    store = SimpleNamespace(prefix=lambda names, *_: len(names), sizes=sizes)
+    store = SimpleNamespace(locate_prefix=lambda names, *_: names, locate=locate)
     rows, prompt = RowStore(store, groups, 1, 0, {1: 2, 2: 2}), [7] * 100_000
     names = rows.names(prompt, KeyExtras())
     for end in (25_600, 99_840):

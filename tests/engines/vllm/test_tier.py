@@ -152,7 +152,7 @@ class TestRequests:
         assert engine.llm.reset_prefix_cache()
         if new_tokens:
             monkeypatch.setattr(scheduler, "_LONGER_HIT_WAIT_S", 0.0)
-        intercept(monkeypatch, "prefix", lambda *_: gate.wait(120), KeyedStore)
+        intercept(monkeypatch, "locate_prefix", lambda *_: gate.wait(120), KeyedStore)
         before = metric("kvorum_client_unsaved_tokens_total")
         (result,) = engine.llm.generate({"prompt_token_ids": prompt}, sampling(6), use_tqdm=False)
         assert result.num_cached_tokens == 480
@@ -192,7 +192,7 @@ class TestRequests:
             restored = engine.generate(prompt)
             assert (restored.cached_tokens, restored.token_ids) == (384, output.token_ids[:6])
 
-    @pytest.mark.parametrize("method", ["prefix", "get"])
+    @pytest.mark.parametrize("method", ["locate_prefix", "get"])
     def test_a_waiting_request_can_be_aborted(self, engine, monkeypatch, method):
         prompt, entered, gate = tokens(600, f"abort {method}"), threading.Event(), threading.Event()
         engine.generate(prompt)
@@ -206,7 +206,7 @@ class TestRequests:
         engine.settle()
         assert not engine.scheduler._loaded
 
-    @pytest.mark.parametrize("method", ["prefix", "get", "put"])
+    @pytest.mark.parametrize("method", ["locate_prefix", "get", "put"])
     def test_an_unexpected_error_fails_no_request(self, engine, monkeypatch, method):
         prompt = tokens(400, f"error {method}")
         cold = engine.recompute(prompt) if method == "put" else engine.generate(prompt)

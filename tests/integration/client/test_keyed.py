@@ -199,7 +199,7 @@ def test_delete_removes_every_piece_and_no_other_key(open_store):
     assert store.delete([keys[0], b"never stored"])
 
     pieces = [keyed._name(keys[0], at) for at in range(3)]
-    eventually(lambda: store._ops.lookup(pieces, 0, 0.0) == [0, 0, 0], "the deletion")
+    eventually(lambda: store._ops.lookup(pieces, 0, 0.0) == [None] * 3, "the deletion")
     assert read(store, keys, 2_500) == [None, *data[1:]]
 
 

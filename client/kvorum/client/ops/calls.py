@@ -8,9 +8,11 @@ A call object also holds its progress: `ops.blocking` records results and failur
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -48,6 +50,7 @@ from kvorum.placement import split_address
 
 _ENDPOINTS_MAX: Final = 64
 _SECONDS_MAX: Final = 3_600.0
+_THREAD_WRITER: Final[ContextVar[str | None]] = ContextVar("writer", default=None)
 _SINGLE_WRITER: Final = "single"
 _WRITER: Final = f"1 to {limits.NAME_CHARS_MAX} characters, equal for all ranks of one engine"
 _NUMBERS: Final = (float, int)
@@ -244,11 +247,22 @@ def check_writer(writer: str | None) -> str | None:
     raise InvalidArgumentError(f"writer is {shown(writer)}", field="writer", limit=_WRITER)
 
 
+@contextlib.contextmanager
+def writing_as(writer: str | None) -> Iterator[None]:
+    """Give the stores that this thread starts a writer name other than their client's."""
+    token = _THREAD_WRITER.set(writer)
+    try:
+        yield
+    finally:
+        _THREAD_WRITER.reset(token)
+
+
 def require_writer(writer: str | None, fingerprint: Fingerprint) -> str:
     """Return the writer name for a store; only multi-part blocks require one.
 
     Unnamed clients count as one writer, so that equal blocks get equal groups.
     """
+    writer = _THREAD_WRITER.get() or writer
     if writer is None and fingerprint.parts > 1:
         raise InvalidArgumentError(
             f"writer is required for blocks of {fingerprint.parts} parts",

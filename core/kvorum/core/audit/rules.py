@@ -38,6 +38,8 @@ OBJECTION_MS: Final = 30_000
 """Time for another engine to compute a disputed prompt. A prefix that many share needs less."""
 WRITER_OBJECTION_MS: Final = 5_000
 """The same, if only the block's writer could object."""
+RECHECK_MS: Final = 20_000
+"""Time until an engine audits a block again that it avoids. Its audit may have been at fault."""
 RETENTION_MS: Final = 86_400_000
 
 _PAUSE_MS: Final = 60_000
@@ -78,6 +80,13 @@ def apply(
 def pause_ms(earlier_pauses: int) -> int:
     """Return the length of an engine's next pause."""
     return min(_PAUSE_MS << earlier_pauses, _PAUSE_MS_MAX)
+
+
+def awaits_report(ledger: Ledger, engine: int) -> bool:
+    """Return whether a report of an engine may change the ledger, even if it has no opinions."""
+    if any(x.engine == engine and x.state is EngineState.PAUSED for x in ledger.engines):
+        return True
+    return any(x.state is FindingState.DISPUTED and engine in x.differing for x in ledger.findings)
 
 
 def dissenters(finding: Finding) -> set[int]:
@@ -128,7 +137,7 @@ class _Update:
             return
         if opinion.comparison is not Comparison.SUPERSEDED:
             self._findings[opinion.block] = _with_vote(finding, engine, opinion)
-        elif dissenters(finding) == {engine}:  # it cannot withdraw another engine's finding
+        elif set(finding.differing) <= {engine}:  # another engine's whole audit stands
             del self._findings[opinion.block]
 
     def add_engines(self, names: Mapping[int, str]) -> None:
@@ -142,12 +151,11 @@ class _Update:
         """Find the faulty writers."""
         blocks: Counter[int] = Counter()
         witnesses: dict[int, set[int]] = {}
-        outvoted = {
-            engine
-            for finding in self._recent(FindingState.DISMISSED)
-            for engine in dissenters(finding)
-        }
+        dismissed = self._recent(FindingState.DISMISSED)
+        outvoted = {engine for finding in dismissed for engine in dissenters(finding)}
         for finding in self._recent(*_AGAINST_WRITER):
+            if finding.state is FindingState.DISPUTED and not finding.differing:
+                continue  # another writer's prefix may be the cause
             against = self._counted([*finding.differing, *finding.after_load]) - outvoted
             if against := against - {finding.writer}:
                 blocks[finding.writer] += 1
@@ -155,7 +163,9 @@ class _Update:
         for writer, count in blocks.items():
             if writer == UNKNOWN_ENGINE or self._state_of(writer) is EngineState.FAULTY_WRITER:
                 continue
-            if count >= DIFFERENCES_MAX and self._agree(witnesses[writer]):
+            # An outvoted engine has shown its fault a second time, and may have stopped saving.
+            is_repeated = count >= DIFFERENCES_MAX or any(writer in x.differing for x in dismissed)
+            if is_repeated and self._agree(witnesses[writer]):
                 self._set_state(writer, EngineState.FAULTY_WRITER)
                 self._epoch = min(self._epoch + 1, EPOCH_MAX)
 
@@ -186,10 +196,13 @@ class _Update:
         if record is None or record.state in _FAULTY:
             return
         if record.state is EngineState.PAUSED:
-            is_explained = self._unexplained(since_ms=0) < DIFFERENCES_MAX
+            is_explained = self._unexplained(since_ms=0) < DIFFERENCES_MAX and not self._outvoted()
             if is_explained or self._now_ms >= record.retry_ms:
                 self._set_state(record.engine, EngineState.SERVING)
-        elif self._unexplained(since_ms=record.changed_ms) >= DIFFERENCES_MAX:
+        elif (
+            self._unexplained(since_ms=record.changed_ms) >= DIFFERENCES_MAX
+            or self._differs_again()
+        ):
             retry_ms = self._now_ms + pause_ms(record.pauses)
             paused = replace(record, retry_ms=retry_ms, pauses=record.pauses + 1)
             self._engines[record.engine] = paused
@@ -286,6 +299,27 @@ class _Update:
             for finding in self._findings.values()
         )
 
+    def _outvoted(self) -> list[Finding]:
+        """Return the findings on which the reporter was outvoted, if it has had no match since."""
+        return [
+            finding
+            for finding in self._findings.values()
+            if finding.state is FindingState.DISMISSED
+            and self._report.engine in finding.differing
+            and not self._has_matched_since(finding)
+        ]
+
+    def _differs_again(self) -> bool:
+        """Return whether the reporter differs again on such a block.
+
+        If every prompt starts with that block, the reporter cannot differ on any other.
+        """
+        blocks = {x.block for x in self._report.opinions if x.comparison is Comparison.DIFFERS}
+        return any(
+            finding.block in blocks and self._now_ms >= finding.found_ms + RECHECK_MS // 2
+            for finding in self._outvoted()
+        )
+
     def _recent(self, *states: FindingState) -> list[Finding]:
         return [
             finding
@@ -313,25 +347,22 @@ class _Update:
 
 
 def _with_vote(finding: Finding, engine: int, opinion: Opinion) -> Finding:
-    """Return a finding with an engine's vote. A whole audit replaces its earlier whole audit."""
+    """Return a finding with an engine's vote."""
     if opinion.comparison is Comparison.DIFFERS_AFTER_LOAD:
         return replace(finding, after_load=_added(finding.after_load, engine))
     if opinion.comparison is Comparison.MATCHES:
-        differing = _without(finding.differing, engine)
+        differing = tuple(voter for voter in finding.differing if voter != engine)
         return replace(finding, differing=differing, matching=_added(finding.matching, engine))
+    if engine in finding.matching:  # a fault can cause a difference, but not a match
+        return finding
     return replace(
         finding,
         key=opinion.key,
         first_token=opinion.first_token,
         tokens=opinion.tokens,
         differing=_added(finding.differing, engine),
-        matching=_without(finding.matching, engine),
     )
 
 
 def _added(voters: tuple[int, ...], engine: int) -> tuple[int, ...]:
     return voters if engine in voters else (*voters, engine)[:_VOTERS_MAX]
-
-
-def _without(voters: tuple[int, ...], engine: int) -> tuple[int, ...]:
-    return tuple(voter for voter in voters if voter != engine)

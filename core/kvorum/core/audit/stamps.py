@@ -10,13 +10,17 @@ The short hash only has to tell apart what one engine computed for the same toke
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
 
 UNKNOWN_ENGINE: Final = 0
 ENGINE_MAX: Final = (1 << 24) - 1
 EPOCH_MAX: Final = (1 << 16) - 1
 HASH_MASK: Final = (1 << 16) - 1
 
+_Column: TypeAlias = npt.NDArray[np.uint64]
 _MARKER: Final = 0x6B
 _WRITER: Final = re.compile(r"kvorum-stamp-([0-9a-f]{4})-([0-9a-f]{6})")
 
@@ -33,9 +37,6 @@ class Stamp(NamedTuple):
         return f"kvorum-stamp-{self.epoch:04x}-{self.engine:06x}"
 
 
-NO_STAMP: Final = Stamp(UNKNOWN_ENGINE, 0)
-
-
 def stamp_bits(writer: str) -> int:
     """Return the bits of a group above `HASH_MASK`; 0 if the writer name is no stamp."""
     if (match := _WRITER.fullmatch(writer)) is None:
@@ -43,9 +44,12 @@ def stamp_bits(writer: str) -> int:
     return _MARKER << 56 | int(match[1], 16) << 40 | int(match[2], 16) << 16
 
 
-def stamp_of(group: int, epoch_max: int) -> Stamp:
-    """Return a group's stamp. A plain hash can have the marker, but rarely a possible epoch too."""
-    epoch = group >> 40 & EPOCH_MAX
-    if group >> 56 != _MARKER or epoch > epoch_max:
-        return NO_STAMP
-    return Stamp(group >> 16 & ENGINE_MAX, epoch)
+def stamps_of(groups: _Column, epoch_max: int) -> tuple[_Column, _Column]:
+    """Return the engine and the epoch of each group; zeros if it has no stamp.
+
+    A plain hash can begin with the marker, but rarely has a possible epoch too.
+    """
+    engines = groups >> 16 & ENGINE_MAX
+    epochs = groups >> 40 & EPOCH_MAX
+    has_stamp = (groups >> 56 == _MARKER) & (epochs <= epoch_max)
+    return engines * has_stamp, epochs * has_stamp

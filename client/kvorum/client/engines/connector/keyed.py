@@ -17,12 +17,13 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from functools import lru_cache, partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.tensors import slice_runs
 from kvorum.client.engines.connector.opaque import OpaqueBlock, OpaqueOps
 from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import KEYED_ADAPTER, Fingerprint, opaque_fingerprint
@@ -90,11 +91,11 @@ class KeyedStore:
 
     def exists(self, keys: Sequence[bytes]) -> list[bool]:
         """Return whether each value is present, and lease those that are."""
-        return [size > 0 for size in self._sizes(keys, self.tokens_per_key, limits.LEASE_S_DEFAULT)]
+        return list(map(bool, self.locate(keys, self.tokens_per_key, limits.LEASE_S_DEFAULT)))
 
     def sizes(self, keys: Sequence[bytes]) -> list[int]:
         """Return each value's bytes, or 0 if it is missing, without a lease or counting tokens."""
-        return self._sizes(keys, 0, 0.0)
+        return [_value_bytes(pieces) if pieces else 0 for pieces in self.locate(keys)]
 
     def prefix(
         self, keys: Sequence[bytes], value_bytes: int, tokens: int, budget_s: float | None = None
@@ -103,20 +104,28 @@ class KeyedStore:
 
         The values have `value_bytes` each and were stored with `put(after=...)`.
         """
-        names = _piece_names(keys, value_bytes)[: limits.LOOKUP_BLOCKS_MAX]
-        pieces = self._ops.lookup_prefix(names, tokens, budget_s) if names else 0
-        return pieces // count_pieces(value_bytes)
+        pieces = self.locate_prefix(keys, value_bytes, tokens, budget_s)
+        return len(pieces) // count_pieces(value_bytes)
 
-    def _sizes(self, keys: Sequence[bytes], tokens_each: int, lease_s: float) -> list[int]:
+    def locate_prefix(
+        self, keys: Sequence[bytes], value_bytes: int, tokens: int, budget_s: float | None = None
+    ) -> Sequence[LocatedBlock]:
+        """Internal: like `prefix`, but return the blocks of all pieces that it has found."""
+        names = _piece_names(keys, value_bytes)[: limits.LOOKUP_BLOCKS_MAX]
+        return self._ops.lookup_prefix(names, tokens, budget_s) if names else ()
+
+    def locate(
+        self, keys: Sequence[bytes], tokens_each: int = 0, lease_s: float = 0.0
+    ) -> list[list[LocatedBlock]]:
+        """Internal: return the blocks of each value's pieces; none if any is missing."""
         heads = self._lookup([_name(key, 0) for key in keys], tokens_each, lease_s)
-        counts = [_piece_count(size) for size in heads]
+        counts = [_piece_count(head) for head in heads]
         names = [_name(key, at) for key, n in zip(keys, counts, strict=True) for at in range(1, n)]
-        tails, sizes = iter(self._lookup(names, 0, lease_s)), []
+        tails, values = iter(self._lookup(names, 0, lease_s)), []
         for head, count in zip(heads, counts, strict=True):
-            pieces = [head, *(next(tails) for _ in range(1, count))]
-            overhead = count * _TRAILER_BYTES + count - 1
-            sizes.append(sum(pieces) - overhead if all(pieces) else 0)
-        return sizes
+            pieces = [piece for piece in (head, *islice(tails, count - 1)) if piece]
+            values.append(pieces if len(pieces) == count else [])
+        return values
 
     def get(self, values: Sequence[Value], until_s: float = math.inf) -> list[bool]:
         """Fill each value's runs and return whether they are valid; a miss may leave any bytes.
@@ -204,12 +213,14 @@ class KeyedStore:
         """Close the client. No other call may be running."""
         self.client.close()
 
-    def _lookup(self, names: Sequence[bytes], tokens_each: int, lease_s: float) -> list[int]:
-        sizes: list[int] = []
+    def _lookup(
+        self, names: Sequence[bytes], tokens_each: int, lease_s: float
+    ) -> list[LocatedBlock | None]:
+        blocks: list[LocatedBlock | None] = []
         for begin in range(0, len(names), limits.BATCH_ITEMS_MAX):
             batch = names[begin : begin + limits.BATCH_ITEMS_MAX]
-            sizes += self._ops.lookup(batch, tokens_each * len(batch), lease_s)
-        return sizes
+            blocks += self._ops.lookup(batch, tokens_each * len(batch), lease_s)
+        return blocks
 
     def _transfer(
         self,
@@ -273,8 +284,15 @@ def _piece_names(keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
     return [_name(key, piece) for key in keys for piece in pieces]
 
 
-def _piece_count(first_piece_bytes: int) -> int:
-    return 1 + max(first_piece_bytes - PIECE_BYTES - _TRAILER_BYTES, 0)
+def _piece_count(first_piece: LocatedBlock | None) -> int:
+    if first_piece is None:
+        return 1
+    return 1 + max(first_piece.size_bytes - PIECE_BYTES - _TRAILER_BYTES, 0)
+
+
+def _value_bytes(pieces: Sequence[LocatedBlock]) -> int:
+    padding = len(pieces) - 1
+    return sum(piece.size_bytes - _TRAILER_BYTES for piece in pieces) - padding
 
 
 @lru_cache(maxsize=64)

@@ -71,6 +71,12 @@ layer has a tighter limit.
 """
 
 
+def merge_ranks(ranks: Iterable[Sequence[Sequence[float]]]) -> list[list[float]]:
+    """Join the layers' distances of each block, for the leading blocks that all ranks compared."""
+    blocks = zip(*ranks, strict=False)
+    return [[distance for layers in block for distance in layers] for block in blocks]
+
+
 class Sample:
     """Elements from fixed positions of each layer, which is spread over `pieces` calls of `add`."""
 

@@ -58,8 +58,10 @@ class OpaqueOps:
         self._driver = client.core.operations
         self._fetches = BlockingFetches(self._driver)
 
-    def lookup(self, names: Sequence[bytes], tokens: int, lease_s: float) -> list[int]:
-        """Lease blocks and return the size of each; 0 if it is missing.
+    def lookup(
+        self, names: Sequence[bytes], tokens: int, lease_s: float
+    ) -> list[LocatedBlock | None]:
+        """Lease blocks and return each; None if it is missing.
 
         The default budget grows with `tokens`. Without any, it is the longest.
         """
@@ -68,19 +70,21 @@ class OpaqueOps:
             budget_s = limits.LOOKUP_BUDGET_S_CAP
         keys = OpaqueKeys(names, tokens)
         call = LookupCall(keys, len(names), budget_s, lease_s, budget_is_default=True)
-        sizes = [0] * len(names)
+        found: list[LocatedBlock | None] = [None] * len(names)
         for block in self._client.run_lookup(call).blocks:
-            sizes[block.index] = block.size_bytes
-        return sizes
+            found[block.index] = block
+        return found
 
-    def lookup_prefix(self, names: Sequence[bytes], tokens: int, budget_s: float | None) -> int:
-        """Lease the leading blocks of a prompt that are present, and return their number."""
+    def lookup_prefix(
+        self, names: Sequence[bytes], tokens: int, budget_s: float | None
+    ) -> Sequence[LocatedBlock]:
+        """Lease and return the leading blocks of a prompt that are present."""
         keys = OpaqueKeys(names, tokens, independent=False)
         budget_s = budget_s or self._driver.planner.settings.lookup_budget_s
         call = LookupCall(
             keys, len(names), budget_s, limits.LEASE_S_DEFAULT, budget_is_default=True
         )
-        return len(self._client.run_lookup(call).blocks)
+        return self._client.run_lookup(call).blocks
 
     def store(
         self, blocks: Sequence[OpaqueBlock], tokens: int, after: Sequence[bytes] | None = None

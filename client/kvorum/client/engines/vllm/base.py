@@ -95,7 +95,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         checks = Checks(keys, self._monitor.provenance, auditor)
         self._scheduler, details = self._open(metadata, checks)
         audit = f"{self._options.audit} audit_bits={bits}" if is_auditable else "unavailable"
-        details += f" audit={audit}"
+        details += f" audit={audit} engine={auditor.engine:06x}"
         side = self._scheduler
         if earlier and side.client.fingerprint not in earlier:
             message = "Kvorum cannot use the KV of vLLM %s: its pages or settings differ"
@@ -160,7 +160,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     def use_weights(self, weights: WeightsId) -> None:
         """Internal: see `WeightsListener`."""
-        if (side := self._scheduler) is None or side.auditor.must_stop:
+        if (side := self._scheduler) is None:
             return
         side.suspend("the weights have changed")
         variant = weights.variant
@@ -187,6 +187,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
             side.actions.close()  # its queued work belongs to the earlier namespace
             side.actions = None
         side.connect(replace(earlier.fingerprint, weights_revision=revision))
+        side.auditor.connect(side.client)
         earlier.close()
 
     def _start_actions(self, side: SchedulerSide) -> None:

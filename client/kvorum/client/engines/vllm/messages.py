@@ -6,7 +6,7 @@ A *page* is one of vLLM's KV blocks. A *block* is one of Kvorum's, and holds one
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
@@ -93,6 +93,13 @@ class Session(NamedTuple):
     home: str | None = None
 
 
+def part_of(hit: Hit, first_block: int, end_block: int) -> Hit:
+    """Return some consecutive blocks of a hit that has any, in a form that can be sent."""
+    blocks, zones = hit.blocks[first_block:end_block], hit.zones[first_block:end_block]
+    tokens = hit.tokens // len(hit.blocks) * len(blocks)
+    return replace(hit, tokens=tokens, blocks=blocks, zones=zones, located=None)
+
+
 class Load(NamedTuple):
     """Fetch the blocks of `hit` into `pages`, without the first `skipped` pages of those blocks."""
 
@@ -106,8 +113,8 @@ class Load(NamedTuple):
 class Save(NamedTuple):
     """Store `pages` as the blocks of `tokens` from `first_block` on.
 
-    For an audit, compare them instead with the one block of `stored`. `previous_id` is the
-    request's save before this one, if that has not ended.
+    For an audit, compare them instead with the blocks of `stored`. `previous_id` is the
+    request's save before this one, if that has not ended. `writer` has the stamp of the blocks.
     """
 
     save_id: int
@@ -118,6 +125,7 @@ class Save(NamedTuple):
     timeout_s: float
     stored: Hit | None = None
     previous_id: int = -1
+    writer: str | None = None
 
 
 @dataclass
@@ -147,14 +155,14 @@ class LoadResult(NamedTuple):
 class SaveResult(NamedTuple):
     """One worker no longer reads the pages of a save. It spent `seconds` of all threads' time.
 
-    For an audit, `is_stored` says whether it could fetch the block, and `distances` has its layers.
+    For an audit, `distances` has the layers of each leading block that it could fetch.
     `non_finite_block` is the position in the save from which its KV was refused.
     """
 
     save_id: int
     is_stored: bool
     seconds: float
-    distances: Sequence[float] = ()
+    distances: Sequence[Sequence[float]] = ()
     non_finite_block: int | None = None
 
 

@@ -4,7 +4,8 @@ vLLM's scheduler thread calls it. It blocks for at most `_FRESH_WAIT_S` per engi
 for one request are, in order:
 
 1. `arrived` starts its lookup.
-2. `before_step` precedes every step, and undoes its load if its adapter or the weights changed.
+2. `before_step` precedes every step, and undoes its load if its adapter or the weights changed,
+   or audits have found wrong KV.
 3. The route's `match` is repeated in each step until vLLM has room, and decides what to load.
 4. The route's `allocated` follows when it has pages, and again after a load.
 5. `observe_step` follows every step in which it runs. After a preemption, it is back at 3.
@@ -13,10 +14,11 @@ for one request are, in order:
 
 from __future__ import annotations
 
+import functools
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable
 from concurrent import futures
 from typing import Any, Final, Generic, NamedTuple
 
@@ -26,14 +28,16 @@ from vllm.logger import init_logger
 from kvorum.client import Client, Fingerprint, KeyExtras
 from kvorum.client.engines.connector.admission import SaveAdmission
 from kvorum.client.engines.connector.break_even import PREFILL_TOKENS_MIN, BreakEven
+from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.load_queue import LoadQueue
 from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
 from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.auditor import FAILURE, Auditor
+from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.request_state import (
+    Audit,
     Found,
     LoadPhase,
     Lookup,
@@ -45,7 +49,7 @@ from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions
 from kvorum.client.metrics import Unloaded
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 
 _LOG: Final = init_logger("vllm.kvorum")
 
@@ -103,6 +107,9 @@ class Planner(ABC, Generic[Found]):
         self._uses_break_even = settings.break_even
         self.provenance = checks.provenance
         self.auditor = checks.auditor
+        self.auditor.connect(client)
+        self._is_stopped = False
+        """Whether `Auditor.must_stop` has been applied."""
         self._keys = checks.keys
         self._load_queue = LoadQueue(_LOAD_BASE_S, uses_break_even=settings.break_even)
         self._computed_tokens = 0
@@ -124,6 +131,14 @@ class Planner(ABC, Generic[Found]):
         """Return a request's `found_tokens` and `loadable_tokens`."""
 
     @abstractmethod
+    def _list_blocks(self, found: Found, epoch: int) -> HitBlocks:
+        """Return the blocks that a lookup has found."""
+
+    @abstractmethod
+    def _cut(self, found: Found, token: int) -> Found:
+        """Return what a lookup has found before a position."""
+
+    @abstractmethod
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
 
@@ -133,6 +148,7 @@ class Planner(ABC, Generic[Found]):
 
     def arrived(self, request: Any) -> None:
         """Start the lookup of a new request."""
+        self._follow_audits()  # an idle engine takes no steps
         state = self.state(request)
         if state.origin is None and state.adapter.done():
             self.provenance.assign(state)  # in `match`, new hashes would cost a step
@@ -148,18 +164,13 @@ class Planner(ABC, Generic[Found]):
 
     def before_step(self, free_pages: Callable[[Any], bool]) -> None:
         """Undo the loads whose KV must not be used."""
-        if self.auditor.must_stop and self._keys.suspended != FAILURE:
-            self.suspend(FAILURE)
-            self.provenance.origins.invalidate_all()  # vLLM's own cache has the earlier hits
-        if self.is_suspended:
-            self.undo_loads(free_pages)
-        elif self.provenance.adapters.is_enabled:
+        self._follow_audits()
 
-            def free_if_outdated(request: Any) -> bool:
-                state = self._states[request.request_id]
-                return self.provenance.is_outdated(state) and free_pages(request)
+        def free_if_outdated(request: Any) -> bool:
+            state = self._states[request.request_id]
+            return self.provenance.is_outdated(state) and free_pages(request)
 
-            self.undo_loads(free_if_outdated)
+        self.undo_loads(free_pages if self.is_suspended else free_if_outdated)
 
     def observe_step(self, output: Any) -> None:
         """Check the adapters and take the measurements of the step that `output` describes."""
@@ -208,8 +219,8 @@ class Planner(ABC, Generic[Found]):
 
     @property
     def is_suspended(self) -> bool:
-        """Whether every request bypasses the cache until `resume`."""
-        return self._keys.suspended is not None
+        """Whether every request bypasses the cache for now."""
+        return self._keys.suspended is not None or self._is_stopped
 
     def resume(self, variant: str) -> None:
         """Look waiting and later requests up with the keys of a variant of the weights."""
@@ -218,13 +229,23 @@ class Planner(ABC, Generic[Found]):
 
     def suspend(self, reason: str) -> None:
         """Start no more transfers under the present keys."""
+        self._drop_lookups()
+        self._keys.suspended = reason
+
+    def _follow_audits(self) -> None:
+        if self.auditor.refresh():
+            self.provenance.origins.invalidate_all()  # vLLM's own caches have the earlier hits
+        if self.auditor.must_stop and not self._is_stopped:
+            self._drop_lookups()
+        self._is_stopped = self.auditor.must_stop
+
+    def _drop_lookups(self) -> None:
         for request_id, state in self._states.items():
             if self._poll(state):  # without a lookup it has saved nothing
                 self._file(state, self._timings.get(request_id))
             state.drop_lookup()
             if state.phase is Phase.WAITING:
                 state.advance(Phase.OUTDATED)
-        self._keys.suspended = reason
 
     def close(self) -> None:
         """End the lookups and close the client."""
@@ -232,6 +253,7 @@ class Planner(ABC, Generic[Found]):
         self._log_tokens()
         if self.actions:
             self.actions.close()
+        self.auditor.close()
         self.client.close()
 
     def _start(
@@ -293,9 +315,26 @@ class Planner(ABC, Generic[Found]):
             self.provenance.foreign.claim_load(request.request_id)
         return state
 
-    def _end_audit(self, state: RequestState[Found], distances: Iterable[float]) -> None:
-        if self.provenance.is_known(state):
-            self.auditor.record(state.request.request_id, self.client.namespace, distances)
+    def _starts_whole_audit(self, state: RequestState[Found], end: int) -> bool:
+        """Choose whether to compute a hit up to `end` without any cache; vLLM then asks again."""
+        state.is_disputed = self.auditor.is_disputed(state)
+        would_load = state.loadable_tokens > state.local_tokens
+        if state.load is not LoadPhase.UNDECIDED or not (would_load or (state.is_disputed and end)):
+            return False
+        if any(other.audit and other.load is LoadPhase.AUDITED for other in self._states.values()):
+            return False
+        if not self.auditor.consider_whole(state, end):
+            return False
+        state.load = LoadPhase.AUDITED
+        self.provenance.isolate(state)
+        return True
+
+    def _end_audit(self, state: RequestState[Found], audit: Audit) -> None:
+        if state.lookup is not None and self.provenance.is_known(state):
+            self.auditor.conclude(state.request.request_id, audit)
+
+    def _may_save(self, state: RequestState[Found]) -> bool:
+        return self.may_save and state.params.save and not state.is_disputed
 
     def _file(self, state: RequestState[Found], timing: Timing | None) -> None:
         """File the blocks that a request may have saved under its user."""
@@ -326,6 +365,8 @@ class Planner(ABC, Generic[Found]):
         return (lambda: self._compute_extras(state)) if state.pending else None
 
     def _compute_extras(self, state: RequestState[Found]) -> KeyExtras:
+        if self._is_stopped:
+            raise UnavailableError("audits have stopped this engine's use of the cache")
         return self._keys.extras(state.request, state.adapter.result().identity)
 
     def _warn_once(self, message: str, reason: str) -> None:
@@ -395,13 +436,23 @@ class Planner(ABC, Generic[Found]):
             extras, started_s = self._compute_extras(state), time.monotonic()
             found = self._find(tokens, extras, budget_s)
             self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
-            return Lookup(found, extras, started_s)
+            return self._without_removed(found, extras, started_s)
         except (KvorumError, OSError) as error:
             if not self.is_suspended:  # the connector has logged that
                 self._warn_once("request bypasses Kvorum: %s", str(error))
         except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
             _LOG.exception("Kvorum lookup failed")
         return None
+
+    def _without_removed(self, found: Found, extras: KeyExtras, started_s: float) -> Lookup[Found]:
+        """Run in a thread. Cut off and delete the blocks that audits have removed."""
+        ledger = self.auditor.ledger(is_needed=self._extent(found, limits.PROMPT_TOKENS_MAX)[1] > 0)
+        blocks = functools.cache(lambda: self._list_blocks(found, ledger.epoch))
+        if ledger.epoch and (token := blocks().first_removed(ledger)) is not None:
+            self.auditor.delete(blocks(), token)
+            found = self._cut(found, token)
+            blocks.cache_clear()
+        return Lookup(found, extras, started_s, ledger.epoch, blocks)
 
     def _poll(self, state: RequestState[Found]) -> Lookup[Found] | None:
         """Return the request's latest finished lookup."""
@@ -415,6 +466,13 @@ class Planner(ABC, Generic[Found]):
         return state.lookup
 
     def _is_worthwhile(self, state: RequestState[Found], tokens: int) -> bool:
+        if state.load is LoadPhase.AUDITED and state.audit:
+            state.unloaded = state.audit.reason
+            return False
+        if state.is_disputed:
+            state.audit = None
+            state.unloaded = Unloaded.DISPUTED
+            return False
         if state.load is LoadPhase.UNDECIDED:  # vLLM may repeat its question at every step
             others = len(self._timings) - 1
             is_faster = not self._uses_break_even or self.break_even.should_fetch(tokens, others)
@@ -480,7 +538,7 @@ class Planner(ABC, Generic[Found]):
         if state.start_tokens is None or (has_keys and self.provenance.is_known(state)):
             return False
         tokens = state.end_tokens - max(state.start_tokens, state.saved_tokens)
-        is_wanted = self.may_save and state.params.save and state.load is not LoadPhase.REMOTE
+        is_wanted = self._may_save(state) and state.load is not LoadPhase.REMOTE
         if is_wanted and tokens > 0:
             if has_keys:
                 self._count_refused(state, tokens)
@@ -492,6 +550,8 @@ class Planner(ABC, Generic[Found]):
         process_metrics().record_unverified(tokens)
         warning = _UNVERIFIED_WARNING if state.is_finite else _NON_FINITE_WARNING
         self._warn_of_tokens(warning, tokens)
+        if not state.is_finite:
+            self.auditor.observe_non_finite(state)
 
     def _count_unsaved(self, tokens: int) -> None:
         if tokens > 0:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from kvorum.client import KeyExtras
+from kvorum.client.engines.connector.audit_evidence import Part
+from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.origins import Origin
@@ -24,11 +27,18 @@ Found = TypeVar("Found", bound=_Prefix)
 
 
 class Lookup(NamedTuple, Generic[Found]):
-    """What the cluster had of a request's tokens at the time `started_s`."""
+    """What the cluster had of a request's tokens at the time `started_s`.
+
+    Attributes:
+        epoch: of the audit ledger whose removed blocks have been cut off `found`.
+        blocks: lists the blocks of `found`, which few requests need.
+    """
 
     found: Found
     extras: KeyExtras
     started_s: float
+    epoch: int
+    blocks: Callable[[], HitBlocks]
 
 
 class Phase(IntEnum):
@@ -49,7 +59,8 @@ class Phase(IntEnum):
 class LoadPhase(Enum):
     """What became of a request's hit.
 
-    UNDECIDED -> WANTED -> QUEUED -> FAILED or GIVEN_UP. The first can also become DECLINED.
+    UNDECIDED -> WANTED -> QUEUED -> FAILED or GIVEN_UP. The first can also become DECLINED
+    or AUDITED.
     """
 
     UNDECIDED = auto()
@@ -63,6 +74,8 @@ class LoadPhase(Enum):
     """Only a part has arrived, or nothing."""
     GIVEN_UP = auto()
     """The load waited too long to start. The cluster still has the hit."""
+    AUDITED = auto()
+    """It computes its whole prompt without any cache, to compare that with the hit."""
     REMOTE = auto()
     """From the start: another connector loads it from a prefill engine, which also saves it."""
 
@@ -80,12 +93,32 @@ class Audit:
     """The tokens of a hit from `start` to `end`, which the engine computes to compare them.
 
     Attributes:
+        reason: `DISPUTED` if it follows a difference, and so is outside of the budget.
+        blocks: those of the hit, from the first comparison on.
+        distances: of each layer, for the parts that have been compared.
+        groups: the KV cache groups of which each part has layers.
+        has_gaps: whether a stored block could not be fetched.
         copied: on the tier route, the keys of the host cache that have the computed KV.
+        running: on the tier route, the comparisons that have not ended.
     """
 
     start: int
     end: int
+    reason: Unloaded = Unloaded.AUDIT
+    blocks: HitBlocks | None = None
+    distances: dict[Part, list[float]] = field(default_factory=dict)
+    groups: dict[Part, set[int]] = field(default_factory=dict)
+    has_gaps: bool = False
     copied: set[bytes] = field(default_factory=set)
+    running: int = 0
+
+    def add(self, parts: Mapping[Part, set[int]], distances: Sequence[Sequence[float]]) -> None:
+        """Record a comparison of parts with their groups. It ends at a block that is missing."""
+        if len(distances) < len(parts):
+            self.has_gaps = True
+        for (part, groups), layers in zip(parts.items(), distances, strict=False):
+            self.distances.setdefault(part, []).extend(layers)
+            self.groups.setdefault(part, set()).update(groups)
 
 
 @dataclass(slots=True)
@@ -101,7 +134,7 @@ class RequestState(Generic[Found]):
         error: why that is ignored.
         pending: the lookup in progress. Its result is None if the request bypasses the cache.
         lookup: the latest finished lookup.
-        audit: set from the choice of its hit until the comparison starts.
+        audit: set from the choice of its hit until its last comparison starts.
         unloaded: why it computes tokens that could be loaded, unless its load has failed.
         found_tokens: end of the stored tokens that it could use.
         loadable_tokens: end of those that also have a window or state, if the model needs one.
@@ -112,6 +145,7 @@ class RequestState(Generic[Found]):
         saved_tokens: leading tokens that the cluster holds or that are being saved.
         complete_tokens: leading tokens that were ready to be saved.
         is_finite: False once a worker has found a NaN or an infinity in its KV.
+        is_disputed: whether its hit may be wrong. It then neither loads nor saves.
     """
 
     request: Any
@@ -139,6 +173,7 @@ class RequestState(Generic[Found]):
     saved_tokens: int = 0
     complete_tokens: int = 0
     is_finite: bool = True
+    is_disputed: bool = False
 
     def advance(self, phase: Phase) -> None:
         """Enter a phase unless it has passed: vLLM allocates again after a load, for example."""

@@ -17,13 +17,16 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import numpy as np
 
 from kvorum.client import Fingerprint, Hit, KeyExtras
 from kvorum.client.cluster.usage_meter import unmetered
+from kvorum.client.engines.connector.audit_evidence import Part
+from kvorum.client.engines.connector.hit_blocks import HitBlocks
+from kvorum.client.engines.connector.kv_distance import merge_ranks
 from kvorum.client.engines.connector.load_queue import BYTES_PER_S_MIN
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.messages import (
@@ -34,9 +37,11 @@ from kvorum.client.engines.vllm.messages import (
     SaveResult,
     Session,
     Transfers,
+    part_of,
 )
 from kvorum.client.engines.vllm.planner import Checks, Planner
 from kvorum.client.engines.vllm.request_state import (
+    Audit,
     LoadPhase,
     Lookup,
     Phase,
@@ -67,7 +72,7 @@ class _RunningLoad:
 class _RunningSave:
     state: RequestState[Hit]
     pages: list[Any]
-    is_audit: bool
+    audit: Audit | None = None
     holds_pages: bool = True
     is_dropped: bool = False
     results: list[SaveResult] = field(default_factory=list)
@@ -130,6 +135,8 @@ class Scheduler(Planner[Hit]):
             return None
         if state.lookup is None or not may_load:
             return 0
+        if self._starts_whole_audit(state, state.lookup.found.tokens):
+            return None
         return self._tokens_to_load(state, state.lookup.found, usable)
 
     def allocated(self, request: Any, pages: list[int], external_tokens: int) -> None:
@@ -147,7 +154,7 @@ class Scheduler(Planner[Hit]):
         first_page = state.local_tokens // self._page_tokens
         end_page = -(-state.hit_tokens // self._page_tokens)
         first_block, skipped = divmod(first_page, self._block_pages)
-        hit = self._part_of(state.lookup.found, first_block, -(-end_page // self._block_pages))
+        hit = part_of(state.lookup.found, first_block, -(-end_page // self._block_pages))
         size_bytes = (end_page - first_page) * self._page_bytes
         timeout_s = self._start_load(state, request.request_id, size_bytes)
         load = Load(request.request_id, hit, skipped, pages[first_page:end_page], timeout_s)
@@ -231,9 +238,8 @@ class Scheduler(Planner[Hit]):
         self.client = self._settings.open_client(fingerprint)
         self._session = self._session._replace(fingerprint=fingerprint)
 
-    def suspend(self, reason: str) -> None:
-        """Start no more transfers under the present keys."""
-        super().suspend(reason)
+    def _drop_lookups(self) -> None:
+        super()._drop_lookups()
         self._saved_pages.clear()
 
     def release_pages(self, call_workers: Callable[..., list[int]]) -> None:
@@ -295,7 +301,8 @@ class Scheduler(Planner[Hit]):
         if end <= local_tokens:
             return 0
         key = hit.blocks[local_tokens // self._block_tokens].key
-        if self.shares_pages and any(key in load.keys for load in self._loads.values()):
+        is_shared = self.shares_pages and state.load is not LoadPhase.AUDITED
+        if is_shared and any(key in load.keys for load in self._loads.values()):
             return None  # it will be a hit in vLLM's own cache
         if not self._is_worthwhile(state, end - local_tokens):
             return 0
@@ -303,13 +310,15 @@ class Scheduler(Planner[Hit]):
         self.auditor.consider(state, last_block, last_block + self._block_tokens)
         return self.auditor.shorten(state, end) - local_tokens
 
-    def _part_of(self, hit: Hit, first_block: int, end_block: int) -> Hit:
-        blocks, zones = hit.blocks[first_block:end_block], hit.zones[first_block:end_block]
-        tokens = len(blocks) * self._block_tokens
-        return replace(hit, tokens=tokens, blocks=blocks, zones=zones, located=None)
+    def _list_blocks(self, found: Hit, epoch: int) -> HitBlocks:
+        starts = np.arange(0, found.tokens, self._block_tokens)
+        return HitBlocks(found.blocks, starts, np.ones_like(starts), epoch)
+
+    def _cut(self, found: Hit, token: int) -> Hit:
+        return part_of(found, 0, token // self._block_tokens)
 
     def _plan_audit(self, state: RequestState[Hit], output: Any) -> Save | None:
-        """Return a request's audit, in the step that completes its block."""
+        """Return a request's audit, in the step that completes its last block."""
         audit, lookup = state.audit, state.lookup
         if audit is None or state.end_tokens < audit.end:
             return None
@@ -317,15 +326,16 @@ class Scheduler(Planner[Hit]):
         is_computed = (state.start_tokens or 0) <= audit.start
         if lookup is None or lookup.found.tokens < audit.end or not is_computed:
             return None
-        block = audit.start // self._block_tokens
+        audit.blocks = lookup.blocks()
+        blocks = range(audit.start // self._block_tokens, audit.end // self._block_tokens)
         (table,) = output.kv_connector_block_state.get_block_ids(state.request.request_id)
-        stored = self._part_of(lookup.found, block, block + 1)
-        return self._hold(state, lookup, table, range(block, block + 1), stored)
+        stored = part_of(lookup.found, blocks.start, blocks.stop)
+        return self._hold(state, lookup, table, blocks, audit)._replace(stored=stored)
 
     def _plan_save(self, state: RequestState[Hit], output: Any) -> Save | None:
         """Return a save of the blocks that are complete after this step."""
         request, lookup = state.request, self._poll(state)
-        if not (self.may_save and state.params.save):
+        if not self._may_save(state):
             return None
         # `num_tokens` excludes draft tokens and those that are still being sampled.
         tokens = self._whole_blocks(min(state.end_tokens, request.num_tokens))
@@ -340,7 +350,7 @@ class Scheduler(Planner[Hit]):
         state.saved_tokens = tokens
         if first == end:
             return None
-        earlier = (at for at, one in self._saves.items() if one.state is state and not one.is_audit)
+        earlier = (at for at, one in self._saves.items() if one.state is state and not one.audit)
         previous_id = max(earlier, default=-1)
         save = self._hold(state, lookup, table, range(first, end))._replace(previous_id=previous_id)
         self._mark_saved(self._saves[save.save_id].pages, float("inf"))
@@ -352,20 +362,21 @@ class Scheduler(Planner[Hit]):
         lookup: Lookup[Hit],
         table: list[int],
         blocks: range,
-        stored: Hit | None = None,
+        audit: Audit | None = None,
     ) -> Save:
-        """Hold the pages of `blocks`, and return their save, or their audit against `stored`."""
+        """Hold the pages of `blocks`, and return their save."""
         page_ids = table[blocks.start * self._block_pages : blocks.stop * self._block_pages]
         pages = [self._pool.blocks[page_id] for page_id in page_ids]
         self._pool.touch(pages)
         self._held_pages += len(pages)
         save_id = next(self._save_ids)
-        self._saves[save_id] = _RunningSave(state, pages, is_audit=stored is not None)
+        self._saves[save_id] = _RunningSave(state, pages, audit)
         token_ids = np.array(
             state.request.all_token_ids[: blocks.stop * self._block_tokens], np.uint32
         )
         timeout_s = _SAVE_BASE_S + len(pages) * self._page_bytes / BYTES_PER_S_MIN
-        return Save(save_id, token_ids, lookup.extras, blocks.start, page_ids, timeout_s, stored)
+        save = Save(save_id, token_ids, lookup.extras, blocks.start, page_ids, timeout_s)
+        return save._replace(writer=self.auditor.writer(lookup.epoch))
 
     def _take_confirmed(self) -> list[Save]:
         """Return the unsent saves whose steps have succeeded, with the expected adapters."""
@@ -385,7 +396,7 @@ class Scheduler(Planner[Hit]):
         """End a save or an audit whose pages no worker reads."""
         self._unsent.pop(save_id, None)
         save = self._saves.pop(save_id)
-        if not save.is_audit:
+        if not save.audit:
             self._record_failure(save.state, save.pages)
         self._release(save, 0.0)
 
@@ -461,9 +472,10 @@ class Scheduler(Planner[Hit]):
             return
         del self._saves[result.save_id]
         is_stored, pages = all(result.is_stored for result in save.results), len(save.pages)
-        if save.is_audit:
-            distances = [distance for result in save.results for distance in result.distances]
-            self._end_audit(save.state, distances if is_stored else [])
+        if save.audit:
+            distances = merge_ranks(result.distances for result in save.results)
+            save.audit.add(self._parts_of(save.audit), distances)
+            self._end_audit(save.state, save.audit)
             self._release(save, 0.0)
             return
         refused = [one.non_finite_block for one in save.results if one.non_finite_block is not None]
@@ -476,6 +488,12 @@ class Scheduler(Planner[Hit]):
             self._record_failure(save.state, save.pages)
         self._trace_transfer("save", save.state, save.started_s, pages * is_stored, pages)
         self._release(save, time.monotonic() if is_stored else 0.0)
+
+    def _parts_of(self, audit: Audit) -> dict[Part, set[int]]:
+        """Return the blocks of an audit. This route has one KV cache group."""
+        writers, size = audit.blocks.writers.tolist() if audit.blocks else [], self._block_tokens
+        starts = range(audit.start, audit.end, size)
+        return {Part(start, start + size, writers[start // size]): {0} for start in starts}
 
     def _release(self, save: _RunningSave, stored_s: float) -> None:
         if save.holds_pages:

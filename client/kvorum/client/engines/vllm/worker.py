@@ -35,12 +35,14 @@ from kvorum.client.engines.vllm.messages import (
     Save,
     SaveResult,
     Session,
+    part_of,
 )
 from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.routes import SHARED_MEMORY
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
+from kvorum.client.ops.calls import writing_as
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment
 
@@ -172,7 +174,8 @@ class Worker:
             self._saves[save.save_id] = running
             running.add_done_callback(lambda _: self._saves.pop(save.save_id))
         else:
-            self._saved.append(SaveResult(save.save_id, is_stored=True, seconds=0.0))
+            no_layers = [()] * len(save.stored.blocks) if save.stored else []
+            self._saved.append(SaveResult(save.save_id, True, 0.0, no_layers))
 
     def drop_saves(self, save_ids: list[int]) -> None:
         """Cancel those of the saves that have not started."""
@@ -265,12 +268,7 @@ class Worker:
 
     def _fetch(self, running: _RunningLoad, first: int, buffer: StagingBuffer) -> int:
         """Fetch the window from block `first`; return the bytes of its leading intact blocks."""
-        client, hit = self._client.result(), running.load.hit
-        window = slice(first, first + self._window)
-        blocks = hit.blocks[window]
-        hit = replace(
-            hit, tokens=len(blocks) * self._block_tokens, blocks=blocks, zones=hit.zones[window]
-        )
+        client, hit = self._client.result(), part_of(running.load.hit, first, first + self._window)
         deadline_s = _remaining_s(running.queued_s + running.load.timeout_s)
         fetched = client.fetch(hit, into=[*buffer.blocks], deadline_s=deadline_s)
         if fetched.reason is not None:
@@ -284,22 +282,21 @@ class Worker:
     def _run_save(self, save: Save, after: Any, check: Future[int | None], queued_s: float) -> None:
         started_s, is_stored = time.monotonic(), False
         deadline = started_s + save.timeout_s * (started_s < queued_s + SAVE_QUEUE_S_MAX)
-        distances = non_finite = None
+        distances: list[list[float]] = []
+        non_finite = None
         try:
             if save.stored is None:
                 if (non_finite := check.result()) is not None:
                     save = save._replace(pages=save.pages[: non_finite * self._block_pages])
                 order = self._save_order(save, deadline)
-                is_stored = all(self._store(save, blocks, after, deadline) for blocks in order)
+                with writing_as(save.writer):
+                    is_stored = all(self._store(save, blocks, after, deadline) for blocks in order)
             else:
-                distances = self._compare(save.pages, save.stored, after)
-                is_stored = distances is not None
+                distances = list(self._compare(save.pages, save.stored, after, deadline))
         except Exception:  # noqa: BLE001  # an unreported save would hold its pages forever
             _LOG.exception("Kvorum save failed")
         seconds = (time.monotonic() - started_s) / self._threads
-        self._saved.append(
-            SaveResult(save.save_id, is_stored, seconds, distances or (), non_finite)
-        )
+        self._saved.append(SaveResult(save.save_id, is_stored, seconds, distances, non_finite))
         self._ended.set()
 
     def _save_order(self, save: Save, deadline: float) -> Iterator[range]:
@@ -316,15 +313,28 @@ class Worker:
             wait([previous], _remaining_s(deadline))
             yield blocks[:head]
 
-    def _compare(self, pages: list[int], stored: Hit, after: Any) -> list[float] | None:
-        """Return each layer's distance from a stored block; None if that cannot be fetched."""
-        buffer, ours, theirs = self._buffer(), Sample(), Sample()
-        buffer.gather(pages, after)
-        ours.add(buffer.blocks[0], self._spans)
-        if not self._client.result().fetch(stored, into=[buffer.blocks[0]]).tokens:
-            return None
-        theirs.add(buffer.blocks[0], self._spans)
-        return ours.distances(theirs)
+    def _compare(
+        self, pages: list[int], stored: Hit, after: Any, deadline: float
+    ) -> Iterator[list[float]]:
+        """Yield each layer's distance for each stored block, until one cannot be fetched."""
+        buffer = self._buffer()
+        for first in range(0, len(stored.blocks), self._window):
+            hit = part_of(stored, first, first + self._window)
+            memory = buffer.blocks[: len(hit.blocks)]
+            begin = first * self._block_pages
+            buffer.gather(pages[begin : begin + len(memory) * self._block_pages], after)
+            ours = [self._sample(block) for block in memory]
+            client, deadline_s = self._client.result(), _remaining_s(deadline)
+            fetched = client.fetch(hit, into=[*memory], deadline_s=deadline_s)
+            for at in range(fetched.tokens // self._block_tokens):
+                yield ours[at].distances(self._sample(memory[at]))
+            if fetched.tokens < hit.tokens:
+                return
+
+    def _sample(self, block: memoryview) -> Sample:
+        sample = Sample()
+        sample.add(block, self._spans)
+        return sample
 
     def _store(self, save: Save, blocks: range, after: Any, deadline: float) -> bool:
         """Store consecutive blocks of a save, a window at a time; return whether all were accepted.

@@ -26,14 +26,17 @@ def test_audits_never_cost_more_than_a_hundredth(result):
     for _ in range(5_000):
         tokens = 128 * generator.choice((1, 2, 8, 64))
         cost = generator.choice((128, tokens))
-        if policy.admit(cost, is_marked=True):
+        if policy.admit_whole(tokens):
+            computed += tokens
+            tokens = 0
+        elif policy.admit(cost, is_marked=True):
             policy.observe_result(differs=result)
             computed += cost
             tokens -= cost
         assert computed <= restored / 100
         policy.observe_hit(tokens)
         restored += tokens
-    assert computed > restored / 500
+    assert computed > restored / 200
 
 
 def test_few_long_hits_are_audited_unless_one_differs():
@@ -49,7 +52,29 @@ def test_only_repeated_differences_are_a_failure(period, has_failed):
     assert policy.has_failed == has_failed
 
 
+def test_whole_audits_reach_long_prompts_among_short_ones_and_stay_rare():
+    generator, policy, audited = random.Random(0), AuditPolicy(AuditMode.STOP), []
+    for _ in range(20_000):
+        tokens = 32_768 if generator.random() < 0.1 else 512
+        if policy.admit_whole(tokens):
+            audited.append(tokens)
+        else:
+            policy.observe_hit(tokens - 128 * policy.admit(128))
+    assert audited.count(32_768) >= 5
+    assert len(audited) < 20_000 / 100
+
+
+def test_an_audit_waits_a_while_for_a_hit_that_has_not_matched_before():
+    policy, numbers = AuditPolicy(AuditMode.STOP), []
+    for number in range(60):
+        if policy.admit(128, is_new=lambda: number == 20):  # noqa: B023  # called at once
+            numbers.append(number)
+        policy.observe_hit(32_768)
+    assert numbers == [20, 52]
+
+
 def test_the_doctor_chooses_its_audits():
     policy = AuditPolicy(AuditMode.DOCTOR)
     assert policy.admit(4_096, is_marked=True)
-    assert audited_hits(policy, RIGHT, 50) == []
+    assert audited_hits(policy, RIGHT, 500) == []
+    assert not policy.admit_whole(128)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import secrets
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -17,7 +18,7 @@ UNKNOWN: Final = "unknown"
 _ORIGINS_MAX: Final = 16_384
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class Origin:
     """What computed the KV of all requests that can share pages and rows with each other.
 
@@ -44,6 +45,7 @@ class Origins:
 
     def __init__(self) -> None:
         self._origins: dict[tuple[tuple[str, ...], str], Origin] = {}
+        self._private: weakref.WeakSet[Origin] = weakref.WeakSet()
         self._unsalted: set[tuple[str, ...]] = set()
         """The names and paths whose plain hashes an origin has used."""
 
@@ -59,9 +61,15 @@ class Origins:
             self._origins.pop(next(iter(self._origins))).is_valid = False
         return origin
 
+    def private(self, adapter: str) -> Origin:
+        """Return an origin for one request, which then shares no KV within the engine."""
+        origin = Origin(adapter, secrets.token_hex(16))
+        self._private.add(origin)
+        return origin
+
     def invalidate_all(self) -> None:
         """Keep later requests from all KV that the engine has now."""
-        for origin in self._origins.values():
+        for origin in (*self._origins.values(), *self._private):
             origin.is_valid = False
 
     def _new_salt(self, label: tuple[str, ...]) -> str:

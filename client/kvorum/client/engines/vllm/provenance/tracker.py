@@ -45,8 +45,16 @@ class Provenance:
         if not state.adapter.done():
             state.adapter = resolved(UNKNOWN_ADAPTER)
             state.drop_lookup()
-        state.origin = self.origins.get(state.request.lora_request, state.adapter.result().identity)
-        if is_changed := salt_hashes(state.request, state.origin.salt):
+        origin = self.origins.get(state.request.lora_request, state.adapter.result().identity)
+        return self._set_origin(state, origin)
+
+    def isolate(self, state: RequestState[Any]) -> None:
+        """Keep a request without pages from all hits in vLLM's own caches."""
+        self._set_origin(state, self.origins.private(state.adapter.result().identity))
+
+    def _set_origin(self, state: RequestState[Any], origin: Origin) -> bool:
+        state.origin = origin
+        if is_changed := salt_hashes(state.request, origin.salt):
             self.on_rehash(state.request)
         return is_changed
 

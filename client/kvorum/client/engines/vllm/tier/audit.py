@@ -12,10 +12,11 @@ import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from kvorum.client.engines.connector.audit_evidence import Part
 from kvorum.client.engines.connector.kv_distance import Span
 from kvorum.client.engines.vllm import releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor, audited_layers
-from kvorum.client.engines.vllm.request_state import Audit, LoadPhase, RequestState
+from kvorum.client.engines.vllm.request_state import Audit, LoadPhase, Lookup, RequestState
 from kvorum.client.engines.vllm.tier.cpu import host_page_sizes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
@@ -60,18 +61,27 @@ class TierAudit:
         return max(0, end - self._rows.audit_tokens)
 
     def select(
-        self, audit: Audit, found: StoredRows, offered: Mapping[Row, tuple[bytes, int]]
-    ) -> list[Row]:
-        """Return the rows of a save to compare, if it has the end of the audit."""
+        self, audit: Audit, lookup: Lookup[StoredRows], offered: Mapping[Row, tuple[bytes, int]]
+    ) -> dict[Part, list[Row]]:
+        """Return the rows of a save to compare, in parts of about a block."""
+        found, size = lookup.found, self._rows.audit_tokens
         rows = [
             row
             for row, (key, _) in offered.items()
             if key in audit.copied
             and row.group in self._groups
             and row in found
-            and 0 <= audit.end - self._rows.end_of(row) < self._rows.audit_tokens
+            and audit.start <= found.start_of(row) < audit.end
         ]
-        return rows if audit.end in map(self._rows.end_of, rows) else []
+        audit.blocks = audit.blocks or lookup.blocks()
+        if audit.blocks is not lookup.blocks():  # a repeated lookup may have found other blocks
+            return {}
+        writers = audit.blocks.writers_of([found.first_block(row) for row in rows])
+        parts: dict[Part, list[Row]] = {}
+        for row, writer in zip(rows, writers, strict=True):
+            start = found.start_of(row) - (found.start_of(row) - audit.start) % size
+            parts.setdefault(Part(start, min(start + size, audit.end), writer), []).append(row)
+        return dict(sorted(parts.items()))
 
 
 def merge_spans(ranks: Iterable[Mapping[int, list[Span]]]) -> dict[int, list[Span]]:

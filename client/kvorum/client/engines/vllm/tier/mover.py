@@ -18,6 +18,7 @@ from vllm.logger import init_logger
 from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.kv_distance import Sample, Span
 from kvorum.client.engines.vllm.tier.rows import Names, Row, RowStore
+from kvorum.client.ops.calls import writing_as
 
 _LOG: Final = init_logger("vllm.kvorum")
 
@@ -41,6 +42,8 @@ class Move(NamedTuple):
         slots: the place of each row in the host cache.
         timeout_s: the time within which a load must end, and another move must start.
         prompt: the tokens to compute `names` from, if those lack some of the rows.
+        writer: for a save, the name with its stamp.
+        parts: for an audit, the rows that each comparison covers.
     """
 
     move_id: int
@@ -49,6 +52,8 @@ class Move(NamedTuple):
     names: Names
     timeout_s: float
     prompt: tuple[Sequence[int], KeyExtras] | None = None
+    writer: str | None = None
+    parts: Sequence[list[Row]] = ()
 
 
 class MoveResult(NamedTuple):
@@ -59,7 +64,7 @@ class MoveResult(NamedTuple):
         seconds: the time since it was queued.
         running_s: the time since it started.
         is_given_up: whether it was cancelled, or waited too long to start.
-        distances: of each layer, for an audit.
+        distances: for an audit, of the layers of each leading part that could be fetched.
     """
 
     move_id: int
@@ -67,7 +72,7 @@ class MoveResult(NamedTuple):
     seconds: float = 0.0
     running_s: float = 0.0
     is_given_up: bool = False
-    distances: Sequence[float] = ()
+    distances: Sequence[Sequence[float]] = ()
 
 
 class Movers(Protocol):
@@ -117,7 +122,7 @@ class _Running:
     ended_s: float = 0.0
     has_failed: bool = False
     is_given_up: bool = False
-    distances: Sequence[float] = ()
+    distances: Sequence[Sequence[float]] = ()
 
     @property
     def deadline_s(self) -> float:
@@ -209,9 +214,21 @@ class Mover:
             return rows
         move = running.move
         names = self.rows.names(*move.prompt) if move.prompt else move.names
-        return rows if self.rows.put(names, self._views(move, rows), self._assignment.part) else []
+        with writing_as(move.writer):
+            is_stored = self.rows.put(names, self._views(move, rows), self._assignment.part)
+        return rows if is_stored else []
 
     def _compare(self, running: _Running, rows: list[Row]) -> list[Row]:
+        compared = []
+        for part in running.move.parts:
+            if (distances := self._distances(running, part)) is None:
+                break
+            compared.append(distances)
+        running.distances = compared
+        return rows
+
+    def _distances(self, running: _Running, rows: list[Row]) -> list[float] | None:
+        """Return each layer's distance from the stored rows; None if they cannot be fetched."""
         rows_per_group = max(Counter(row.group for row in rows).values())
         ours, theirs = Sample(rows_per_group), Sample(rows_per_group)
         stored = memoryview(bytearray(self._part_bytes))
@@ -220,11 +237,10 @@ class Mover:
             if not spans:  # the group's layers are in other pipeline stages
                 continue
             if not self._get(running, {row: stored}):
-                return []
+                return None
             ours.add(computed, spans)
             theirs.add(stored, spans)
-        running.distances = ours.distances(theirs)
-        return rows
+        return ours.distances(theirs)
 
     def _views(self, move: Move, rows: list[Row]) -> dict[Row, memoryview]:
         starts = {row: move.slots[row] * self._part_bytes for row in rows}

@@ -25,7 +25,9 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 
 from kvorum.client import KeyExtras
+from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, count_pieces
+from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.keys import chain_of
 
@@ -57,6 +59,14 @@ class Row(NamedTuple):
     number: int
 
 
+class _Chain(NamedTuple):
+    """The leading blocks of one part of a full-attention group; `pieces` for each row."""
+
+    group: int
+    pieces: int
+    blocks: Sequence[LocatedBlock]
+
+
 @dataclass(slots=True)
 class StoredRows:
     """The rows of one request that the cluster has.
@@ -67,6 +77,8 @@ class StoredRows:
         leading: by full-attention group, the number of rows from the start.
         sparse: the rows of the other groups that are known to be stored.
         windows: for each position that was checked, the sparse rows that a hit there needs.
+        chains: the blocks of each part of the full-attention groups.
+        sparse_blocks: the blocks of the rows in `sparse`.
     """
 
     groups: Mapping[int, RowGroup]
@@ -74,6 +86,8 @@ class StoredRows:
     leading: dict[int, int] = field(default_factory=dict)
     sparse: set[Row] = field(default_factory=set)
     windows: dict[int, list[Row]] = field(default_factory=dict)
+    chains: list[_Chain] = field(default_factory=list)
+    sparse_blocks: dict[Row, list[LocatedBlock]] = field(default_factory=dict)
 
     def __contains__(self, row: Row) -> bool:
         return row.number < self.leading.get(row.group, 0) or row in self.sparse
@@ -100,6 +114,39 @@ class StoredRows:
         self.sparse.discard(row)
         if row.group in self.leading:
             self.leading[row.group] = min(self.leading[row.group], row.number)
+
+    def cut(self, token: int) -> None:
+        """Discard the rows that start at a position or later."""
+        for index in self.leading:
+            self.discard(Row(index, -(-token // self.groups[index].tokens)))
+        self.sparse = {row for row in self.sparse if self.start_of(row) < token}
+
+    def start_of(self, row: Row) -> int:
+        """Return the position of a row's first token."""
+        return row.number * self.groups[row.group].tokens
+
+    def first_block(self, row: Row) -> LocatedBlock:
+        """Return the first block of a row that was found."""
+        for group, pieces, blocks in self.chains:
+            if group == row.group:
+                return blocks[row.number * pieces]
+        return self.sparse_blocks[row][0]
+
+    def list_blocks(self, epoch: int) -> HitBlocks:
+        """Return the blocks of all rows, for a reader whose audit ledger has this epoch."""
+        blocks: list[LocatedBlock] = []
+        starts: list[int] = []
+        for group, pieces, chain in self.chains:
+            count = self.leading[group] * pieces
+            blocks += chain[:count]
+            starts += (np.arange(count) // pieces * self.groups[group].tokens).tolist()
+        is_chained = [True] * len(blocks)
+        for row in sorted(self.sparse):
+            blocks += self.sparse_blocks[row]
+            starts += [self.start_of(row)] * len(self.sparse_blocks[row])
+        # Without full attention, only earlier windows show what a later one depends on.
+        is_chained += [not self.leading] * (len(blocks) - len(is_chained))
+        return HitBlocks(blocks, starts, is_chained, epoch)
 
 
 class RowStore:
@@ -236,7 +283,7 @@ class RowStore:
         found = StoredRows(self.groups, self.names(tokens, extras))
         for index, group in self.groups.items():
             if not group.is_sparse:
-                found.leading[index] = self._leading(found.names[index], len(tokens), budget_s)
+                self._find_leading(found, index, len(tokens), budget_s)
         sparse = [index for index, group in self.groups.items() if group.is_sparse]
         if not sparse:
             return found
@@ -256,14 +303,20 @@ class RowStore:
         self._probe(found, {row for rows in found.windows.values() for row in rows} - found.sparse)
         return found
 
-    def _leading(self, names: list[bytes], tokens: int, budget_s: float | None) -> int:
-        """Return the number of rows from the start that have all their parts."""
-        count = self.store.prefix(names, self.part_bytes[0], tokens, budget_s)
-        for part, size in enumerate(self.part_bytes[1:], 1):
-            part_names = [name + _suffix(part) for name in names[:count]]
-            # The metrics count the prompt's tokens once.
-            count = self.store.prefix(part_names, size, 0, limits.LOOKUP_BUDGET_S_CAP)
-        return count
+    def _find_leading(
+        self, found: StoredRows, index: int, tokens: int, budget_s: float | None
+    ) -> None:
+        """Look up the rows from the start of one group that have all their parts."""
+        names = found.names[index]
+        for part, size in enumerate(self.part_bytes):
+            if part:  # the metrics count the prompt's tokens once
+                part_names = [name + _suffix(part) for name in names]
+                blocks = self.store.locate_prefix(part_names, size, 0, limits.LOOKUP_BUDGET_S_CAP)
+            else:
+                blocks = self.store.locate_prefix(names, size, tokens, budget_s)
+            found.chains.append(_Chain(index, count_pieces(size), blocks))
+            names = names[: len(blocks) // count_pieces(size)]
+        found.leading[index] = len(names)
 
     def _ends_to_check(self, ends: list[int], index: int, capacity_tokens: int) -> set[int]:
         """Select the positions, of those with a row of one group, that have its whole window."""
@@ -280,14 +333,19 @@ class RowStore:
 
     def _probe(self, found: StoredRows, rows: Iterable[Row]) -> None:
         named = [row for row in rows if row.number < len(found.names[row.group])]
+        blocks: dict[Row, list[LocatedBlock]] = {row: [] for row in named}
         for part in range(len(self.part_bytes)):
-            named = self.present(found.names, named, part)
-        found.sparse.update(named)
+            present = self.present(found.names, list(blocks), part)
+            blocks = {row: blocks[row] + pieces for row, pieces in present.items()}
+        found.sparse.update(blocks)
+        found.sparse_blocks.update(blocks)
 
-    def present(self, names: Names, rows: Sequence[Row], part: int) -> list[Row]:
-        """Return those of the rows of which the cluster has one part."""
-        sizes = self.store.sizes([_name(names, row, part) for row in rows])
-        return list(itertools.compress(rows, sizes))
+    def present(
+        self, names: Names, rows: Sequence[Row], part: int
+    ) -> dict[Row, list[LocatedBlock]]:
+        """Return those of the rows of which the cluster has one part, with that part's blocks."""
+        located = self.store.locate([_name(names, row, part) for row in rows])
+        return {row: blocks for row, blocks in zip(rows, located, strict=True) if blocks}
 
     def needed_names(self, names: Names, rows: Iterable[Row]) -> Names:
         """Leave out the sparse rows that are not moved. DeepSeek V4 has one for every 4 tokens."""

@@ -24,11 +24,14 @@ from vllm.logger import init_logger
 from vllm.v1.kv_offload.tiering.base import JobResult
 
 from kvorum.client import Fingerprint, KeyExtras
+from kvorum.client.engines.connector.audit_evidence import Part
+from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.keyed import KeyedStore, count_pieces
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Checks, Planner
 from kvorum.client.engines.vllm.request_state import (
+    Audit,
     LoadPhase,
     Lookup,
     Phase,
@@ -61,6 +64,7 @@ class _Job:
         offered: the rows of a save, while it is unknown which of them the cluster lacks.
         move_id: the load or save, once it is queued.
         unfinished: the moves that still read or write its rows, including an audit.
+        audit: the audit that compares its `parts`.
     """
 
     job: Any
@@ -72,6 +76,8 @@ class _Job:
     result: MoveResult | None = None
     unfinished: int = 0
     queued_s: float = 0.0
+    audit: Audit | None = None
+    parts: dict[Part, list[Row]] = field(default_factory=dict)
 
 
 class TierScheduler(Planner[StoredRows]):
@@ -128,10 +134,14 @@ class TierScheduler(Planner[StoredRows]):
             state.unloaded = Unloaded.LOOKUP_LATE
         elif self._is_waiting(state):
             return False
+        if may_load and self._starts_whole_audit(state, self._rows.round_up(state.loadable_tokens)):
+            return False
         end = self._choose_hit(state) if may_load else 0
-        if end <= local_tokens:
-            return True
-        rows = self._rows.count(local_tokens, end)
+        return end <= local_tokens or self._reserve_rows(state, end)
+
+    def _reserve_rows(self, state: RequestState[StoredRows], end: int) -> bool:
+        """Offer a hit up to `end`; return False to wait for room in the host cache."""
+        request, rows = state.request, self._rows.count(state.local_tokens, end)
         if not self._host.promise(request.request_id, rows):
             if self._host.wait(request.request_id, rows, time.monotonic()):
                 return False
@@ -246,7 +256,7 @@ class TierScheduler(Planner[StoredRows]):
             if later := [at for at in self._boundaries.pop(request_id, ()) if at > end]:
                 self._boundaries[request_id] = later
                 request.shared_prefix_boundary = later[0]
-            if self.may_save and state.params.save and state.lookup is not None:
+            if self._may_save(state) and state.lookup is not None:
                 # To count the rows that vLLM never offers, because the host cache is full.
                 state.complete_tokens = self._rows.hit_end(min(end, request.num_prompt_tokens - 1))
         jobs, self._unallocated = self._unallocated, []
@@ -311,7 +321,7 @@ class TierScheduler(Planner[StoredRows]):
     def _start_save(self, running: _Job, state: RequestState[StoredRows]) -> None:
         offered, running.offered = running.offered, {}
         lookup = self._poll(state)
-        if not (self.may_save and state.params.save and (lookup or state.pending)):
+        if not (self._may_save(state) and (lookup or state.pending)):
             return
         rows = {
             row: (key, slot)
@@ -372,9 +382,8 @@ class TierScheduler(Planner[StoredRows]):
         self.client = self._rows.store.client
         self._movers.use(self._rows)
 
-    def suspend(self, reason: str) -> None:
-        """Start no more transfers under the present keys."""
-        super().suspend(reason)
+    def _drop_lookups(self) -> None:
+        super()._drop_lookups()
         self._loaded.clear()
         self._saved_slots.clear()
         for running in self._jobs:
@@ -393,6 +402,10 @@ class TierScheduler(Planner[StoredRows]):
             self._ended.append(state)
             return
         self._admitted.pop(state.request.request_id, None)
+        if (audit := state.audit) and audit.blocks:  # its last rows were never offered
+            state.audit = None
+            audit.has_gaps = True
+            self._end_audit(state, audit)
         super()._release_state(state)
 
     def _find(
@@ -402,6 +415,13 @@ class TierScheduler(Planner[StoredRows]):
 
     def _extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
         return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
+
+    def _list_blocks(self, found: StoredRows, epoch: int) -> HitBlocks:
+        return found.list_blocks(epoch)
+
+    def _cut(self, found: StoredRows, token: int) -> StoredRows:
+        found.cut(token)
+        return found
 
     def _prefers_host_cache(self, state: RequestState[StoredRows]) -> bool:
         """Return whether to use a hit in the host cache, although the lookup has not ended.
@@ -436,11 +456,21 @@ class TierScheduler(Planner[StoredRows]):
         return self._audit.shorten(state, state.lookup.found, end)
 
     def _start_audit(self, running: _Job, state: RequestState[StoredRows]) -> None:
-        if state.audit is None or state.lookup is None:
+        audit, lookup = state.audit, state.lookup
+        if audit is None or lookup is None or not audit.copied:
             return
-        if rows := self._audit.select(state.audit, state.lookup.found, running.rows):
-            state.audit = None
-            self._move(running, MoveKind.AUDIT, rows, state.lookup, SAVE_QUEUE_S_MAX)
+        running.parts = self._audit.select(audit, lookup, running.rows)
+        if rows := [row for part in running.parts.values() for row in part]:
+            running.audit = audit
+            audit.running += 1
+            if audit.end in map(self._rows.end_of, rows):
+                state.audit = None
+            self._move(running, MoveKind.AUDIT, rows, lookup, SAVE_QUEUE_S_MAX)
+
+    def _end_audit(self, state: RequestState[StoredRows], audit: Audit) -> None:
+        """Wait for the last of its comparisons: vLLM offers a long prompt in several jobs."""
+        if state.audit is None and not audit.running:
+            super()._end_audit(state, audit)
 
     def _give_up_loads(self, step_tokens: int) -> None:
         late = set(self._load_queue.step(time.monotonic(), step_tokens))
@@ -518,7 +548,9 @@ class TierScheduler(Planner[StoredRows]):
         self._moves[move_id] = running
         running.unfinished += 1
         running.queued_s = time.monotonic()
-        self._movers.start(Move(move_id, kind, slots, names, timeout_s, prompt))
+        writer = self.auditor.writer(lookup.epoch)
+        parts = list(running.parts.values()) if kind is MoveKind.AUDIT else []
+        self._movers.start(Move(move_id, kind, slots, names, timeout_s, prompt, writer, parts))
         return move_id
 
     def _cancel(self, running: _Job) -> None:
@@ -530,8 +562,11 @@ class TierScheduler(Planner[StoredRows]):
         running.unfinished -= 1
         if (state := running.state) is None:
             return
-        if result.move_id != running.move_id:
-            self._end_audit(state, result.distances if result.rows else ())
+        if running.audit and result.move_id != running.move_id:
+            groups = {part: {row.group for row in rows} for part, rows in running.parts.items()}
+            running.audit.add(groups, result.distances)
+            running.audit.running -= 1
+            self._end_audit(state, running.audit)
             return
         running.result = result
         if result.running_s:

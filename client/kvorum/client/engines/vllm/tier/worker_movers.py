@@ -21,7 +21,7 @@ from vllm.logger import init_logger
 
 from kvorum.client import Fingerprint
 from kvorum.client.engines.connector.keyed import KeyedStore
-from kvorum.client.engines.connector.kv_distance import Span
+from kvorum.client.engines.connector.kv_distance import Span, merge_ranks
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.shared_files import SharedFiles
 from kvorum.client.engines.vllm import releases, routes
@@ -325,5 +325,5 @@ def _combine(results: Sequence[MoveResult]) -> MoveResult:
         max(result.seconds for result in results),
         max(result.running_s for result in results),
         any(result.is_given_up for result in results),
-        [distance for result in results for distance in result.distances],
+        merge_ranks(result.distances for result in results),
     )

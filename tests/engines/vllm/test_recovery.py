@@ -1,0 +1,163 @@
+"""Wrong KV that was stored is found and removed, and only the faulty engine stops."""
+
+import json
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from kvorum.client import Client
+from kvorum.client.engines.connector import audit
+from kvorum.client.engines.connector.keyed import KeyedStore
+from tests.engines.environments import ROOT
+from tests.engines.vllm.engine import intercept, metric, start, unloaded
+from tests.engines.vllm.faults import erase_pages, wrong_layers
+from tests.engines.vllm.models import save_family, tokens
+from tests.engines.vllm.test_audit import audits
+from tests.integration.hosts.fleet import TOKENS, new_fleet
+from tests.integration.support.settling import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
+
+both_routes = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
+SYSTEM = tokens(512, "system")
+QUESTIONS = [SYSTEM + tokens(300, f"question {at}") for at in range(3)]
+HIT = 768
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("fleet")
+    with new_fleet(directory, hosts=2, memory_bytes=256 << 20) as running:
+        yield running
+
+
+@pytest.fixture
+def options(fleet, tmp_path):
+    (tmp_path / "token").write_text(TOKENS["alpha"])
+    return {f"tls_{name}": str(path) for name, path in fleet.tls_files.items()} | {
+        "endpoints": fleet.cluster.endpoints[0],
+        "token_file": str(tmp_path / "token"),
+        "weights_revision": tmp_path.name,
+        "host": "host-0",
+    }
+
+
+def damage_third_block(patch, change):
+    """Change a block between the device and the store."""
+
+    def damage(memory):
+        change(np.frombuffer(memory, np.float32))
+
+    def put(values, after=None):
+        if after == []:
+            damage(values[2].runs[0])
+
+    intercept(patch, "store", lambda _, blocks, **__: damage(blocks[2]), Client)
+    intercept(patch, "put", put, KeyedStore)
+
+
+def wait_for_removal(engine):
+    ledger = eventually(lambda: engine.scheduler.auditor.link.ledger, holds=lambda x: x.epoch)
+    (finding,) = ledger.findings
+    return finding
+
+
+def assert_cached_again(engine, prompt):
+    right = engine.recompute(prompt)
+
+    def cached_tokens():
+        output = engine.generate(prompt)
+        output.assert_equals(right)
+        return output.cached_tokens
+
+    eventually(cached_tokens, holds=lambda count: count == HIT)
+
+
+@pytest.mark.smoke
+@both_routes
+def test_a_wrong_block_is_removed_with_its_dependents(cluster, tmp_path, monkeypatch, kind):
+    with start(save_family(tmp_path, kind, seed=80), cluster) as engine:
+        other = tokens(800, "unrelated")
+        engine.generate(other)
+        with monkeypatch.context() as patch:
+            damage_third_block(patch, lambda values: np.negative(values, out=values))
+            engine.generate([*SYSTEM, 9])
+        right = [engine.recompute(prompt) for prompt in QUESTIONS]
+        wrong = [engine.generate(prompt) for prompt in QUESTIONS]
+        assert wrong[-1].logprobs != pytest.approx(right[-1].logprobs, abs=0.01)
+        with monkeypatch.context() as patch, audits() as results:
+            patch.setattr(audit.AuditPolicy, "admit_whole", lambda *_, **__: True)
+            # vLLM's own caches have the wrong system prompt, and keep it until `generate`.
+            engine.generate_all(QUESTIONS[:1])[0].assert_equals(right[0])
+        assert results == {"difference": 1}
+        engine.generate_all(QUESTIONS[-1:])[0].assert_equals(right[-1])
+        finding = wait_for_removal(engine)
+        assert (finding.first_token, finding.writer) == (256, engine.scheduler.auditor.engine)
+        for prompt in QUESTIONS:
+            assert_cached_again(engine, prompt)
+        assert engine.generate(other).cached_tokens == HIT
+
+
+@both_routes
+def test_default_audits_find_a_wrong_prefix_and_delete_it_on_all_hosts(
+    fleet, options, tmp_path, kind
+):
+    """The last block was computed on that prefix, so a short audit matches."""
+    model, prompt = save_family(tmp_path, kind), QUESTIONS[0]
+    with start(model, fleet.cluster, options) as writer:
+        with wrong_layers(0.5):
+            writer.generate([*SYSTEM, 9])
+        writer.generate(prompt)
+        writer_id = writer.scheduler.auditor.engine
+    with start(model, fleet.cluster, options | {"host": "host-1"}) as engine:
+        before, restored = metric("kvorum_client_audits_total", result="difference"), []
+        with unloaded() as reasons:
+            while metric("kvorum_client_audits_total", result="difference") == before:
+                restored.append(engine.generate(prompt, max_tokens=1).cached_tokens)
+                assert len(restored) < 250
+        assert reasons["audit"] <= sum(restored) / 100
+        finding = wait_for_removal(engine)
+        assert (finding.first_token, finding.writer) == (0, writer_id)
+    for host in ("host-0", "host-1"):
+        with start(model, fleet.cluster, options | {"host": host}) as engine:
+            assert engine.scheduler._find(prompt, None).tokens == 0  # without the ledger
+    with start(model, fleet.cluster, options) as engine:
+        assert_cached_again(engine, prompt)
+
+
+@both_routes
+def test_a_stored_nan_costs_one_answer(cluster, tmp_path, monkeypatch, kind):
+    with start(save_family(tmp_path, kind, seed=81), cluster) as engine:
+        right = engine.recompute(QUESTIONS[1])
+        with monkeypatch.context() as patch:
+            damage_third_block(patch, lambda values: values[:1].fill(np.nan))
+            engine.generate([*SYSTEM, 9])
+        assert engine.generate(QUESTIONS[0]).cached_tokens == len(SYSTEM)
+        erase_pages(engine)
+        with unloaded() as reasons:
+            engine.generate_all(QUESTIONS[1:2])[0].assert_equals(right)
+        assert reasons == {"disputed": len(SYSTEM)}
+        assert wait_for_removal(engine).first_token == 256
+
+
+@both_routes
+@pytest.mark.parametrize("fault", ["writer", "reader"])
+def test_one_faulty_engine_of_four_stops_alone(fleet, options, tmp_path, kind, fault):
+    model = save_family(tmp_path, kind)
+    command = [sys.executable, "-m", "tests.engines.vllm.faulty_fleet", model, fault]
+    output = subprocess.check_output([*command, json.dumps(options)], cwd=ROOT)
+    result = json.loads(output.splitlines()[-1])
+    sys.stdout.write(f"a faulty {fault}: {result}\n")
+    *healthy, faulty = result["engines"]
+    assert faulty["route"] == ("direct" if kind == "llama" else "tier")
+    assert [engine["state"] for engine in healthy] == ["serving"] * 3
+    assert result["recovery"]["wrong"] == result["after"]["wrong"] == 0
+    assert result["after"]["hits"] >= 0.9
+    assert faulty["id"] in json.dumps(fleet.json("status"))
+    if fault == "writer":
+        assert (faulty["state"], result["during"]["wrong"] > 0) == ("faulty_writer", True)
+    else:
+        assert (result["stopped_as"], faulty["epoch"]) in {("paused", 0), ("faulty_reader", 0)}
+        assert result["during"]["hits"] >= 0.9
