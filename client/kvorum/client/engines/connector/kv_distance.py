@@ -20,9 +20,7 @@ from typing import Final, NamedTuple, Self, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from kvorum.client.engines.connector.floats import FORMATS, Bits, FloatFormat, has_non_finite
-
-__all__ = ["FORMATS", "NON_FINITE", "TOLERANCES", "Distance", "FloatFormat", "Sample", "Span"]
+from kvorum.client.engines.connector.floats import Bits, FloatFormat, has_non_finite
 
 NON_FINITE: Final = 1.0
 """The distance of a layer with a NaN or an infinity. It is above every tolerance."""

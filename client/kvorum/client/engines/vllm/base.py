@@ -23,9 +23,10 @@ from vllm.logger import init_logger
 from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
-from kvorum.client.engines.vllm.auditor import Auditor, arithmetic_bits
+from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat
 from kvorum.client.engines.vllm.planner import Checks, Planner
+from kvorum.client.engines.vllm.precision import arithmetic_bits
 from kvorum.client.engines.vllm.requests import RequestActions
 from kvorum.client.engines.vllm.weight_updates import WeightMonitor, WeightsId
 from kvorum.client.engines.vllm.weights import digest

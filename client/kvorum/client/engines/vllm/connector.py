@@ -21,12 +21,12 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
-from kvorum.client.engines.vllm.auditor import audited_layers
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.finite import FiniteCheck, float_views
 from kvorum.client.engines.vllm.messages import Formats, Results, Transfers
 from kvorum.client.engines.vllm.pages import PagedKv
 from kvorum.client.engines.vllm.planner import Checks
+from kvorum.client.engines.vllm.precision import audited_layers
 from kvorum.client.engines.vllm.scheduler import Scheduler
 from kvorum.client.engines.vllm.worker import Worker
 from kvorum.core.errors import InvalidArgumentError

@@ -15,10 +15,10 @@ from typing import Any, Final
 import torch
 from vllm.platforms import current_platform
 
-from kvorum.client.engines.connector.kv_distance import FORMATS, FloatFormat
-from kvorum.client.engines.vllm.auditor import audited_layers
+from kvorum.client.engines.connector.floats import FORMATS, FloatFormat
 from kvorum.client.engines.vllm.messages import Save
 from kvorum.client.engines.vllm.pages import PagedKv
+from kvorum.client.engines.vllm.precision import audited_layers
 
 _PIECE_BYTES: Final = {"cuda": 64 << 20, "cpu": 4 << 20}
 """Copied and reduced at a time. A GPU's cost is per call, and a CPU should stay in its cache."""

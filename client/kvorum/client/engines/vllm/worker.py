@@ -25,7 +25,8 @@ from typing import Any, Final
 from vllm.logger import init_logger
 
 from kvorum.client import Client, Fingerprint, Hit
-from kvorum.client.engines.connector.kv_distance import FloatFormat, Sample, Span
+from kvorum.client.engines.connector.floats import FloatFormat
+from kvorum.client.engines.connector.kv_distance import Sample, Span
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.finite import FiniteCheck, SaveChecks
 from kvorum.client.engines.vllm.messages import (

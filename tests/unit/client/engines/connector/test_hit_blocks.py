@@ -29,7 +29,9 @@ def hit(*stamps, name="prompt"):
 
 def removal(blocks, index, state=FindingState.REMOVED):
     key, start = blocks.anchor(index)
-    return Ledger(2, (Finding(int(blocks.ids[index]), F, key, start, 128, A, 0, 0, 0, state, epoch=2),))
+    return Ledger(
+        2, (Finding(int(blocks.ids[index]), F, key, start, 128, A, 0, 0, 0, state, epoch=2),)
+    )
 
 
 def test_a_group_names_its_writer():

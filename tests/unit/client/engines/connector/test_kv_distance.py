@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from kvorum.client.engines.connector.kv_distance import FORMATS, TOLERANCES, Distance, Sample, Span
+from kvorum.client.engines.connector.floats import FORMATS
+from kvorum.client.engines.connector.kv_distance import TOLERANCES, Distance, Sample, Span
 
 SHAPE = (4, 2, 128, 64)
 """Layers, keys and values, tokens, channels."""

@@ -15,7 +15,8 @@ from typing import Any, Final
 from kvorum.client.engines.connector.audit_evidence import Part
 from kvorum.client.engines.connector.kv_distance import Span
 from kvorum.client.engines.vllm import releases, routes
-from kvorum.client.engines.vllm.auditor import Auditor, audited_layers
+from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.precision import audited_layers
 from kvorum.client.engines.vllm.request_state import Audit, LoadPhase, Lookup, RequestState
 from kvorum.client.engines.vllm.tier.cpu import host_page_sizes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
