@@ -15,8 +15,8 @@ import vllm
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client import Client
-from kvorum.client.cluster.audit_calls import AuditCalls
 from kvorum.client.engines.connector import audit
+from kvorum.client.engines.connector.audit_calls import AuditCalls
 from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.tier import audit as tier_audit

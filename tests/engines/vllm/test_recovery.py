@@ -1,6 +1,7 @@
 """Wrong KV that was stored is found and removed, and only the faulty engine stops."""
 
 import json
+import socket
 import subprocess
 import sys
 
@@ -155,7 +156,8 @@ def test_one_faulty_engine_of_four_stops_alone(fleet, options, tmp_path, kind, f
     assert [engine["state"] for engine in healthy] == ["serving"] * 3
     assert result["recovery"]["wrong"] == result["after"]["wrong"] == 0
     assert result["after"]["hits"] >= 0.9
-    assert faulty["id"] in json.dumps(fleet.json("status"))
+    shown = {x["id"]: x for audited in fleet.json("status")["audits"] for x in audited["engines"]}
+    assert shown[faulty["id"]]["name"].startswith(socket.gethostname())
     if fault == "writer":
         assert (faulty["state"], result["during"]["wrong"] > 0) == ("faulty_writer", True)
     else:

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.client.cluster import audit_calls
+from kvorum.client.engines.connector import audit_calls
 from kvorum.core.audit.ledger import Ledger
 from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
 from tests.integration.billing.test_durability import FREQUENT_SNAPSHOTS, operate

@@ -36,6 +36,7 @@ class Evidence:
         self._engine = engine
         self._differing: dict[int, None] = {}
         self._doubted: dict[int, None] = {}
+        """Blocks that wait for a whole audit, although none has differed on them."""
         self._cleared: dict[int, None] = {}
         """Disputed blocks that have matched here."""
         self._matched_whole: dict[int, None] = {}
@@ -126,6 +127,8 @@ class Evidence:
         """Record a whole audit with its first differing part, and return what to report."""
         end = max(part.end for part in compared)
         first_wrong = len(blocks.ids) if differing is None else _first_of(blocks, differing)
+        for at in blocks.select(self._doubted):
+            self._doubted.pop(int(blocks.ids[at]), None)
         comparisons = {}
         for at in blocks.select(self._disputed_ids()):
             start, writer = blocks.starts[at], blocks.writers[at]
@@ -138,7 +141,6 @@ class Evidence:
         opinions = [_opinion(result, blocks, at, at, end) for at, result in comparisons.items()]
         for opinion in opinions:
             self._differing.pop(opinion.block, None)
-            self._doubted.pop(opinion.block, None)
             if opinion.comparison is Comparison.DIFFERS:
                 _add(self._differing, [opinion.block], _DISPUTES_MAX)
             elif opinion.comparison is Comparison.MATCHES:

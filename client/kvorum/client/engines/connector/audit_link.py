@@ -13,7 +13,7 @@ from concurrent import futures
 from dataclasses import replace
 from typing import Final
 
-from kvorum.client.cluster.audit_calls import AuditCalls
+from kvorum.client.engines.connector.audit_calls import AuditCalls
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.sync import Client
 from kvorum.core.audit.ledger import HEARTBEAT_S, OPINIONS_MAX, Ledger, Opinion, Report
@@ -76,9 +76,14 @@ class AuditLink:
         self._running.cancel()
 
     async def _run(self) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._watch())
-            tasks.create_task(self._send_reports())
+        while True:
+            try:
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(self._watch())
+                    tasks.create_task(self._send_reports())
+            except Exception:  # noqa: BLE001  # with an outdated ledger, removed KV would be loaded
+                _LOG.exception("Kvorum failed to follow the audit ledger, retrying")
+                await asyncio.sleep(_AWAITED_REPORT_S)
 
     async def _watch(self) -> None:
         backoff = Backoff(_RETRY_S_MIN, _FIRST_LEDGER_WAIT_S, random.uniform)

@@ -125,7 +125,8 @@ class Auditor:
 
     def observe_non_finite(self, state: RequestState[Any]) -> None:
         """Have the hit of a request with non-finite KV audited, since it may be the cause."""
-        if state.lookup and (state.start_tokens or 0) > state.local_tokens:
+        has_loaded = (state.start_tokens or 0) > state.local_tokens
+        if state.lookup and has_loaded and self.is_enabled and not state.request.mm_features:
             self._evidence.doubt(state.lookup.blocks(), state.local_tokens)
 
     def consider_whole(self, state: RequestState[Any], end: int) -> bool:

@@ -232,6 +232,15 @@ class Planner(ABC, Generic[Found]):
         self._drop_lookups()
         self._keys.suspended = reason
 
+    def close(self) -> None:
+        """End the lookups and close the client."""
+        self._threads.shutdown(cancel_futures=True)
+        self._log_tokens()
+        if self.actions:
+            self.actions.close()
+        self.auditor.close()
+        self.client.close()
+
     def _follow_audits(self) -> None:
         if self.auditor.refresh():
             self.provenance.origins.invalidate_all()  # vLLM's own caches have the earlier hits
@@ -246,15 +255,6 @@ class Planner(ABC, Generic[Found]):
             state.drop_lookup()
             if state.phase is Phase.WAITING:
                 state.advance(Phase.OUTDATED)
-
-    def close(self) -> None:
-        """End the lookups and close the client."""
-        self._threads.shutdown(cancel_futures=True)
-        self._log_tokens()
-        if self.actions:
-            self.actions.close()
-        self.auditor.close()
-        self.client.close()
 
     def _start(
         self, request: Any, earlier: RequestState[Found] | None, restarts: int

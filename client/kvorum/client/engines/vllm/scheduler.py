@@ -238,10 +238,6 @@ class Scheduler(Planner[Hit]):
         self.client = self._settings.open_client(fingerprint)
         self._session = self._session._replace(fingerprint=fingerprint)
 
-    def _drop_lookups(self) -> None:
-        super()._drop_lookups()
-        self._saved_pages.clear()
-
     def release_pages(self, call_workers: Callable[..., list[int]]) -> None:
         """Wait for the saves, and release their pages without the step that reports them."""
         if self._held_pages:
@@ -277,6 +273,10 @@ class Scheduler(Planner[Hit]):
         return any(
             save.holds_pages and save.pages[-1].ref_cnt == 1 for save in self._saves.values()
         )
+
+    def _drop_lookups(self) -> None:
+        super()._drop_lookups()
+        self._saved_pages.clear()
 
     def _find(self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None) -> Hit:
         return unmetered(self.client.lookup(tokens, extras=extras, budget_s=budget_s))

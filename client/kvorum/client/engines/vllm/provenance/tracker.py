@@ -52,12 +52,6 @@ class Provenance:
         """Keep a request without pages from all hits in vLLM's own caches."""
         self._set_origin(state, self.origins.private(state.adapter.result().identity))
 
-    def _set_origin(self, state: RequestState[Any], origin: Origin) -> bool:
-        state.origin = origin
-        if is_changed := salt_hashes(state.request, origin.salt):
-            self.on_rehash(state.request)
-        return is_changed
-
     def is_outdated(self, state: RequestState[Any]) -> bool:
         """Return whether a request that has not run yet must start again."""
         if state.origin is not None and not state.origin.is_valid:
@@ -87,3 +81,9 @@ class Provenance:
             return False
         is_foreign = state.request.request_id in self.foreign.requests
         return state.origin is not None and state.origin.is_known and not is_foreign
+
+    def _set_origin(self, state: RequestState[Any], origin: Origin) -> bool:
+        state.origin = origin
+        if is_changed := salt_hashes(state.request, origin.salt):
+            self.on_rehash(state.request)
+        return is_changed

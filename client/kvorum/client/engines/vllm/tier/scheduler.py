@@ -139,16 +139,6 @@ class TierScheduler(Planner[StoredRows]):
         end = self._choose_hit(state) if may_load else 0
         return end <= local_tokens or self._reserve_rows(state, end)
 
-    def _reserve_rows(self, state: RequestState[StoredRows], end: int) -> bool:
-        """Offer a hit up to `end`; return False to wait for room in the host cache."""
-        request, rows = state.request, self._rows.count(state.local_tokens, end)
-        if not self._host.promise(request.request_id, rows):
-            if self._host.wait(request.request_id, rows, time.monotonic()):
-                return False
-            state.unloaded = Unloaded.HOST_CACHE
-        state.hit_tokens = end
-        return True
-
     def may_use_host_cache(self, request_id: str) -> bool:
         """Return whether vLLM may copy a request's KV from and to the host cache."""
         state = self._states.get(request_id)
@@ -382,13 +372,6 @@ class TierScheduler(Planner[StoredRows]):
         self.client = self._rows.store.client
         self._movers.use(self._rows)
 
-    def _drop_lookups(self) -> None:
-        super()._drop_lookups()
-        self._loaded.clear()
-        self._saved_slots.clear()
-        for running in self._jobs:
-            running.offered = {}
-
     def close(self) -> None:
         """Drop queued loads, finish the saves and close the client."""
         self._start_saves(may_wait=False)
@@ -407,6 +390,13 @@ class TierScheduler(Planner[StoredRows]):
             audit.has_gaps = True
             self._end_audit(state, audit)
         super()._release_state(state)
+
+    def _drop_lookups(self) -> None:
+        super()._drop_lookups()
+        self._loaded.clear()
+        self._saved_slots.clear()
+        for running in self._jobs:
+            running.offered = {}
 
     def _find(
         self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None
@@ -454,6 +444,16 @@ class TierScheduler(Planner[StoredRows]):
         if end <= state.local_tokens or not self._is_worthwhile(state, end - state.local_tokens):
             return 0
         return self._audit.shorten(state, state.lookup.found, end)
+
+    def _reserve_rows(self, state: RequestState[StoredRows], end: int) -> bool:
+        """Offer a hit up to `end`; return False to wait for room in the host cache."""
+        request, rows = state.request, self._rows.count(state.local_tokens, end)
+        if not self._host.promise(request.request_id, rows):
+            if self._host.wait(request.request_id, rows, time.monotonic()):
+                return False
+            state.unloaded = Unloaded.HOST_CACHE
+        state.hit_tokens = end
+        return True
 
     def _start_audit(self, running: _Job, state: RequestState[StoredRows]) -> None:
         audit, lookup = state.audit, state.lookup

@@ -10,9 +10,10 @@ import math
 import random
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.sync import Client
 from kvorum.client.transport.rpc import request_context
 from kvorum.core.audit.ledger import Ledger, Report
 from kvorum.core.errors import (
@@ -24,9 +25,6 @@ from kvorum.core.errors import (
 from kvorum.placement import Member
 from kvorum.v1 import audit_pb2
 from kvorum.v1.audit_messages import ledger_of, report_message
-
-if TYPE_CHECKING:
-    from kvorum.client.sync import Client
 
 WAIT_S: Final = 30.0
 """Length of a long poll."""

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.cluster import audit_calls
+from kvorum.client.engines.connector import audit_calls
 from kvorum.core.audit.ledger import Ledger, Report
 from kvorum.core.errors import ProtocolVersionError, UnavailableError
 from kvorum.v1.audit_pb2 import WatchAuditResponse
