@@ -390,6 +390,7 @@ class AuditFinding(_message.Message):
     DIFFERING_FIELD_NUMBER: _builtins.int
     MATCHING_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    IS_WRITER_INFORMED_FIELD_NUMBER: _builtins.int
     block: _builtins.int
     """As in `AuditOpinion`."""
     writer: _builtins.int
@@ -412,6 +413,8 @@ class AuditFinding(_message.Message):
     """Its state."""
     epoch: _builtins.int
     """The epoch that its removal began; 0 unless it is removed."""
+    is_writer_informed: _builtins.bool
+    """Whether the writer has reported while the block was disputed, and so could object."""
     @_builtins.property
     def after_load(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The engines with the opinion DIFFERS_AFTER_LOAD."""
@@ -441,10 +444,11 @@ class AuditFinding(_message.Message):
         differing: _abc.Iterable[_builtins.int] | None = ...,
         matching: _abc.Iterable[_builtins.int] | None = ...,
         epoch: _builtins.int = ...,
+        is_writer_informed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_load", b"after_load", "block", b"block", "changed_ms", b"changed_ms", "differing", b"differing", "epoch", b"epoch", "first_token", b"first_token", "found_ms", b"found_ms", "key", b"key", "matching", b"matching", "reader", b"reader", "reader_matches", b"reader_matches", "state", b"state", "tokens", b"tokens", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_load", b"after_load", "block", b"block", "changed_ms", b"changed_ms", "differing", b"differing", "epoch", b"epoch", "first_token", b"first_token", "found_ms", b"found_ms", "is_writer_informed", b"is_writer_informed", "key", b"key", "matching", b"matching", "reader", b"reader", "reader_matches", b"reader_matches", "state", b"state", "tokens", b"tokens", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -177,7 +177,7 @@ def test_each_layout_compares_all_attention_layers(cluster, tmp_path, kind, opti
         start(model, cluster, options, **family.arguments | arguments) as engine,
     ):
         patch.setattr(tier_audit, "_PROMPTS_PER_START", 1)
-        intercept(patch, "record", lambda *x: layers.extend(x[-1]), type(engine.scheduler.auditor))
+        intercept(patch, "record", lambda *x, **_: layers.extend(x[-1]), Auditor)
         cold = engine.generate(prompt, max_tokens=1)
         engine.generate(tokens(1000, "leaves other bytes in the pages and rows"))
         with audits() as results, unloaded() as reasons:

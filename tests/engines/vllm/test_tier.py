@@ -166,6 +166,19 @@ class TestRequests:
         assert restored.cached_tokens == len(prompt) // 32 * 32
         assert restored.token_ids == list(result.outputs[0].token_ids)
 
+    def test_rows_that_wait_for_a_lookup_are_not_saved_after_a_removal(self, engine, monkeypatch):
+        prompt, gate = tokens(700, "removed meanwhile"), threading.Event()
+        engine.generate(prompt[:500])
+        assert engine.llm.reset_prefix_cache()
+        monkeypatch.setattr(scheduler, "_LONGER_HIT_WAIT_S", 0.0)
+        intercept(monkeypatch, "locate_prefix", lambda *_: gate.wait(120), KeyedStore)
+        engine.llm.generate({"prompt_token_ids": prompt}, sampling(6), use_tqdm=False)
+        assert any(running.offered for running in engine.scheduler._jobs)
+        engine.scheduler.provenance.origins.invalidate_all()
+        gate.set()
+        engine.settle()
+        assert engine.generate(prompt).cached_tokens == 480
+
     def test_a_batch_moves_its_common_prefix_once(self, engine, monkeypatch):
         prompts = [tokens(512, "batch") + tokens(10, f"batch {at}") for at in range(8)]
         stored, fetched = [], []

@@ -97,6 +97,7 @@ class Finding:
         differing: those with `DIFFERS`.
         matching: those with `MATCHES`.
         epoch: the epoch that its removal began; 0 unless it is removed.
+        is_writer_informed: whether the writer has reported while the block was disputed.
     """
 
     block: int
@@ -113,6 +114,7 @@ class Finding:
     differing: tuple[int, ...] = ()
     matching: tuple[int, ...] = ()
     epoch: int = 0
+    is_writer_informed: bool = False
 
 
 class EngineState(StrEnum):

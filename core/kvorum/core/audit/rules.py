@@ -36,8 +36,8 @@ EVIDENCE_MS: Final = 1_800_000
 """Older findings stop no engine, so that rare noise does not add up."""
 OBJECTION_MS: Final = 30_000
 """Time for another engine to compute a disputed prompt. A prefix that many share needs less."""
-WRITER_OBJECTION_MS: Final = 5_000
-"""The same, if only the block's writer could object."""
+WRITER_RESPONSE_MS: Final = 5_000
+"""Time for a block's writer to show that it still runs."""
 RECHECK_MS: Final = 20_000
 """Time until an engine audits a block again that it avoids. Its audit may have been at fault."""
 RETENTION_MS: Final = 86_400_000
@@ -184,6 +184,8 @@ class _Update:
             if state is not finding.state:
                 decided = replace(finding, state=state, epoch=epoch, changed_ms=self._now_ms)
                 self._findings[finding.block] = decided
+            elif state is FindingState.DISPUTED and finding.writer == self._report.engine:
+                self._findings[finding.block] = replace(finding, is_writer_informed=True)
 
     def decide_readers(self) -> None:
         """Stop the engines that were outvoted, and pause or resume the reporter."""
@@ -250,13 +252,24 @@ class _Update:
         matching = self._counted(finding.matching)
         if matching and self._agree(self._counted(finding.after_load)):
             return FindingState.REMOVED
-        if len(against) <= len(matching - {finding.writer}):
+        if not against or self._is_confirmed(finding, len(against)):
             return FindingState.DISMISSED
         if self._counted(finding.differing) and self._agree(against):
             return FindingState.REMOVED
-        if not matching and self._may_remove_alone(finding):
+        if matching.isdisjoint(self._active) and self._may_remove_alone(finding):
             return FindingState.REMOVED
         return FindingState.DISPUTED
+
+    def _is_confirmed(self, finding: Finding, against: int) -> bool:
+        """Return whether more engines support a block than differ on it.
+
+        Its writer counts only once it reports again. Until then, an engine that has matched may be
+        that writer after a restart, with the same fault.
+        """
+        others = self._counted(finding.matching) - {finding.writer}
+        if finding.state is FindingState.DISMISSED or self._report.engine == finding.writer:
+            return len(others) + 1 > against
+        return len(others.intersection(self._active)) > against
 
     def _agree(self, engines: Collection[int]) -> bool:
         """Return whether there are two engines, of which the later is no restart of the earlier.
@@ -270,8 +283,10 @@ class _Update:
         engine = self._report.engine
         if engine not in self._counted(finding.differing):
             return False
-        others = self._counted(self._active) - dissenters(finding) - {finding.writer}
-        if self._now_ms < finding.found_ms + (OBJECTION_MS if others else WRITER_OBJECTION_MS):
+        others = self._counted(self._active) - dissenters(finding)
+        if not finding.is_writer_informed:
+            others.discard(finding.writer)
+        if self._now_ms < finding.found_ms + (OBJECTION_MS if others else WRITER_RESPONSE_MS):
             return False
         earlier = [x for x in self._recent(FindingState.REMOVED) if engine in x.differing]
         if len(earlier) >= SOLE_REMOVALS_MAX:

@@ -168,6 +168,37 @@ def test_a_restarted_engine_is_no_second_witness():
     assert fleet.ledger.epoch == 0
 
 
+def test_a_restarted_writer_does_not_outvote_a_healthy_engine():
+    fleet = Fleet(A, B, F)
+    fleet.audit(A, DIFFERS, 1, 2, 3)
+    fleet.running = [A, B, 5]
+    fleet.audit(5, MATCHES, 1, 2, 3)
+    assert (set(fleet.findings().values()), fleet.stopped()) == ({"disputed"}, {"pod-1": "paused"})
+    fleet.audit(B, DIFFERS, 1)
+    assert fleet.stopped() == {"pod-4": "faulty_writer"}
+
+
+def test_two_matches_confirm_the_block_of_a_writer_that_has_left():
+    fleet = Fleet(B, C, F)
+    fleet.audit(F, DIFFERS, 1, writer=A)
+    for engine in (B, C):
+        fleet.audit(engine, MATCHES, 1, writer=A)
+    fleet.running = [F]
+    fleet.wait(rules.OBJECTION_MS)
+    assert fleet.findings() == {1: "dismissed"}
+
+
+def test_one_of_two_engines_removes_a_shared_prefix_only_after_its_writer_has_left():
+    fleet = Fleet(A, F)
+    fleet.audit(A, DIFFERS, 1)
+    fleet.wait(rules.OBJECTION_MS)
+    fleet.audit(F, MATCHES, 1)
+    assert fleet.findings() == {1: "disputed"}
+    fleet.running = [A]
+    fleet.wait(1)
+    assert fleet.findings() == {1: "removed"}
+
+
 def test_pauses_end_and_grow(fleet):
     for blocks, writer, length_ms in (((1, 2, 3), B, 60_000), ((4, 5, 6), C, 120_000)):
         fleet.audit(A, SHORT, *blocks, writer=writer)
@@ -198,7 +229,7 @@ def test_one_engine_removes_after_a_match_and_the_time_to_object(fleet):
     fleet.audit(F, MATCHES, 2)
     fleet.audit(B, DIFFERS, 3, writer=C)
     fleet.matches[A] = 1
-    fleet.wait(rules.WRITER_OBJECTION_MS)
+    fleet.wait(rules.WRITER_RESPONSE_MS)
     assert fleet.ledger.epoch == 0
     fleet.wait(rules.OBJECTION_MS)
     assert fleet.findings() == {1: "removed", 2: "disputed", 3: "disputed"}
@@ -207,7 +238,7 @@ def test_one_engine_removes_after_a_match_and_the_time_to_object(fleet):
 def test_the_only_engine_removes_one_block_before_it_needs_a_match():
     fleet = Fleet(A)
     fleet.audit(A, DIFFERS, 1, 2)
-    fleet.wait(rules.WRITER_OBJECTION_MS)
+    fleet.wait(rules.WRITER_RESPONSE_MS)
     assert fleet.findings() == {1: "removed", 2: "disputed"}
     fleet.matches[A] = 1
     fleet.wait(1)

@@ -102,6 +102,10 @@ class Auditor:
         if self.link and (ledger := self.link.ledger) is not self._evidence.ledger:
             if ledger.epoch != self._evidence.ledger.epoch:
                 self._has_suspect_cache = True
+                message = (
+                    "Kvorum audits have removed KV; see `kvorum status`: namespace=%s epoch=%d"
+                )
+                _LOG.info(message, self._namespace, ledger.epoch)
             self._evidence.follow(ledger)
             states = (record.state for record in ledger.engines if record.engine == self.engine)
             self._state_in_ledger = next(states, EngineState.SERVING)
@@ -192,14 +196,14 @@ class Auditor:
         differs, had_failed = distance.exceeds(self._tolerance), self._has_failed
         if not is_repeated:
             self.policy.observe_result(differs=differs)
-        if differs and not (is_repeated or had_failed):
+        if differs and not had_failed:
             message = (
                 "Kvorum audit found a difference: request=%s; the distance is %s, the limit %s"
             )
             _LOG.warning(message, request_id, distance, self._tolerance)
-            if not self._is_advisory:
+            if not (self._is_advisory or is_repeated):
                 self._has_suspect_cache = True
-            elif self._has_failed:
+            if self._is_advisory and self._has_failed:
                 message = "Kvorum audit failed: namespace=%s: %s; it continues"
                 _LOG.error(message, namespace, _DIFFERENCES)
         self._update_state()

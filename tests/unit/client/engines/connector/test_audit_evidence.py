@@ -27,7 +27,7 @@ class Engines(dict):
             opinions = self[engine].record_whole(blocks, compared, differing)
         else:
             opinions = self[engine].record_short(blocks, differing)
-        for report in (Report(engine, "", tuple(opinions)), Report(A, ""), Report(B, "")):
+        for report in (Report(engine, "", tuple(opinions)), *(Report(x, "") for x in self)):
             self.ledger = rules.apply(self.ledger, report, names={}, active=self, now_ms=1)
         for evidence in self.values():
             evidence.follow(self.ledger)

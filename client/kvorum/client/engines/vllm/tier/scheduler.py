@@ -313,6 +313,8 @@ class TierScheduler(Planner[StoredRows]):
         lookup = self._poll(state)
         if not (self._may_save(state) and (lookup or state.pending)):
             return
+        if not self.provenance.is_known(state):  # as after a removal while its lookup ran
+            return
         rows = {
             row: (key, slot)
             for row, (key, slot) in offered.items()
