@@ -330,7 +330,7 @@ METRICS: Final[tuple[Metric[_Counts], ...]] = (
         "kvorum_client_unverified_tokens_total",
         "counter",
         "Tokens that an engine computed but did not store, because the weights, adapter or inputs "
-        "behind them or their prefix are not known.",
+        "behind them or their prefix are not known, or their KV is not finite.",
         (),
         lambda now: {(): now.tokens["unverified"]},
     ),

@@ -1,10 +1,10 @@
 """Keeps unconfirmed and non-finite KV out of the host cache, from where any request may save it.
 
-1. `CopyLedger.plan` records the copies of a step.
+1. `PendingCopies.plan` records the copies of a step.
 2. In each worker, `CopyChecks` queues a check of a copy's pages just before the copy itself, and
    reports a failure together with the copy's end.
-3. `CopyLedger.confirm` passes that end on to vLLM once the step has ended too.
-4. `CopyLedger.complete_store` makes vLLM discard the rows of a request that has failed a check.
+3. `PendingCopies.confirm` passes that end on to vLLM once the step has ended too.
+4. `PendingCopies.complete_store` makes vLLM discard the rows of a request that failed a check.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class _Copy:
     is_refused: bool = False
 
 
-class CopyLedger:
+class PendingCopies:
     """The scheduler's record of the copies to the host cache."""
 
     def __init__(self, steps: Steps, workers: int) -> None:

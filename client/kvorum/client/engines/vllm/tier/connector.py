@@ -46,7 +46,7 @@ from kvorum.client.engines.vllm.messages import Formats
 from kvorum.client.engines.vllm.planner import Checks
 from kvorum.client.engines.vllm.tier import cpu, shares
 from kvorum.client.engines.vllm.tier.audit import TierAudit, merge_spans, row_spans
-from kvorum.client.engines.vllm.tier.checked_copies import CopyChecks, CopyLedger
+from kvorum.client.engines.vllm.tier.checked_copies import CopyChecks, PendingCopies
 from kvorum.client.engines.vllm.tier.host_cache import HostCache, cache_bytes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.mover import Assignment, Mover, Movers
@@ -138,8 +138,8 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         tier.scheduler = scheduler
         scheduler.needs_last_boundary = _needs_last_boundary(offloading.config)
         self._select_copies(scheduler)
-        self._ledger = CopyLedger(checks.provenance.steps, config.parallel_config.world_size)
-        intercept(offloading.manager, "complete_store", self._ledger.complete_store)
+        self._pending = PendingCopies(checks.provenance.steps, config.parallel_config.world_size)
+        intercept(offloading.manager, "complete_store", self._pending.complete_store)
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
         if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
             message = "Kvorum restores at most %d tokens of a prompt; raise cpu_bytes_to_use"
@@ -222,7 +222,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         """Pass on the reports that have waited for this step."""
         if follows_failure:  # its output may have had the end of any copy
             self._copying.clear()
-        if self._ledger.has_early_reports:  # vLLM makes this call only if there is a new one
+        if self._pending.has_early_reports:  # vLLM makes this call only if there is a new one
             self.update_connector_output(KVConnectorOutput())
 
     def use_weights(self, weights: WeightsId) -> None:
@@ -272,7 +272,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         copies = super().build_connector_meta(scheduler_output)
         if self._scheduler:
             self._scheduler.end_step(scheduler_output)
-            self._ledger.plan(copies.store_jobs)
+            self._pending.plan(copies.store_jobs)
         self._is_reset = False
         workers = self._vllm_config.parallel_config.world_size
         self._copying.update(dict.fromkeys([*copies.store_jobs, *copies.load_jobs], workers))
@@ -301,10 +301,10 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             if self._worker_movers:
                 self._worker_movers.receive(report.results)
             for job_id in report.non_finite:
-                self._scheduler.refuse(self._ledger.refuse(job_id))
+                self._scheduler.refuse(self._pending.refuse(job_id))
             copies = report.copies or OffloadingWorkerMetadata()
             self._copying -= Counter(copies.completed_jobs)
-            copies = replace(copies, completed_jobs=self._ledger.confirm(copies.completed_jobs))
+            copies = replace(copies, completed_jobs=self._pending.confirm(copies.completed_jobs))
             connector_output = replace(connector_output, kv_connector_worker_meta=copies)
         super().update_connector_output(connector_output)
 
