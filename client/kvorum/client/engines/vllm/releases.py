@@ -308,6 +308,12 @@ def map_host_cache(spec: Any) -> Any:
     )
 
 
+def failed_copies(report: Any) -> dict[str, set[int]]:
+    """Return the fields of an `OffloadingWorkerMetadata` that list failed jobs; 0.32 has none."""
+    names = ("failed_jobs", "fatal_jobs")
+    return {name: getattr(report, name) for name in names if hasattr(report, name)}
+
+
 def pages_by_group(transfer: Any, caches: Any) -> Iterable[list[int]]:
     """Yield the engine's page ids in a transfer to or from the host cache, for each group."""
     begin = 0

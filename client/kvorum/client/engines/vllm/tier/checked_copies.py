@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from kvorum.client.engines.vllm import releases, routes
@@ -79,6 +79,7 @@ class PendingCopies:
         self._copies: dict[int, _Copy] = {}
         self._early: Counter[int] = Counter()
         """Reports that have arrived before the output of their copy's step."""
+        self._early_failures: dict[str, set[int]] = {}
         self._discarded: set[str] = set()
         """The requests whose copies in the latest result of `confirm` are refused."""
 
@@ -100,9 +101,9 @@ class PendingCopies:
                 copy.is_refused = True
         return request_id
 
-    def confirm(self, reports: Mapping[int, int]) -> dict[int, int]:
-        """Take the number of workers that have ended each job; return those that vLLM may see."""
-        self._early.update(reports)
+    def confirm(self, report: Any) -> Any:
+        """Take the workers' `OffloadingWorkerMetadata`, and return what vLLM may see now."""
+        self._early.update(report.completed_jobs)
         self._discarded.clear()
         confirmed = {}
         for job_id in list(self._early):
@@ -115,10 +116,22 @@ class PendingCopies:
                 if copy.workers <= 0:
                     del self._copies[job_id]
             confirmed[job_id] = self._early.pop(job_id)
-        return confirmed
+        # vLLM reads a job's failure only from the report that completes it.
+        failures = {
+            name: job_ids | self._early_failures.get(name, set())
+            for name, job_ids in releases.failed_copies(report).items()
+        }
+        self._early_failures = {name: ids & self._early.keys() for name, ids in failures.items()}
+        return replace(report, completed_jobs=confirmed, **failures)
 
     def complete_store(
-        self, complete: Callable[..., Any], keys: Any, req_context: Any, success: bool = True
+        self,
+        complete: Callable[..., Any],
+        keys: Any,
+        req_context: Any,
+        success: bool = True,
+        **named: Any,
     ) -> Any:
         """Wrap `OffloadingManager.complete_store`."""
-        return complete(keys, req_context, success and req_context.req_id not in self._discarded)
+        is_kept = success and req_context.req_id not in self._discarded
+        return complete(keys, req_context, success=is_kept, **named)

@@ -304,7 +304,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
                 self._scheduler.refuse(self._pending.refuse(job_id))
             copies = report.copies or OffloadingWorkerMetadata()
             self._copying -= Counter(copies.completed_jobs)
-            copies = replace(copies, completed_jobs=self._pending.confirm(copies.completed_jobs))
+            copies = self._pending.confirm(copies)
             connector_output = replace(connector_output, kv_connector_worker_meta=copies)
         super().update_connector_output(connector_output)
 
