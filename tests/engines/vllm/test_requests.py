@@ -11,6 +11,7 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from kvorum.client.engines.vllm import planner, scheduler
 from kvorum.client.engines.vllm.messages import Save
 from kvorum.client.engines.vllm.pages import StagingBuffer
+from kvorum.client.ops.calls import writing_as
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.core.errors import OverloadedError
 from tests.engines.vllm.engine import (
@@ -279,7 +280,8 @@ def test_blocks_lost_after_the_lookup_are_recomputed_and_stored_again(engine, mo
             if external_tokens:
                 engine.client.delete(prompt)
                 if lost:
-                    writer.store(prompt[: lost * 128], kept)
+                    with writing_as(engine.scheduler.auditor.writer(0)):  # for equal groups
+                        writer.store(prompt[: lost * 128], kept)
             allocated(request, pages, external_tokens)
 
         writer = get_kv_transfer_group()._worker._client.result()
