@@ -10,17 +10,19 @@ The short hash only has to tell apart what one engine computed for the same toke
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-import numpy as np
-import numpy.typing as npt
+if TYPE_CHECKING:  # the control process does not load NumPy
+    import numpy as np
+    import numpy.typing as npt
+
+    _Column: TypeAlias = npt.NDArray[np.uint64]
 
 UNKNOWN_ENGINE: Final = 0
 ENGINE_MAX: Final = (1 << 24) - 1
 EPOCH_MAX: Final = (1 << 16) - 1
 HASH_MASK: Final = (1 << 16) - 1
 
-_Column: TypeAlias = npt.NDArray[np.uint64]
 _MARKER: Final = 0x6B
 _WRITER: Final = re.compile(r"kvorum-stamp-([0-9a-f]{4})-([0-9a-f]{6})")
 
