@@ -45,6 +45,12 @@ def options(fleet, tmp_path):
     }
 
 
+@pytest.fixture
+def alone(tmp_path):
+    """Options for a new namespace. The engines of earlier tests would still count as running."""
+    return {"weights_revision": tmp_path.name}
+
+
 def damage_third_block(patch, change):
     """Change a block between the device and the store."""
 
@@ -78,8 +84,8 @@ def assert_cached_again(engine, prompt):
 
 @pytest.mark.smoke
 @both_routes
-def test_a_wrong_block_is_removed_with_its_dependents(cluster, tmp_path, monkeypatch, kind):
-    with start(save_family(tmp_path, kind, seed=80), cluster) as engine:
+def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, monkeypatch, kind):
+    with start(save_family(tmp_path, kind, seed=80), cluster, alone) as engine:
         other = tokens(800, "unrelated")
         engine.generate(other)
         with monkeypatch.context() as patch:
@@ -129,8 +135,8 @@ def test_default_audits_find_a_wrong_prefix_and_delete_it_on_all_hosts(
 
 
 @both_routes
-def test_a_stored_nan_costs_one_answer(cluster, tmp_path, monkeypatch, kind):
-    with start(save_family(tmp_path, kind, seed=81), cluster) as engine:
+def test_a_stored_nan_costs_one_answer(cluster, alone, tmp_path, monkeypatch, kind):
+    with start(save_family(tmp_path, kind, seed=81), cluster, alone) as engine:
         right = engine.recompute(QUESTIONS[1])
         with monkeypatch.context() as patch:
             damage_third_block(patch, lambda values: values[:1].fill(np.nan))
