@@ -157,6 +157,10 @@ class Authenticator:
                 hint="use the peer token",
             )
 
+    def require_host(self, metadata: Metadata) -> None:
+        """Check that the caller is a node of any kind: a host, an edge or a member."""
+        self.require_peer(metadata)
+
     def require_admin(self, metadata: Metadata) -> None:
         """Check that the caller is an operator."""
         if not self.caller(metadata).is_admin:

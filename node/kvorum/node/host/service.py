@@ -129,7 +129,7 @@ class HostBlocks(EventualBlocks):
     def _peer_record(
         self, request: host_pb2.DescribeRequest | host_pb2.HoldPinsRequest, context: Context
     ) -> NamespaceRecord:
-        self._node.authorizer.peer(request.context, context)
+        self._node.authorizer.host(request.context, context)
         record = self._driver.namespace(
             NamespaceId(request.blocks.tenant, request.blocks.namespace)
         )

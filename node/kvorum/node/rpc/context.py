@@ -82,6 +82,11 @@ class Authorizer:
         self.authenticator.require_peer(context.invocation_metadata())
         self.check_context(request, map_needed=True)
 
+    def host(self, request: common_pb2.RequestContext, context: Context) -> None:
+        """Authorize a host, an edge or a member, which must send the map digest."""
+        self.authenticator.require_host(context.invocation_metadata())
+        self.check_context(request, map_needed=True)
+
     def joining_peer(self, request: common_pb2.RequestContext, context: Context) -> None:
         """Authorize a node that has the peer token but may not know the cluster yet."""
         self.authenticator.current_caller(context.invocation_metadata())

@@ -50,7 +50,7 @@ class DirectoryService(host_pb2_grpc.DirectoryServiceServicer):
         self, request: host_pb2.PollChangesRequest, context: Context
     ) -> host_pb2.PollChangesResponse:
         """Register a host and return its next changes."""
-        self._node.authorizer.peer(request.context, context)
+        self._node.authorizer.host(request.context, context)
         entry = self._register(request.report)
         if request.leave:
             self._departed.append((request.report.host.name, request.report.host.incarnation))
@@ -114,7 +114,7 @@ class DirectoryService(host_pb2_grpc.DirectoryServiceServicer):
         self, request: host_pb2.PublishRequest, context: Context
     ) -> host_pb2.PublishResponse:
         """Update a host's listing, and log its overwrites."""
-        self._node.authorizer.peer(request.context, context)
+        self._node.authorizer.host(request.context, context)
         check_range(request.listing, 1, 2**64 - 1, "listing")
         removed, added = unpack_ids(request.removed, "removed"), unpack_ids(request.added, "added")
         if request.overwrites:
@@ -169,7 +169,7 @@ class DirectoryService(host_pb2_grpc.DirectoryServiceServicer):
         self, request: host_pb2.LocateRequest, context: Context
     ) -> host_pb2.LocateResponse:
         """Return holders of blocks."""
-        self._node.authorizer.peer(request.context, context)
+        self._node.authorizer.host(request.context, context)
         ids = unpack_ids(request.ids, "ids")
         check_count(ids, limits.LOOKUP_BLOCKS_MAX, "ids")
         any_zone = request.any_zone or self._node.prices.current.is_fetch_cheaper
