@@ -171,6 +171,10 @@ LEASE_S_DEFAULT: Final = 10.0
 """Default duration of a lease."""
 LEASE_S_MAX: Final = 60.0
 """A lease."""
+HOST_LEASE_S_DEFAULT: Final = 10.0
+"""Default and shortest time for which a host node serves a namespace without the members."""
+HOST_LEASE_S_MAX: Final = 86_400.0
+"""Longest such time."""
 PIN_TTL_MS_MAX: Final = 1 << 48
 """The TTL of a pin."""
 CALL_S_MAX: Final = 60.0

@@ -35,6 +35,7 @@ class Policy:
     engine holds no strong blocks. `at_writer` keeps a store in the writer's zone. With it,
     `local` lets other zones have their own copies, and `prefer_latency` lets clients read across
     zones at any price. `on_hosts` sends clients to host nodes; members treat it as spread.
+    `host_lease_ms` is how long those serve without the members; 0 selects the default.
     """
 
     replicas: int
@@ -48,6 +49,7 @@ class Policy:
     local: bool = False
     prefer_latency: bool = False
     on_hosts: bool = False
+    host_lease_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
