@@ -38,6 +38,7 @@ SET_BY_CHART: Final = frozenset(
             "memory_limit",
             "resp_port",
             "peer_token_file",
+            "host_token_file",
             "metrics_token_file",
             "tls_ca",
             "tls_cert",

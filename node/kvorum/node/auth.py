@@ -1,4 +1,4 @@
-"""Bearer-token authentication of tenants, cluster members and operators.
+"""Bearer-token authentication of tenants, cluster members, hosts and operators.
 
 Tokens are looked up by SHA-256 and never compared byte by byte, so response time does not leak how
 close a guess was. With TLS, the server has already verified the client certificate.
@@ -22,8 +22,10 @@ from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
     ANONYMOUS,
+    HOST,
     PEER,
     Credential,
+    RedactedFile,
     Token,
     effective,
     token_digest,
@@ -37,18 +39,20 @@ _SCHEME: Final = "Bearer "
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """An authenticated caller: exactly one of a tenant, a cluster member or an operator."""
+    """An authenticated caller: exactly one of a tenant, a member, an operator or a host."""
 
     tenant: str | None = None
     is_peer: bool = False
     is_admin: bool = False
     is_revoked: bool = False
     """A member whose token counts only because this node still uses it too."""
+    is_host: bool = False
+    """A host node or an edge."""
 
 
 _PEER: Final = Caller(is_peer=True)
 _REVOKED_PEER: Final = Caller(is_peer=True, is_revoked=True)
-_ROLES: Final = {PEER: _PEER, ADMIN: Caller(is_admin=True)}
+_ROLES: Final = {PEER: _PEER, ADMIN: Caller(is_admin=True), HOST: Caller(is_host=True)}
 
 
 class Authenticator:
@@ -60,12 +64,14 @@ class Authenticator:
     Attributes:
         tenants: the names of all tenants.
         own_peer_token: the token that this node sends. It is always accepted, so that members whose
-            files still have an expired token can reach each other.
+            files still have an expired token can reach each other. Empty if it sends a host token.
     """
 
-    def __init__(self, cluster: ClusterFile, now_ms: Callable[[], int] = lambda: 0) -> None:
+    def __init__(
+        self, cluster: ClusterFile | RedactedFile, now_ms: Callable[[], int] = lambda: 0
+    ) -> None:
         self.tenants: tuple[str, ...] = ()
-        self.own_peer_token = cluster.peer_token
+        self.own_peer_token = cluster.peer_token if isinstance(cluster, ClusterFile) else ""
         self._cluster = cluster
         self._now_ms = now_ms
         self._callers: Mapping[str, tuple[Caller, Token]] = {}
@@ -76,16 +82,16 @@ class Authenticator:
         found = effective(self._cluster, changed).values()
         self.tenants = tuple(one.principal for one in found if one.is_tenant)
         self._callers = {
-            token.sha256: (_ROLES.get(one.principal) or Caller(one.principal), token)
+            token.sha256: (_caller_of(one.principal), token)
             for one in found
             for token in one.tokens
         }
 
     def expires_ms(self, digest: str, tenant: str, latest_ms: int) -> int:
-        """Return when a tenant's token expires, at most `latest_ms`; 0 if it was revoked."""
+        """Return when a tenant's or `HOST`'s token expires, at most `latest_ms`; 0 if revoked."""
         caller, token = self._callers.get(digest, (None, None))
         is_acting = caller == _ROLES[ADMIN] and tenant in self.tenants
-        if token is None or not (is_acting or caller == Caller(tenant)):
+        if token is None or not (is_acting or caller == _caller_of(tenant)):
             return 0
         return min(token.expires_ms or latest_ms, latest_ms)
 
@@ -93,16 +99,17 @@ class Authenticator:
         """Return whether a token belongs to the members."""
         return self._find(token_digest(token)) in (_PEER, _REVOKED_PEER)
 
-    @property
-    def is_own_token_revoked(self) -> bool:
-        """Whether this node's file still has a peer token that has expired."""
-        return self._find(token_digest(self.own_peer_token)) == _REVOKED_PEER
+    def owner(self, token: str) -> Caller | None:
+        """Return the caller that a token authenticates; None if it is unknown or has expired."""
+        caller = self._find(token_digest(token))
+        return None if caller == _REVOKED_PEER else caller
 
     def _find(self, digest: str) -> Caller | None:
         caller, token = self._callers.get(digest, (None, None))
         if token is not None and token.is_valid(self._now_ms()):
             return caller
-        return _REVOKED_PEER if digest == token_digest(self.own_peer_token) else None
+        is_own = self.own_peer_token and digest == token_digest(self.own_peer_token)
+        return _REVOKED_PEER if is_own else None
 
     def caller(self, metadata: Metadata) -> Caller:
         """Authenticate a request."""
@@ -126,7 +133,7 @@ class Authenticator:
             raise UnauthenticatedError(
                 "missing bearer token" if digest == ANONYMOUS else "invalid bearer token",
                 field=_HEADER,
-                hint="send 'Bearer <token>' with a tenant, peer or admin token",
+                hint="send 'Bearer <token>' with a tenant, host, peer or admin token",
             )
         return found, digest
 
@@ -141,34 +148,35 @@ class Authenticator:
         """Return the calling tenant's name."""
         caller = self.caller(metadata)
         if caller.tenant is None:
-            raise PermissionDeniedError(
-                "the bearer token is not valid for this RPC",
-                field=_HEADER,
-                hint="use a tenant token",
-            )
+            raise wrong_token("a tenant token")
         return caller.tenant
 
     def require_peer(self, metadata: Metadata) -> None:
         """Check that the caller is a cluster member."""
         if not self.caller(metadata).is_peer:
-            raise PermissionDeniedError(
-                "the bearer token is not valid for this RPC",
-                field=_HEADER,
-                hint="use the peer token",
-            )
+            raise wrong_token("the peer token")
 
     def require_host(self, metadata: Metadata) -> None:
         """Check that the caller is a node of any kind: a host, an edge or a member."""
-        self.require_peer(metadata)
+        caller = self.caller(metadata)
+        if not (caller.is_host or caller.is_peer):
+            raise wrong_token("the host token")
 
     def require_admin(self, metadata: Metadata) -> None:
         """Check that the caller is an operator."""
         if not self.caller(metadata).is_admin:
-            raise PermissionDeniedError(
-                "the bearer token is not valid for this RPC",
-                field=_HEADER,
-                hint="use the admin token",
-            )
+            raise wrong_token("the admin token")
+
+
+def wrong_token(needed: str) -> PermissionDeniedError:
+    """Return the error for a valid token of the wrong kind."""
+    return PermissionDeniedError(
+        "the bearer token is not valid for this RPC", field=_HEADER, hint=f"use {needed}"
+    )
+
+
+def _caller_of(principal: str) -> Caller:
+    return _ROLES.get(principal) or Caller(principal)
 
 
 def credentials(token: str) -> tuple[tuple[str, str], ...]:

@@ -96,6 +96,8 @@ class NodeConfig:
             the cluster knows, or for `listen` if the member is new.
         peer_token_file: path of a file that contains the peer token, reloaded when it changes;
             empty for the token in the cluster file.
+        host_token_file: path of a file that contains the host token, reloaded when it changes. With
+            `join`, a host node or an edge needs neither the cluster file nor the peer token.
         state_dir: directory for durable state, such as consensus logs and snapshots; empty for
             NAME.kvorum in the working directory.
         rejoin: start an empty `state_dir` as the replacement of a lost one. Rarely needed: the node
@@ -202,6 +204,7 @@ class NodeConfig:
     shard: int = setting(0, INTEGER, 0, limits.SHARDS_MAX - 1)
     address: str = ""
     peer_token_file: str = ""
+    host_token_file: str = ""
     state_dir: str = ""
     rejoin: bool = setting(False, BOOLEAN)
     auto_readmit: bool = setting(True, BOOLEAN)

@@ -241,7 +241,7 @@ def _add_services(
     """Register the services, fill `handlers`, and return the services with long-lived streams."""
     config, node = deps.config, deps.node
     replication = ReplicationService(node, deps.membership, deps.replicator.resend, deps.channels)
-    groups = GroupService(node.authorizer, node.groups)
+    groups = GroupService(node.authorizer, node.groups, node.salt)
     group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
     raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)
     blocks = StrongBlocks(deps.strong, node.lifecycle, config.call_s_max)

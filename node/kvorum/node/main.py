@@ -68,7 +68,7 @@ def run(
     runtime.tune_malloc()
     runtime.freeze_gc()
     announce = None if ready is None else cache(ready)  # only once, also if it starts again
-    read_token = token_reader(config, cluster_path)
+    read_token = token_reader(config, cluster_path, is_member=not (edge or host))
     if edge or host:
         kind = HostNode if host else EdgeNode
         runtime.run(_serve_non_voting(kind, config, cluster, announce, read_token))
@@ -117,13 +117,16 @@ async def _serve_non_voting(
 ) -> None:
     kind.member(config)  # rejects bad settings before it waits for a seed
     incarnation = 0
+    token = "" if cluster is None else cluster.peer_token
+    if cluster is not None and config.host_token_file:
+        _LOG.warning("the cluster file has all secrets: remove it from this node, and use --join")
     while True:
         _exit_on_sigterm()
-        token = read_token() if read_token and config.peer_token_file else None
+        token = read_token() if read_token else token
         state = await join.discover(config, cluster, token)
         await wait_for_memory(config)
         incarnation = new_incarnation(time.time_ns(), incarnation)
-        node = kind(config, state, _clock(), incarnation, read_peer_token=read_token)
+        node = kind(config, state, _clock(), incarnation, token=token, read_token=read_token)
         await _serve_once(node, ready)
         if not node.restart_reason:
             return

@@ -19,7 +19,7 @@ from kvorum.node.cluster.heartbeat import ClockSkewEstimator, Heartbeats
 from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.cluster.membership import Membership
-from kvorum.node.cluster.peer_token import PeerTokenReloader
+from kvorum.node.cluster.peer_token import TokenReloader
 from kvorum.node.cluster.prefix_pruner import PrefixPruner
 from kvorum.node.cluster.reconfiguration import Reconfigurer
 from kvorum.node.cluster.slot_map import ClusterMapStore
@@ -294,7 +294,13 @@ class Node:
             "monitor": self._monitor,
         }
         if read_peer_token is not None:
-            reloader = PeerTokenReloader(read_peer_token, self._authenticator, self._channels)
+            reloader = TokenReloader(
+                read_peer_token,
+                self._authenticator,
+                self._channels,
+                lambda: self._map_store.map,
+                is_member=True,
+            )
             workers["peer token"] = reloader
         return workers
 

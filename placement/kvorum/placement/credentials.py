@@ -1,12 +1,13 @@
 """The bearer tokens that a cluster accepts.
 
 The cluster file provides the initial tokens. A `Credential` that the control group holds replaces
-the file's for the same principal: a tenant, the operator or the members.
+the file's for the same principal: a tenant, the operator, the members, or the hosts and edges.
 """
 
 from __future__ import annotations
 
 import hashlib
+import hmac
 import re
 from collections.abc import Iterable
 from typing import Final
@@ -20,6 +21,7 @@ from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
 
 ADMIN: Final = "@admin"
 PEER: Final = "@peer"
+HOST: Final = "@host"
 """Principals that are not tenants. No tenant name starts with `@`."""
 
 ANONYMOUS: Final = ""
@@ -51,7 +53,7 @@ class Credential(msgspec.Struct, frozen=True):
     @property
     def is_tenant(self) -> bool:
         """Whether the principal is a tenant."""
-        return self.principal not in (ADMIN, PEER)
+        return self.principal not in (ADMIN, PEER, HOST)
 
     def rotated(self, sha256: str, overlap_ms: int, now_ms: int) -> Credential:
         """Return a copy with a new current token. All others expire within `overlap_ms`."""
@@ -97,16 +99,49 @@ class Credential(msgspec.Struct, frozen=True):
             taken.add(token.sha256)
 
 
+class RedactedFile(msgspec.Struct, frozen=True):
+    """What a host or an edge knows of the cluster file: its digest and those of its tokens."""
+
+    file_digest: bytes
+    credentials: tuple[Credential, ...]
+
+    def digest(self) -> bytes:
+        """Return `ClusterFile.digest`."""
+        return self.file_digest
+
+
+def initial_host_token(file: ClusterFile) -> str:
+    """Return the host token that is valid until the control group holds one.
+
+    It is derived because releases up to 0.5.0 reject a cluster file with a further key.
+    """
+    return hmac.new(file.peer_token.encode(), b"kvorum.host-token.v1", "sha256").hexdigest()
+
+
 def token_digest(token: str) -> str:
     """Return the SHA-256 of a bearer token in hex."""
     return hashlib.sha256(token.encode()).hexdigest()
 
 
-def effective(file: ClusterFile, changed: Iterable[Credential] = ()) -> dict[str, Credential]:
+def effective(
+    file: ClusterFile | RedactedFile, changed: Iterable[Credential] = ()
+) -> dict[str, Credential]:
     """Return the credentials by principal: those of `file`, replaced by those in `changed`."""
+    initial = {one.principal: one for one in _initial(file)}
+    found = initial | {one.principal: one for one in changed}
+    if found[HOST] is initial[HOST]:
+        # It ends with the peer token that it is derived from, which may have leaked.
+        (host,), (peer,) = initial[HOST].tokens, initial[PEER].tokens
+        sources = (one for one in found[PEER].tokens if one.sha256 == peer.sha256)
+        found[HOST] = Credential(HOST, tuple(Token(host.sha256, one.expires_ms) for one in sources))
+    return {name: one for name, one in sorted(found.items()) if one.tokens}
+
+
+def _initial(file: ClusterFile | RedactedFile) -> Iterable[Credential]:
+    if isinstance(file, RedactedFile):
+        return file.credentials
     digests = {tenant.name: tenant.token_sha256 for tenant in file.tenants}
     digests = digests or {DEFAULT_TENANT: ANONYMOUS}
-    digests |= {ADMIN: token_digest(file.admin_token), PEER: token_digest(file.peer_token)}
-    found = {name: Credential(name, (Token(digest),)) for name, digest in digests.items()}
-    found |= {one.principal: one for one in changed}
-    return {name: one for name, one in sorted(found.items()) if one.tokens}
+    roles = {ADMIN: file.admin_token, PEER: file.peer_token, HOST: initial_host_token(file)}
+    digests |= {name: token_digest(token) for name, token in roles.items()}
+    return (Credential(name, (Token(digest),)) for name, digest in digests.items())

@@ -28,6 +28,9 @@ class JoinRequest(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
+    AS_HOST_FIELD_NUMBER: _builtins.int
+    as_host: _builtins.bool
+    """Return `host_state` even for the peer token. Releases up to 0.5.0 ignore it."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata; `map_digest` stays empty."""
@@ -41,10 +44,11 @@ class JoinRequest(_message.Message):
         *,
         context: _common_pb2.RequestContext | None = ...,
         member: _cluster_pb2.Member | None = ...,
+        as_host: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "member", b"member"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "member", b"member"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_host", b"as_host", "context", b"context", "member", b"member"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -57,16 +61,20 @@ class JoinResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     STATE_FIELD_NUMBER: _builtins.int
+    HOST_STATE_FIELD_NUMBER: _builtins.int
     state: _builtins.bytes
     """The encoded state, including the cluster's secrets (docs/reference/formats.md)."""
+    host_state: _builtins.bytes
+    """In place of `state`: what a host or an edge needs of it, without the secrets."""
     def __init__(
         self,
         *,
         state: _builtins.bytes = ...,
+        host_state: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_state", b"host_state", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -138,7 +146,7 @@ class Credential(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     principal: _builtins.str
-    """A tenant's name, "@admin" or "@peer"."""
+    """A tenant's name, "@admin", "@peer" or "@host"."""
     revision: _builtins.int
     """Revision of the last change; 0 if there was none since bootstrap."""
     @_builtins.property
@@ -193,6 +201,9 @@ class ListCredentialsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTEXT_FIELD_NUMBER: _builtins.int
+    WITH_HOST_FIELD_NUMBER: _builtins.int
+    with_host: _builtins.bool
+    """Include "@host", which clients up to 0.5.0 would take for a tenant."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -201,10 +212,11 @@ class ListCredentialsRequest(_message.Message):
         self,
         *,
         context: _common_pb2.RequestContext | None = ...,
+        with_host: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "with_host", b"with_host"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

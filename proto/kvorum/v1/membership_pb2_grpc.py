@@ -63,6 +63,7 @@ class MembershipServiceServicer(object):
 
     def Join(self, request, context):
         """Returns the cluster's state, after registering a member if one is given. Needs the peer token.
+        The host token can only read the state without its secrets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -34,7 +34,9 @@ class MembershipServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> MembershipServiceAsyncStub: ...
     Join: _grpc.UnaryUnaryMultiCallable[_membership_pb2.JoinRequest, _membership_pb2.JoinResponse]
-    """Returns the cluster's state, after registering a member if one is given. Needs the peer token."""
+    """Returns the cluster's state, after registering a member if one is given. Needs the peer token.
+    The host token can only read the state without its secrets.
+    """
     RetireShard: _grpc.UnaryUnaryMultiCallable[_membership_pb2.RetireShardRequest, _membership_pb2.RetireShardResponse]
     """Removes all members of a shard that owns no slots; they then exit. Needs the admin token, and
     must be sent to a member of shard 0.
@@ -54,7 +56,9 @@ class MembershipServiceAsyncStub(MembershipServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Join: _aio.UnaryUnaryMultiCallable[_membership_pb2.JoinRequest, _membership_pb2.JoinResponse]  # type: ignore[assignment]
-    """Returns the cluster's state, after registering a member if one is given. Needs the peer token."""
+    """Returns the cluster's state, after registering a member if one is given. Needs the peer token.
+    The host token can only read the state without its secrets.
+    """
     RetireShard: _aio.UnaryUnaryMultiCallable[_membership_pb2.RetireShardRequest, _membership_pb2.RetireShardResponse]  # type: ignore[assignment]
     """Removes all members of a shard that owns no slots; they then exit. Needs the admin token, and
     must be sent to a member of shard 0.
@@ -77,7 +81,9 @@ class MembershipServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _membership_pb2.JoinRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_membership_pb2.JoinResponse, _abc.Awaitable[_membership_pb2.JoinResponse]]:
-        """Returns the cluster's state, after registering a member if one is given. Needs the peer token."""
+        """Returns the cluster's state, after registering a member if one is given. Needs the peer token.
+        The host token can only read the state without its secrets.
+        """
 
     @_abc_1.abstractmethod
     def RetireShard(

@@ -86,14 +86,14 @@ async def test_late_announcement_does_not_bring_a_retired_shard_back(backend):
 @pytest.mark.parametrize("is_replacement", [False, True], ids=["new", "replacement"])
 async def test_repeated_admission_does_not_bring_a_retired_shard_back(is_replacement):
     """A new node loses the response to its request, and a replacement loses the request."""
-    file, call, lost = local_file(), join._Joiner._call, []
+    file, call, lost = local_file(), join._Joiner._register, []
 
-    async def retire_meanwhile(joiner, address, member, timeout_s):
-        if member is None or lost:
-            return await call(joiner, address, member, timeout_s)
+    async def retire_meanwhile(joiner, address, member):
+        if lost:
+            return await call(joiner, address, member)
         lost.append(member)
         if not is_replacement:
-            await call(joiner, address, member, timeout_s)
+            await call(joiner, address, member)
         await retire(file, seed)
         raise OutcomeUnknownError("no response")
 
@@ -102,7 +102,7 @@ async def test_repeated_admission_does_not_bring_a_retired_shard_back(is_replace
             with patch.object(join, "_save"):
                 await admit(file, seed)
         with (
-            patch.object(join._Joiner, "_call", retire_meanwhile),
+            patch.object(join._Joiner, "_register", retire_meanwhile),
             pytest.raises(InvalidArgumentError, match="new was retired"),
         ):
             await admit(file, seed, incarnation=2)

@@ -7,6 +7,7 @@ from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
     ANONYMOUS,
+    HOST,
     PEER,
     TOKENS_MAX,
     Credential,
@@ -30,7 +31,7 @@ def test_a_rotation_never_extends_an_older_token():
 def test_changes_replace_the_tokens_of_the_file():
     assert effective(FILE)["default"].tokens == (Token(ANONYMOUS),)
     changed = [Credential("default"), Credential("red", (Token(ONE),))]
-    assert list(effective(FILE, changed)) == [ADMIN, PEER, "red"]
+    assert list(effective(FILE, changed)) == [ADMIN, HOST, PEER, "red"]
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ _CORE_ONLY: Final = (
 def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
     """Run one edge node, a read-through cache of offloaded slots, until SIGTERM or Ctrl-C.
 
-    Needs --name, --address, and --cluster or --join with --peer-token-file. Prints "ready NAME
+    Needs --name, --address, --join and --host-token-file. Prints "ready NAME
     ADDRESS" once it is registered. It ignores the settings of `kvorum node` for consensus and
     replication, so that both can share a settings file.
     """

@@ -39,7 +39,7 @@ def host_config(
 def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
     """Run the host node of this machine, which holds its engines' KV, until SIGTERM or Ctrl-C.
 
-    Needs --address, and --cluster or --join with --peer-token-file. Prints "ready NAME ADDRESS"
+    Needs --address, --join and --host-token-file. Prints "ready NAME ADDRESS"
     once it is registered and has restored its drives. Here --name defaults to the machine's name,
     and --staging-max to 1/32 of --memory, from 256MiB to 2GiB. Engines of other users or in
     containers need --unix-dir /run/kvorum for shared memory.

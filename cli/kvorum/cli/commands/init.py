@@ -25,6 +25,7 @@ from kvorum.core.errors import shown
 from kvorum.core.keys import SECRET_BYTES
 from kvorum.core.parsing.values import split_address, split_list
 from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, Tenant
+from kvorum.placement.credentials import initial_host_token
 
 _ADMIN: Final = "admin"
 _NODES_SHOWN_MAX: Final = 9
@@ -269,6 +270,7 @@ def _write(
         "cluster.toml": cluster.render(),
         "admin.token": f"{cluster.admin_token}\n",
         "peer.token": f"{cluster.peer_token}\n",
+        "host.token": f"{initial_host_token(cluster)}\n",
         **{f"tenants/{tenant}.token": f"{token}\n" for tenant, token in tokens.items()},
     }
     write_files({directory / name: text.encode() for name, text in texts.items()}, replace=False)
@@ -290,6 +292,7 @@ def _result(directory: Path, cluster: ClusterFile) -> dict[str, Any]:
     return {
         "directory": file(""),
         "cluster_file": file("cluster.toml"),
+        "host_token_file": file("host.token"),
         "endpoints": [one.address for one in cluster.map.shard_members(0)],
         "members": [asdict(one) | tls(f"nodes/{one.name}") for one in cluster.map.members],
         "admin": {"token_file": file("admin.token"), **tls(f"clients/{_ADMIN}")},
@@ -308,6 +311,7 @@ def _instructions(result: Mapping[str, Any]) -> str:
     lines = [
         f"Wrote {counts} to {result['directory']}.",
         "Only `kvorum certs` needs ca.key: keep it off the nodes.",
+        "Host nodes and edges need host.token and a certificate: keep cluster.toml off them.",
         "\nStart each node, on its machine, with the four files that its command names:",
     ]
     for member in members[:_NODES_SHOWN_MAX]:

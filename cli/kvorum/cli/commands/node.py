@@ -126,7 +126,7 @@ def node_options(function: FunctionT, hidden: tuple[str, ...] = ()) -> FunctionT
 
 
 @click.command("node")
-@node_options
+@partial(node_options, hidden=("host_token_file",))
 def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
     """Run one cache node until SIGTERM or Ctrl-C, then drain it.
 
@@ -153,9 +153,11 @@ def serve(  # noqa: PLR0913  # one argument per flag
     start_watchdog(parent_pid, log_bytes_max)
     if not logging.getLogger().isEnabledFor(logging.DEBUG):
         logging.getLogger().setLevel(log_level.upper())
-    cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX) if cluster else None
     settings_text = read_file(settings, "--settings") if settings else ""
     config = load(flags, os.environ, settings_text)
+    if (edge or host) and config.join and config.host_token_file:
+        cluster = None  # KVORUM_CLUSTER may be set for other commands
+    cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX) if cluster else None
     if config.log_format == "json":
         use_json_logs(config.name, "control")
 

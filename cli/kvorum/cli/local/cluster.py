@@ -29,6 +29,7 @@ from kvorum.core.validation import check_range
 from kvorum.node.config import UNIX_PATH_BYTES_MAX
 from kvorum.node.storage.files import atomic_write
 from kvorum.placement import SECRET_BYTES, ClusterFile, ClusterMap, Member, SlotMap, Tenant
+from kvorum.placement.credentials import initial_host_token
 
 PROCESSES_MAX: Final = 64
 MEMORY_BYTES_DEFAULT: Final = 512 << 20
@@ -43,6 +44,7 @@ LOG_BYTES_MAX: Final = 4 << 20
 _PORT_DRAWS_MAX: Final = 3
 _STATE: Final = "state"
 """The subdirectory for the nodes' state; emptied at every start."""
+_HOST_TOKEN: Final = "host.token"  # noqa: S105  # a file name
 _DISK_BYTES_MIN: Final = 4 << 20
 _SMALL_ARENA_BYTES: Final = 64 << 20
 _SOCKET_NAME_BYTES: Final = 56
@@ -309,6 +311,7 @@ class LocalCluster:
         check_replaceable(path)
         self._cluster_file = path.absolute()
         write_private(self._cluster_file, file.render())
+        write_private(directory / _HOST_TOKEN, f"{initial_host_token(file)}\n")
 
     def _launch(self, directory: Path, deadline: float, cancelled: Callable[[], bool]) -> None:
         shutil.rmtree(directory / _STATE, ignore_errors=True)
@@ -351,8 +354,12 @@ class LocalCluster:
         if self.settings.hosts and kind != "host":
             memory_bytes = min(memory_bytes, _SMALL_ARENA_BYTES)
             disk.clear()
+        access = {"cluster": str(self._cluster_file)}
+        if kind == "host" or member.name in self._edges:
+            seeds = ",".join(one.address for one in self.members if not one.shard)
+            access = {"join": seeds, "host-token-file": str(directory.absolute() / _HOST_TOKEN)}
         flags = {
-            "cluster": str(self._cluster_file),
+            **access,
             "name": member.name,
             "memory": str(memory_bytes),
             "drain-s": str(self.settings.drain_s),

@@ -13,7 +13,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import parse_token
 from kvorum.core.validation import check_name
-from kvorum.placement.credentials import Credential, Token, token_digest
+from kvorum.placement.credentials import HOST, Credential, Token, token_digest
 from kvorum.v1 import membership_pb2
 
 OVERLAP_S_DEFAULT: Final = 3_600.0
@@ -36,8 +36,9 @@ class TokenChange:
 class Credentials:
     """Tenants and tokens. Every method needs the admin token.
 
-    A *principal* is a tenant's name, "@admin" or "@peer". Methods raise `InvalidArgumentError` if
-    it is unknown, and `OutcomeUnknownError` if a change may have been applied.
+    A *principal* is a tenant's name, "@admin", "@peer" or "@host". Methods raise
+    `InvalidArgumentError` if it is unknown, and `OutcomeUnknownError` if a change may have been
+    applied.
     """
 
     def __init__(self, failover: FailoverCaller) -> None:
@@ -98,7 +99,7 @@ class Credentials:
     async def _list(self) -> membership_pb2.ListCredentialsResponse:
         return await self._failover.call(
             lambda link: link.membership.ListCredentials,
-            membership_pb2.ListCredentialsRequest(),
+            membership_pb2.ListCredentialsRequest(with_host=True),
             shard=CONTROL_SHARD,
         )
 
@@ -114,7 +115,13 @@ class Credentials:
         listed = await self._list()
         absent = membership_pb2.Credential(principal=principal)
         known = next((one for one in listed.credentials if one.principal == principal), absent)
-        if must_exist and not known.tokens:
+        if principal == HOST and known is absent:
+            raise InvalidArgumentError(
+                "members of release 0.5.0 or earlier have no host token",
+                field="members",
+                hint="upgrade them first",
+            )
+        if must_exist and not known.tokens and principal != HOST:
             tenants = (one for one in await self.all() if one.is_tenant)
             raise InvalidArgumentError(
                 f"unknown tenant {principal!r:.140}",

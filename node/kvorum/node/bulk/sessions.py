@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core.errors import OverloadedError, UnauthenticatedError
-from kvorum.placement.credentials import PEER
+from kvorum.placement.credentials import HOST, PEER
 
 SESSIONS_MAX: Final = 16_384
 
@@ -29,6 +29,11 @@ class Session:
     def is_peer(self) -> bool:
         """Whether it belongs to a member instead of a tenant."""
         return self.tenant == PEER
+
+    @property
+    def is_host(self) -> bool:
+        """Whether it belongs to a host node or an edge, which may only pull blocks."""
+        return self.tenant == HOST
 
     def check(self, now_ms: int) -> None:
         """Raise `UnauthenticatedError` if the session has expired."""

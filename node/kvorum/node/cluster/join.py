@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -25,7 +26,7 @@ from kvorum.node.cluster.channels import (
     request_context,
 )
 from kvorum.node.cluster.peer import rpc_errors
-from kvorum.node.cluster.state import FILE, ClusterState
+from kvorum.node.cluster.state import FILE, ClusterState, RedactedState
 from kvorum.node.config import NodeConfig
 from kvorum.node.storage.files import sync_path
 from kvorum.node.tls import checks
@@ -77,32 +78,79 @@ async def prepare(
     return replace(found, peer_token=peer_token) if peer_token else found
 
 
-async def discover(
-    config: NodeConfig, file: ClusterFile | None, peer_token: str | None
-) -> ClusterState:
-    """Return a running cluster's state, with this node's peer token, without becoming a member.
+async def discover(config: NodeConfig, file: ClusterFile | None, token: str) -> RedactedState:
+    """Return a running cluster's state to a host or an edge, which does not become a member.
 
     Raises:
         InvalidArgumentError: a setting is missing, or the file contradicts the state.
         KvorumError: the seeds rejected the node or did not respond within `JOIN_S_MAX`.
     """
-    token = peer_token or (file and file.peer_token)
     members = sorted(file.map.members if file else (), key=lambda one: one.shard)
-    seeds = config.join or ",".join(one.address for one in members[:SEEDS_MAX])
+    seeds = config.seeds or [one.address for one in members[:SEEDS_MAX]]
     if not token or not seeds:
         raise InvalidArgumentError(
             "the cluster is not specified",
             field="--cluster",
-            hint="pass --cluster FILE, or --join ADDRESS with --peer-token-file FILE",
+            hint="pass --join ADDRESS with --host-token-file FILE",
         )
-    channels = PeerChannels(config, token, _tls_files(config))
+    # Checking a cluster file takes the whole state, whose secrets that file has anyway.
+    as_host = file is None or token != file.peer_token
+    request = membership_pb2.JoinRequest(context=request_context(b""), as_host=as_host)
+    channels, retries = PeerChannels(config, token, _tls_files(config)), _Retries()
+    response = None
     try:
-        state = await _StateReader(replace(config, join=seeds), None, channels, 0).run()
+        while response is None:
+            try:
+                _, response = await first_response(channels, seeds, request, channels.metadata)
+            except KvorumError as error:
+                await retries.wait(error, may_need_tls=not config.tls)
     finally:
         await channels.close()
-    assert state is not None  # noqa: S101  # only a member of the file can bootstrap
+    if response.host_state:
+        return RedactedState.decode(response.host_state)
+    state = ClusterState.decode(response.state)
     state = state.with_file(file) if file else state
-    return replace(state, bootstrap=replace(state.bootstrap, peer_token=token))
+    return replace(state, bootstrap=replace(state.bootstrap, peer_token=token)).redacted()
+
+
+async def first_response(
+    channels: PeerChannels,
+    seeds: Iterable[str],
+    request: membership_pb2.JoinRequest,
+    metadata: Sequence[tuple[str, str]],
+) -> tuple[str, membership_pb2.JoinResponse]:
+    """Return the first seed that accepts a request, and its response, or raise `KvorumError`."""
+
+    async def probe(seed: str) -> tuple[str, membership_pb2.JoinResponse] | KvorumError:
+        try:
+            return seed, await _call(channels, seed, request, metadata, _PROBE_S)
+        except KvorumError as error:
+            return error
+
+    errors: list[KvorumError] = []
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(probe(seed)) for seed in seeds]
+        for finished in asyncio.as_completed(tasks):
+            found = await finished
+            if not isinstance(found, KvorumError):
+                for task in tasks:
+                    task.cancel()
+                return found
+            errors.append(found)
+    raise max(errors, key=lambda one: one.retryable, default=UnavailableError("no seed"))
+
+
+async def _call(
+    channels: PeerChannels,
+    seed: str,
+    request: membership_pb2.JoinRequest,
+    metadata: Sequence[tuple[str, str]],
+    timeout_s: float,
+) -> membership_pb2.JoinResponse:
+    async with channels.connect(seed) as channel:
+        with rpc_errors(seed):
+            stub = membership_pb2_grpc.MembershipServiceStub(channel)
+            return await stub.Join(request, timeout=timeout_s, metadata=tuple(metadata))
 
 
 def _tls_files(config: NodeConfig) -> TlsFiles | None:
@@ -157,6 +205,26 @@ def _save(state: ClusterState, config: NodeConfig) -> None:
         ) from error
 
 
+class _Retries:
+    """Paces the attempts to join for up to `JOIN_S_MAX`."""
+
+    def __init__(self) -> None:
+        self._backoff = Backoff(0.1, 1.0)
+        self._ends_s = asyncio.get_running_loop().time() + JOIN_S_MAX
+        self._logged = ""
+
+    async def wait(self, error: KvorumError, *, may_need_tls: bool) -> None:
+        """Wait until the next attempt, or raise `error` if there is none."""
+        is_transient = error.retryable or isinstance(error, OutcomeUnknownError)
+        if not is_transient or asyncio.get_running_loop().time() > self._ends_s:
+            raise error
+        if str(error) != self._logged:
+            tls = "; the cluster may require TLS" if may_need_tls else ""
+            _LOG.info("waiting to join: %s%s", error, tls)
+        self._logged = str(error)
+        await asyncio.sleep(self._backoff.next_s())
+
+
 class _Joiner:
     def __init__(
         self, config: NodeConfig, file: ClusterFile | None, channels: PeerChannels, incarnation: int
@@ -169,7 +237,6 @@ class _Joiner:
         self._listed = next((one for one in members if one.name == config.name), None)
         others = [one.address for one in members if one.name != config.name]
         self._seeds = config.seeds or tuple(others[:SEEDS_MAX])
-        self._logged = ""
         self._listed_epoch = 0
 
     async def run(self) -> ClusterState | None:
@@ -177,8 +244,7 @@ class _Joiner:
         if self._listed is None and not (self._config.join or self._config.shard):
             assert self._file is not None  # noqa: S101  # checked by `prepare`
             self._file.map.member(self._config.name)  # raises, naming the members
-        backoff = Backoff(0.1, 1.0)
-        ends_s = asyncio.get_running_loop().time() + JOIN_S_MAX
+        retries = _Retries()
         is_found = False
         while True:
             try:
@@ -191,35 +257,13 @@ class _Joiner:
                 is_found = True
                 return await self._join(seed, state)
             except KvorumError as error:
-                is_transient = error.retryable or isinstance(error, OutcomeUnknownError)
-                if not is_transient or asyncio.get_running_loop().time() > ends_s:
-                    raise
-                if str(error) != self._logged:
-                    tls = "" if is_found or self._config.tls else "; the cluster may require TLS"
-                    _LOG.info("waiting to join: %s%s", error, tls)
-                self._logged = str(error)
-            await asyncio.sleep(backoff.next_s())
+                await retries.wait(error, may_need_tls=not (is_found or self._config.tls))
 
     async def _find(self) -> tuple[str, ClusterState]:
         """Return the first seed that responds, and its state."""
-
-        async def probe(seed: str) -> tuple[str, ClusterState] | KvorumError:
-            try:
-                return seed, await self._call(seed, None, _PROBE_S)
-            except KvorumError as error:
-                return error
-
-        errors: list[KvorumError] = []
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(probe(seed)) for seed in self._seeds]
-            for finished in asyncio.as_completed(tasks):
-                found = await finished
-                if not isinstance(found, KvorumError):
-                    for task in tasks:
-                        task.cancel()
-                    return found
-                errors.append(found)
-        raise max(errors, key=lambda one: one.retryable, default=UnavailableError("no seed"))
+        request, channels = membership_pb2.JoinRequest(context=request_context(b"")), self._channels
+        seed, response = await first_response(channels, self._seeds, request, channels.metadata)
+        return seed, ClusterState.decode(response.state)
 
     async def _join(self, seed: str, state: ClusterState) -> ClusterState:
         if self._file is not None:
@@ -232,7 +276,7 @@ class _Joiner:
             self._listed_epoch = max(self._listed_epoch, state.map.epoch)
         if member != known:
             _check_certificate(self._config, member)
-            state = await self._call(seed, member, _CALL_S)
+            state = await self._register(seed, member)
             self._listed_epoch = state.map.epoch
             _LOG.info("joined: cluster=%s shard=%d", state.map.cluster, member.shard)
         present = state.map.shard_members(member.shard)
@@ -258,28 +302,16 @@ class _Joiner:
                 )
         return Member(config.name, config.zone, config.shard, config.address or config.listen)
 
-    async def _call(self, seed: str, member: Member | None, timeout_s: float) -> ClusterState:
-        request = membership_pb2.JoinRequest(context=request_context(b""))
-        if member is not None:
-            request.member.CopyFrom(
-                cluster_pb2.Member(
-                    name=member.name,
-                    zone=member.zone,
-                    shard=member.shard,
-                    address=member.address,
-                    incarnation=self._incarnation,
-                )
-            )
-        async with self._channels.connect(seed) as channel:
-            with rpc_errors(seed):
-                response = await membership_pb2_grpc.MembershipServiceStub(channel).Join(
-                    request, timeout=timeout_s, metadata=self._channels.metadata
-                )
+    async def _register(self, seed: str, member: Member) -> ClusterState:
+        request = membership_pb2.JoinRequest(
+            context=request_context(b""),
+            member=cluster_pb2.Member(
+                name=member.name,
+                zone=member.zone,
+                shard=member.shard,
+                address=member.address,
+                incarnation=self._incarnation,
+            ),
+        )
+        response = await _call(self._channels, seed, request, self._channels.metadata, _CALL_S)
         return ClusterState.decode(response.state)
-
-
-class _StateReader(_Joiner):
-    """Waits for a seed as a new member does, but does not register."""
-
-    async def _join(self, seed: str, state: ClusterState) -> ClusterState:  # noqa: ARG002  # as base
-        return state

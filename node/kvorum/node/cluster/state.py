@@ -7,8 +7,8 @@ Everything that has changed since comes from the control group.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -17,9 +17,10 @@ import msgspec
 from kvorum.consensus.machines import MalformedError
 from kvorum.consensus.machines.control.commands import decode_slots
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.keys import tenant_salt
 from kvorum.node.storage.files import read_checksummed, write_checksummed
 from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, SlotRun
-from kvorum.placement.credentials import Credential, effective
+from kvorum.placement.credentials import HOST, Credential, RedactedFile, effective
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -40,6 +41,56 @@ class _Encoded(msgspec.Struct):
     revision: int
     retired: bool
     incarnation: int = 0
+    host_credentials: tuple[Credential, ...] = ()
+    """Apart from `credentials`, where releases up to 0.5.0 would take `HOST` for a tenant."""
+
+
+class _EncodedRedacted(msgspec.Struct):
+    bootstrap: RedactedFile
+    cluster: str
+    epoch: int
+    members: tuple[Member, ...]
+    slots: tuple[SlotRun, ...]
+    credentials: tuple[Credential, ...]
+    incarnation: int
+    salts: Mapping[str, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class RedactedState:
+    """A `ClusterState` for a host or an edge. The tenants' key `salts` replace the secrets."""
+
+    bootstrap: RedactedFile
+    map: ClusterMap
+    credentials: tuple[Credential, ...]
+    incarnation: int
+    salts: Mapping[str, bytes] = field(repr=False)
+
+    def encode(self) -> bytes:
+        """Encode the state."""
+        return msgspec.json.encode(
+            _EncodedRedacted(
+                self.bootstrap,
+                self.map.cluster,
+                self.map.epoch,
+                self.map.members,
+                tuple(self.map.slots.runs()),
+                self.credentials,
+                self.incarnation,
+                self.salts,
+            )
+        )
+
+    @classmethod
+    def decode(cls, data: bytes) -> RedactedState:
+        """Decode the result of `encode`, or raise `InvalidArgumentError`."""
+        try:
+            found = msgspec.json.decode(data, type=_EncodedRedacted)
+        except msgspec.MsgspecError as error:
+            raise InvalidArgumentError(f"invalid cluster state: {error}") from error
+        slots = SlotMap.from_runs(found.slots)
+        cluster_map = ClusterMap(found.cluster, found.epoch, found.members, slots)
+        return cls(found.bootstrap, cluster_map, found.credentials, found.incarnation, found.salts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,10 +121,11 @@ class ClusterState:
                 self.map.epoch,
                 self.map.members,
                 tuple(self.map.slots.runs()),
-                self.credentials,
+                tuple(one for one in self.credentials if one.principal != HOST),
                 self.revision,
                 self.retired,
                 self.incarnation,
+                tuple(one for one in self.credentials if one.principal == HOST),
             )
         )
 
@@ -86,8 +138,19 @@ class ClusterState:
             raise InvalidArgumentError(f"invalid cluster state: {error}") from error
         file, slots = ClusterFile.parse(found.bootstrap), SlotMap.from_runs(found.slots)
         cluster_map = ClusterMap(file.map.cluster, found.epoch, found.members, slots)
-        return cls(
-            file, cluster_map, found.credentials, found.revision, found.retired, found.incarnation
+        credentials = found.credentials + found.host_credentials
+        return cls(file, cluster_map, credentials, found.revision, found.retired, found.incarnation)
+
+    def redacted(self) -> RedactedState:
+        """Return the state without the tokens and `key_secret`."""
+        file = self.bootstrap
+        tenants = (name for name, one in effective(file, self.credentials).items() if one.is_tenant)
+        return RedactedState(
+            RedactedFile(file.digest(), tuple(effective(file).values())),
+            self.map,
+            self.credentials,
+            self.incarnation,
+            {name: tenant_salt(file.key_secret, name) for name in tenants},
         )
 
     def save(self, directory: Path) -> None:

@@ -20,9 +20,9 @@ from kvorum.node.arena import Arena
 from kvorum.node.auth import Authenticator
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels
-from kvorum.node.cluster.peer_token import PeerTokenReloader
+from kvorum.node.cluster.peer_token import TokenReloader
 from kvorum.node.cluster.slot_map import ServedSlots
-from kvorum.node.cluster.state import ClusterState
+from kvorum.node.cluster.state import RedactedState
 from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import DataProcessHandle, data_settings, launch
 from kvorum.node.edge.follower import ControlFollower, EdgeContext
@@ -84,11 +84,12 @@ class NonVotingNode(abc.ABC):
     def __init__(
         self,
         config: NodeConfig,
-        state: ClusterState,
+        state: RedactedState,
         clock: Clock,
         incarnation: int,
         *,
-        read_peer_token: Callable[[], str] | None = None,
+        token: str,
+        read_token: Callable[[], str] | None = None,
     ) -> None:
         own, cluster = self.member(config), state.bootstrap
         for field in ("name", "address"):
@@ -103,10 +104,19 @@ class NonVotingNode(abc.ABC):
         identity = NodeIdentity(own, incarnation, cluster.digest())
         authenticator = Authenticator(cluster, clock.unix_ms)
         authenticator.update(state.credentials)
+        if authenticator.is_peer_token(token):
+            authenticator.own_peer_token = token
+            _LOG.warning(
+                "this %s node has the peer token, and with it all rights of a member: start it "
+                "with --join and --host-token-file instead; see `kvorum token rotate --help`",
+                self.kind,
+            )
         self._arena = Arena(config.capacity_bytes + config.read_buffer_bytes)
         self._driver = driver = RemoteDriver(self._arena, clock)
         self._node = EdgeContext(
+            state.map.cluster,
             cluster,
+            dict(state.salts),
             ServedSlots(0, self._own_map, _ignore_slots),
             driver,
             Authorizer(identity, authenticator),
@@ -114,7 +124,7 @@ class NonVotingNode(abc.ABC):
             Admission(config, own.zone, state.map.zones),
         )
         tls = self._certificates.files if self._certificates else None
-        self._channels = channels = PeerChannels(config, cluster.peer_token, tls, own.zone)
+        self._channels = channels = PeerChannels(config, token, tls, own.zone)
         self._control = ControlFollower(self._node, state.map, channels)
         self._control.on_rebuilt = partial(self._restart, "the cluster was rebuilt")
         self.restart_reason = ""
@@ -132,8 +142,11 @@ class NonVotingNode(abc.ABC):
         ]
         if self._certificates is not None:
             self._workers.append(self._certificates.run)
-        if read_peer_token is not None:
-            self._workers.append(PeerTokenReloader(read_peer_token, authenticator, channels).run)
+        if read_token is not None:
+            reloader = TokenReloader(
+                read_token, authenticator, channels, lambda: self._control.map, is_member=False
+            )
+            self._workers.append(reloader.run)
 
     @abc.abstractmethod
     def _prepare(self, settings: DataSettings) -> DataSettings:

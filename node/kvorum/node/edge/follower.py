@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvorum.consensus.machines import Change
 from kvorum.core.errors import IncarnationError, UnavailableError
@@ -17,8 +17,8 @@ from kvorum.node.ipc.messages import SetTenants
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import Admission
-from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap
-from kvorum.placement.credentials import Credential, effective
+from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.credentials import Credential, RedactedFile, effective
 from kvorum.v1 import group_pb2, group_pb2_grpc
 
 
@@ -26,12 +26,20 @@ from kvorum.v1 import group_pb2, group_pb2_grpc
 class EdgeContext:
     """The components that the handlers of an edge or a host node share; see `ReadContext`."""
 
-    cluster: ClusterFile
+    cluster_name: str
+    cluster: RedactedFile
+    salts: dict[str, bytes] = field(repr=False)
     served_slots: ServedSlots
     driver: EngineClient
     authorizer: Authorizer
     lifecycle: Lifecycle
     admission: Admission
+
+    def salt(self, tenant: str) -> bytes:
+        """Return a tenant's key salt, or raise `UnavailableError`."""
+        if tenant not in self.salts:
+            raise UnavailableError(f"the key salt of {tenant} has not arrived", field="token_ids")
+        return self.salts[tenant]
 
 
 class ControlFollower:
@@ -111,6 +119,7 @@ class ControlFollower:
                     if not update.changes and update.revision < overdue:
                         raise UnavailableError(f"{member.name} lacks revision {overdue}")
                     overdue = self._wanted_revision  # an idle member reports once a second
+                    self._node.salts.update(update.tenant_salts)
                     changes = [Change(c.revision, c.kind, c.name, c.value) for c in update.changes]
                     yield ControlUpdate((*changes,), update.revision, update.whole, update.more)
 

@@ -202,7 +202,7 @@ class BaseStatus(abc.ABC):
 
     def _labels(self) -> dict[str, str]:
         own = self._node.lifecycle.identity.member
-        return {"cluster": self._node.cluster.map.cluster, self.kind: own.name, "zone": own.zone}
+        return {"cluster": self._node.cluster_name, self.kind: own.name, "zone": own.zone}
 
 
 class EdgeStatus(BaseStatus):

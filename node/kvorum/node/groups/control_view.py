@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from kvorum.consensus.machines import Change, ControlMachine, MalformedError, NamespaceEntry
 from kvorum.consensus.machines.control.commands import decode_slots
-from kvorum.consensus.machines.control.credentials import PREFIX, decode_credential
+from kvorum.consensus.machines.control.credentials import decode_credential, is_credential
 from kvorum.consensus.machines.control.machine import (
     LEADER,
     MOVE,
@@ -271,7 +271,7 @@ class ControlView:
         if change.name.startswith(POLICY_PREFIX.encode()):
             await self._set_policy(change.name.decode(), value)
         self._credentials.pop(change.name, None)
-        if value and change.name.startswith(PREFIX.encode()):
+        if value and is_credential(change.name):
             self._credentials[change.name] = decode_credential(value)
 
     async def _set_policy(self, name: str, value: bytes) -> None:

@@ -19,7 +19,7 @@ _OF_CLUSTER: Final = ("deletes.*", "overwrites.*", "cursors", "pins*")
 """The data process empties the drives if it finds no log of deletes."""
 
 
-def claim_state(directory: Path, cluster: member_state.ClusterState) -> None:
+def claim_state(directory: Path, cluster: member_state.RedactedState) -> None:
     """Discard the state of another cluster, or of this one before it was rebuilt.
 
     Raises:

@@ -7,7 +7,8 @@ from typing import Protocol
 
 from kvorum.core import limits
 from kvorum.core.errors import IncarnationError, MapMismatchError, ProtocolVersionError
-from kvorum.node.auth import Authenticator, Caller
+from kvorum.core.keys import tenant_salt
+from kvorum.node.auth import Authenticator, Caller, wrong_token
 from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId
@@ -18,7 +19,7 @@ from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.rpc.interceptor import Admission, Context
 from kvorum.node.rpc.proto_conversion import check_namespace
 from kvorum.placement import ClusterFile
-from kvorum.placement.credentials import PEER
+from kvorum.placement.credentials import HOST, PEER
 from kvorum.v1 import common_pb2
 
 
@@ -62,12 +63,13 @@ class Authorizer:
         self.check_context(request)
         return tenant
 
-    def tenant_or_peer(self, request: common_pb2.RequestContext, context: Context) -> str:
-        """Like `tenant`, but also authorize a cluster member, and return `PEER` for it."""
-        if not self.authenticator.caller(context.invocation_metadata()).is_peer:
+    def tenant_or_node(self, request: common_pb2.RequestContext, context: Context) -> str:
+        """Like `tenant`, but also authorize a node, and return `PEER` or `HOST` for it."""
+        caller = self.authenticator.caller(context.invocation_metadata())
+        if not (caller.is_peer or caller.is_host):
             return self.tenant(request, context)
         self.check_context(request)
-        return PEER
+        return PEER if caller.is_peer else HOST
 
     def namespace(
         self, request: common_pb2.RequestContext, ref: common_pb2.NamespaceRef, context: Context
@@ -87,15 +89,19 @@ class Authorizer:
         self.authenticator.require_host(context.invocation_metadata())
         self.check_context(request, map_needed=True)
 
-    def joining_peer(self, request: common_pb2.RequestContext, context: Context) -> None:
-        """Authorize a node that has the peer token but may not know the cluster yet."""
-        self.authenticator.current_caller(context.invocation_metadata())
-        self.authenticator.require_peer(context.invocation_metadata())
+    def joining_node(self, request: common_pb2.RequestContext, context: Context) -> Caller:
+        """Authorize a node of any kind that may not know the cluster yet, and return it."""
+        caller = self.authenticator.current_caller(context.invocation_metadata())
+        if not (caller.is_peer or caller.is_host):
+            raise wrong_token("the peer token, or the host token for a host or an edge")
         self.check_context(request)
+        return caller
 
     def caller(self, request: common_pb2.RequestContext, context: Context) -> Caller:
-        """Authorize any tenant, member or operator and return it."""
+        """Authorize any tenant, member or operator, but no host, and return it."""
         caller = self.authenticator.current_caller(context.invocation_metadata())
+        if caller.is_host:
+            raise wrong_token("a tenant token or the admin token")
         self.check_context(request)
         return caller
 
@@ -108,9 +114,8 @@ class Authorizer:
 class ReadContext(Protocol):
     """The part of `ServiceContext` that reads need, and that an edge node has too."""
 
-    @property
-    def cluster(self) -> ClusterFile:
-        """The file as of bootstrap."""
+    def salt(self, tenant: str) -> bytes:
+        """Return a tenant's key salt."""
 
     @property
     def served_slots(self) -> ServedSlots:
@@ -147,6 +152,10 @@ class ServiceContext:
     groups: Groups
     control: ControlClient
     prices: ClusterPrices
+
+    def salt(self, tenant: str) -> bytes:
+        """Return a tenant's key salt."""
+        return tenant_salt(self.cluster.key_secret, tenant)
 
     def owns(self, slot: int) -> bool:
         """Whether this node's shard owns a slot in the current cluster map."""

@@ -22,7 +22,7 @@ from kvorum.core.errors import (
     TooLargeError,
     shown,
 )
-from kvorum.node.auth import Authenticator, Metadata
+from kvorum.node.auth import Authenticator, Metadata, wrong_token
 from kvorum.node.metrics.requests import CallStats
 from kvorum.node.rpc.interceptor import (
     Admission,
@@ -88,7 +88,10 @@ class BatchService(batch_pb2_grpc.BatchServiceServicer):
         self, _: AsyncIterator[batch_pb2.BatchRequest], context: Context
     ) -> None:
         """Serve one stream."""
-        if self._authenticator.caller(context.invocation_metadata()).is_peer:
+        caller = self._authenticator.caller(context.invocation_metadata())
+        if caller.is_host:
+            raise wrong_token("a tenant token")
+        if caller.is_peer:
             self._admission.protect(context)
         elif len(self._streams) >= STREAMS_MAX:
             raise OverloadedError(

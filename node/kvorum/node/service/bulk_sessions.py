@@ -19,7 +19,7 @@ from kvorum.node.ipc.data_settings import Endpoints
 from kvorum.node.ipc.messages import GetOneSided, OpenSession
 from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Admission, Context
-from kvorum.placement.credentials import PEER
+from kvorum.placement.credentials import HOST, PEER
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc
 
 SESSION_BYTES: Final = 32
@@ -77,7 +77,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
         self, request: bulk_pb2.BulkServiceHelloRequest, context: Context
     ) -> bulk_pb2.BulkServiceHelloResponse:
         """Open a session on the bulk plane, or renew one."""
-        tenant = self._node.authorizer.tenant_or_peer(request.context, context)
+        tenant = self._node.authorizer.tenant_or_node(request.context, context)
         response = bulk_pb2.BulkServiceHelloResponse(
             answerer=self._node.lifecycle.answerer(), boot_id=self._boot_id
         )
@@ -87,7 +87,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
                 request.session, tenant, bearer, self._caller_zone(context.invocation_metadata())
             )
             response.endpoints.extend(self._endpoints)
-            if request.one_sided_transport:
+            if request.one_sided_transport and tenant != HOST:  # it could write to the arena
                 access = await self._node.driver.apply(GetOneSided())
                 if access is not None and access.transport == request.one_sided_transport:
                     response.one_sided.connection_data = access.connection_data
@@ -156,6 +156,8 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
             )
         known = self._sessions.get(_digest(presented))
         owner = known.tenant if known is not None and now_ms < known.expires_ms else None
+        if {owner, tenant} == {PEER, HOST}:  # the node's file has the other kind of token now
+            owner = None
         if owner is not None and owner != tenant:
             raise UnauthenticatedError("the session belongs to another tenant", field="session")
         token = presented if owner is not None else secrets.token_bytes(SESSION_BYTES)

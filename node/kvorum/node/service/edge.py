@@ -65,7 +65,7 @@ class FillSource:
     def _blocks(
         self, request: edge_pb2.FillRequest | edge_pb2.ReportUseRequest, context: Context
     ) -> tuple[NamespaceRecord, tuple[bytes, ...]]:
-        self._node.authorizer.peer(request.context, context)
+        self._node.authorizer.host(request.context, context)
         wanted = request.blocks
         check_count(wanted.blocks, limits.BATCH_ITEMS_MAX, "blocks.blocks")
         record = self._driver.namespace(NamespaceId(wanted.tenant, wanted.namespace))
@@ -84,7 +84,7 @@ class EdgeService(FillSource, edge_pb2_grpc.EdgeServiceServicer):  # type: ignor
         self, request: edge_pb2.RenewEdgeRequest, context: Context
     ) -> edge_pb2.RenewEdgeResponse:
         """Register an edge, renew its lease or remove it."""
-        self._node.authorizer.peer(request.context, context)
+        self._node.authorizer.host(request.context, context)
         sent = request.edge
         edge = Edge(sent.name, sent.zone, sent.address, sent.incarnation)
         edge.as_member().check_exposure(tls=self._tls)
@@ -97,7 +97,7 @@ class EdgeService(FillSource, edge_pb2_grpc.EdgeServiceServicer):  # type: ignor
         self, request: edge_pb2.ReadInvalidationsRequest, context: Context
     ) -> edge_pb2.ReadInvalidationsResponse:
         """Return the next deletes and overwrites."""
-        self._node.authorizer.peer(request.context, context)
+        self._node.authorizer.host(request.context, context)
         incarnation = self._node.lifecycle.identity.incarnation
         position = request.position if request.incarnation == incarnation else None
         check_count(request.slots, limits.SLOTS, "slots", low=0)

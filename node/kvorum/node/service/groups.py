@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from kvorum.consensus.machines import Kind, MalformedError, Result
 from kvorum.consensus.machines.control.commands import decode_join_node
@@ -20,7 +21,10 @@ from kvorum.v1 import group_pb2, group_pb2_grpc
 class GroupService(group_pb2_grpc.GroupServiceServicer):
     """Handlers of `GroupService`."""
 
-    def __init__(self, authorizer: Authorizer, groups: Groups) -> None:
+    def __init__(
+        self, authorizer: Authorizer, groups: Groups, salt: Callable[[str], bytes]
+    ) -> None:
+        self._salt = salt
         self._authorizer = authorizer
         self._groups = groups
         self._followers = WatchStreams("followers", limits.MEMBERS_MAX)
@@ -82,12 +86,20 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
     async def Follow(  # type: ignore[override]  # uses context.write
         self, request: group_pb2.FollowRequest, context: Context
     ) -> None:
-        """Stream the control group's state and its changes."""
-        self._authorizer.peer(request.context, context)
-        feeding = self._groups.feeding
+        """Stream the control group's state and its changes, while the caller's token is valid."""
+        self._authorizer.host(request.context, context)
+        feeding, authenticator = self._groups.feeding, self._authorizer.authenticator
+        salted: tuple[str, ...] = ()
         async with self._followers.register():
             async for update in feeding.updates(request.revision):
-                await send_update(context, _message(update))
+                message = _message(update)
+                if salted is not authenticator.tenants:
+                    for tenant in set(authenticator.tenants).difference(salted):
+                        message.tenant_salts[tenant] = self._salt(tenant)
+                    salted = authenticator.tenants
+                await send_update(context, message)
+                # Only now, so that a follower learns of the revocation and rejects the token too.
+                authenticator.require_host(context.invocation_metadata())
 
 
 def _message(update: ControlUpdate) -> group_pb2.FollowResponse:

@@ -8,18 +8,18 @@ from typing import Final
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.credentials import (
-    PREFIX,
     decode_credential,
+    is_credential,
     set_credential,
 )
 from kvorum.core import limits
 from kvorum.core.errors import (
     InvalidArgumentError,
-    PermissionDeniedError,
     TooLargeError,
     UnavailableError,
     shown,
 )
+from kvorum.node.auth import wrong_token
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.groups.fencing import check_fence
 from kvorum.node.groups.group import CONTROL_SHARD, require_control
@@ -27,7 +27,7 @@ from kvorum.node.groups.member_changes import MemberChange
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.placement import Member
-from kvorum.placement.credentials import ADMIN, Credential, Token, effective
+from kvorum.placement.credentials import ADMIN, HOST, PEER, Credential, Token, effective
 from kvorum.v1 import common_pb2, membership_pb2, membership_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)
@@ -45,7 +45,9 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         self, request: membership_pb2.JoinRequest, context: Context
     ) -> membership_pb2.JoinResponse:
         """Return the cluster's state, after registering a member if one is given."""
-        self._node.authorizer.joining_peer(request.context, context)
+        caller = self._node.authorizer.joining_node(request.context, context)
+        if caller.is_host and (request.HasField("member") or not request.as_host):
+            raise wrong_token("the peer token, or pass the host token as --host-token-file")
         store = self._node.map_store
         if not store.is_confirmed:
             raise UnavailableError("the seed has not synced with the control group yet")
@@ -68,6 +70,8 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
                     field="member",
                 )
             await self._node.groups.view.wait_applied(revision)
+        if request.as_host:
+            return membership_pb2.JoinResponse(host_state=store.state.redacted().encode())
         return membership_pb2.JoinResponse(state=store.state.encode())
 
     def _check_join(self, member: Member) -> None:
@@ -133,7 +137,10 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         """Return the token digests of all principals."""
         self._authorize(request.context, context, allow_peer=True)
         changed = _changed(await self._node.groups.read_control(remaining_s()))
-        found = effective(self._node.cluster) | {name: one for name, (one, _) in changed.items()}
+        stored = {name: one for name, (one, _) in changed.items()}
+        found = {HOST: Credential(HOST)} | effective(self._node.cluster, stored.values()) | stored
+        if not request.with_host:
+            del found[HOST]
         return membership_pb2.ListCredentialsResponse(
             credentials=[
                 membership_pb2.Credential(
@@ -165,6 +172,8 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         wanted.check(effective(self._node.cluster, changed).values())
         if not tokens:
             await self._delete_data(wanted.principal, machine, is_allowed=request.delete_namespaces)
+        if wanted.principal == PEER:
+            await self._store_host_token(machine)
         in_file = wanted.principal in effective(self._node.cluster)
         body = set_credential(wanted, message.revision, in_file=in_file)
         result, revision = await control.submit(Kind.SET_POLICY, body, remaining_s())
@@ -183,6 +192,14 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         if not tokens:  # namespaces that the tenant created while it was being removed
             await self._delete_data(wanted.principal, machine, is_allowed=True)
         return membership_pb2.SetCredentialResponse(behind=behind)
+
+    async def _store_host_token(self, machine: ControlMachine) -> None:
+        """Keep the initial host token valid beyond the peer token that it is derived from."""
+        changed = _changed(machine)
+        host = effective(self._node.cluster, (one for one, _ in changed.values())).get(HOST)
+        if host is not None and HOST not in changed:
+            body = set_credential(host, 0, in_file=True)  # a concurrent rotation wins
+            await self._node.control.submit(Kind.SET_POLICY, body, remaining_s())
 
     async def _delete_data(self, tenant: str, machine: ControlMachine, *, is_allowed: bool) -> None:
         """Delete a tenant's namespaces and quota, so that a later tenant cannot inherit them."""
@@ -206,11 +223,7 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
     ) -> None:
         caller = self._node.authorizer.caller(request, context)
         if not (caller.is_admin or (allow_peer and caller.is_peer)):
-            raise PermissionDeniedError(
-                "the bearer token is not valid for this RPC",
-                field="authorization",
-                hint="use the admin token",
-            )
+            raise wrong_token("the admin token")
 
     def _is_running(self, name: str) -> bool:
         return self._membership.state(name) in (MemberState.UP, MemberState.DRAINING)
@@ -229,6 +242,6 @@ def _changed(machine: ControlMachine) -> dict[str, tuple[Credential, int]]:
     found = (
         (decode_credential(entry.value), entry.revision)
         for name, entry in machine.values.policies.items()
-        if name.startswith(PREFIX.encode())
+        if is_credential(name)
     )
     return {one.principal: (one, revision) for one, revision in found}

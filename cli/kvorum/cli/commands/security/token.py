@@ -1,4 +1,4 @@
-"""`kvorum token`: rotates the admin and peer tokens. `kvorum tenant` shares its options."""
+"""`kvorum token`: rotates the admin, peer and host tokens. `kvorum tenant` shares its options."""
 
 from __future__ import annotations
 
@@ -63,18 +63,21 @@ def rotation_options(function: FunctionT) -> FunctionT:
 
 @click.group("token", cls=Group)
 def command() -> None:
-    """Rotate the admin and peer tokens while the cluster serves."""
+    """Rotate the admin, peer and host tokens while the cluster serves."""
 
 
 @command.command("rotate")
-@click.argument("role", type=click.Choice(("admin", "peer")))
+@click.argument("role", type=click.Choice(("admin", "peer", "host")))
 @rotation_options
 def rotate(*, role: str, **options: Any) -> None:  # noqa: ANN401  # see `rotation_options`
-    """Print a new admin or peer token. The others stay valid for the overlap.
+    """Print a new admin, peer or host token. The others stay valid for the overlap.
 
     Distribute it before the overlap ends, for example with --output cluster.toml. Nodes read a
-    new peer token from their file without a restart. If the admin token is lost, pass the peer
-    token as --admin-token.
+    new token from their file without a restart. If the admin token is lost, pass the peer token as
+    --admin-token.
+
+    The host token is for the --host-token-file of host nodes and edges. Rotate it to get one for a
+    cluster that has no host.token, and after a leak of the peer token.
     """
     rotate_principal(f"@{role}", **options)
     if role == "peer":

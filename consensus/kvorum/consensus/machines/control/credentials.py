@@ -9,13 +9,22 @@ import msgspec
 
 from kvorum.consensus.machines.control.commands import set_policy
 from kvorum.consensus.machines.encoding import MalformedError
-from kvorum.placement.credentials import Credential
+from kvorum.placement.credentials import HOST, Credential
 
 PREFIX: Final = "credential/"
+_HOST_POLICY: Final = "host-credential"
+"""Outside `PREFIX`, where releases up to 0.5.0 take any principal that they lack for a tenant."""
+
+
+def is_credential(policy: bytes) -> bool:
+    """Return whether the policy with this name holds a credential."""
+    return policy.startswith(PREFIX.encode()) or policy == _HOST_POLICY.encode()
 
 
 def policy_name(principal: str) -> str:
     """Return the name of a principal's policy. It is hashed to fit the limit on names."""
+    if principal == HOST:
+        return _HOST_POLICY
     return PREFIX + hashlib.sha256(principal.encode()).hexdigest()
 
 

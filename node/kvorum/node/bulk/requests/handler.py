@@ -47,6 +47,8 @@ Response: TypeAlias = "bytes | OutgoingFrame | Job | None"
 _Serve: TypeAlias = "Callable[[bulk.Header, bytes], Response]"
 
 _PING_BYTES_MAX: Final = 64
+_FOR_HOSTS: Final = {bulk.Opcode.AUTH, bulk.Opcode.CANCEL, bulk.Opcode.PING, bulk.Opcode.PULL}
+"""Not PULL_FILE, which reads the strong tier."""
 _WITH_PAYLOAD: Final = (int(bulk.Opcode.PUT), int(bulk.Opcode.CALL))
 
 
@@ -162,6 +164,9 @@ class RequestHandler:
             raise UnauthenticatedError("session belongs to another tenant", field="session")
         if self.session is None:
             context.tenants.enter(session.tenant)
+            if session.is_host:
+                self._shares = False
+                self._serve |= dict.fromkeys(self._serve.keys() - _FOR_HOSTS, _deny_host)
         self.session = session
         self._is_tallied = bool(header.flags & TALLIES)
         board = context.board if self._shares else None
@@ -230,11 +235,11 @@ class RequestHandler:
         )
 
     def _pull(self, header: bulk.Header, body: bytes) -> Response:
-        if self.session is None or not self.session.is_peer:
-            raise PermissionDeniedError("PULL requires a member's session", field="session")
+        if self.session is None or not (self.session.is_peer or self.session.is_host):
+            raise PermissionDeniedError("PULL requires a node's session", field="session")
         if header.opcode == bulk.Opcode.PULL_FILE:
             return pull_file(self._context, parse_file_pull(header, body), header.request_id)
-        return pull(self._context, parse_pull(header, body), header.request_id)
+        return pull(self._context, self.session.tenant, parse_pull(header, body), header.request_id)
 
     def _report(self, header: bulk.Header, body: bytes) -> Response:
         reading = bulk.parse_read(header, body)
@@ -318,6 +323,12 @@ class RequestHandler:
         flags |= bulk.FDS if files else 0
         head = reply(self._context.role, header.opcode, header.request_id, body, flags=flags)
         return OutgoingFrame(head, files=files)
+
+
+def _deny_host(header: bulk.Header, _: bytes) -> Response:
+    raise PermissionDeniedError(
+        f"a host's session cannot send {bulk.Opcode(header.opcode).name}", field="session"
+    )
 
 
 def _no_shared_memory(verb: str) -> InvalidArgumentError:

@@ -1,4 +1,4 @@
-"""Serves PULL and PULL_FILE: sends blocks and strong-tier payload to another member's data process.
+"""Serves PULL and PULL_FILE: sends blocks and strong-tier payload to another node's data process.
 
 Unlike GET, a pull counts as no use of a block and ignores which shard owns the slot.
 """
@@ -19,12 +19,11 @@ from kvorum.node.engine.events import Miss, NamespaceId
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.storage.files import read_all
 from kvorum.node.storage.payload_paths import segment_path
-from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import CHUNK_BYTES, FileRange, PullArgs
 
 
-def pull(context: ServerContext, request: PullArgs, request_id: int) -> Job:
+def pull(context: ServerContext, principal: str, request: PullArgs, request_id: int) -> Job:
     """Respond with one frame per block. A block that has changed counts as evicted."""
     driver, namespace = context.driver, NamespaceId(request.tenant, request.namespace)
     reads_ahead = False
@@ -39,7 +38,7 @@ def pull(context: ServerContext, request: PullArgs, request_id: int) -> Job:
             found = driver.engine.read_version(namespace, item, driver.clock.now_ms())
         miss, (grant_id, runs) = (found, (0, [])) if isinstance(found, Miss) else (0, found)
         granted, is_last = item.size if grant_id else 0, number == len(request.items)
-        context.begin_read(PEER, grant_id, granted)
+        context.begin_read(principal, grant_id, granted)
         head = reply(
             context.role,
             bulk.Opcode.PULL,

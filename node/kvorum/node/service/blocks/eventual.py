@@ -17,7 +17,7 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.core.extras import KeyExtras
-from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key, tenant_salt
+from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.core.tuning import COMPACTED_POLICY
 from kvorum.node.engine.events import (
@@ -176,7 +176,7 @@ class CacheReads:
                 field="token_ids",
                 limit=f"{limits.LOOKUP_BLOCKS_MAX} blocks",
             )
-        salt = tenant_salt(self._node.cluster.key_secret, record.id.tenant)
+        salt = self._node.salt(record.id.tenant)
         ids = pack(f"<{len(token_ids)}I", *token_ids)
         root = root_key(record.fingerprint, salt)
         return chain_of(root, record.fingerprint.block_tokens, ids, extras)
