@@ -636,6 +636,7 @@ def hosts() -> dashboard.Dashboard:
             highest_hosts("Misses", "percentunit", share("missed", "host")),
             highest_hosts("Sent to other hosts", "Bps", summed("host_sent_bytes_total", "host")),
             highest_hosts("CPU cores", "none", summed("cpu_seconds_total", "host")),
+            highest_hosts("Failed copies", "ops", summed("host_failed_copies_total", "host")),
         ],
         "Members": [
             graph("Hosts", "none", {"{{state}}": states}, note="Lost ones count for ten minutes."),

@@ -651,6 +651,54 @@ tests:
         eval_time: 1h
         exp_samples: [{value: 1}]
 
+  - name: KvorumHostCopiesFailing
+    interval: 1m
+    input_series:
+      - series: kvorum_host_copies_total{host="failing"}
+        values: 0+100x70
+      - series: kvorum_host_failed_copies_total{host="failing"}
+        values: 0x10 0+30x60
+      - series: kvorum_host_copies_total{host="busy"}
+        values: 0+1000x70
+      - series: kvorum_host_failed_copies_total{host="busy"}
+        values: 0+10x70
+      - series: kvorum_host_copies_total{host="one-burst"}
+        values: 0+100x70
+      - series: kvorum_host_failed_copies_total{host="one-burst"}
+        values: 0x20 100x50
+      - series: kvorum_host_copies_total{host="idle"}
+        values: 0+0.2x70
+      - series: kvorum_host_failed_copies_total{host="idle"}
+        values: 0+0.2x70
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumHostCopiesFailing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(last_over_time(ALERTS{alertname="KvorumHostCopiesFailing", alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples: [{value: 1}]
+
+  - name: KvorumHostSlowHolder
+    interval: 1m
+    input_series:
+      - series: kvorum_host_slow_holder{host="a", holder="slow"}
+        values: _x10 1x60
+      - series: kvorum_host_slow_holder{host="b", holder="slow"}
+        values: _x10 1x5 stale 1x5 stale 1x5 stale
+      - series: kvorum_host_slow_holder{host="a", holder="one-reader"}
+        values: 1x70
+      - series: kvorum_host_slow_holder{host="a", holder="recovered"}
+        values: _x10 1x5 stale
+      - series: kvorum_host_slow_holder{host="b", holder="recovered"}
+        values: _x10 1x5 stale
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumHostSlowHolder"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(last_over_time(ALERTS{alertname="KvorumHostSlowHolder", alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples: [{value: 1}]
+
   - name: KvorumDirectoryFull
     interval: 1m
     input_series:

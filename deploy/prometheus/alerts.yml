@@ -330,6 +330,25 @@ groups:
           summary: "The host node {{ $labels.host }} is not ready."
           runbook_url: docs/guides/runbooks.md#kvorumhostnotready
 
+      - alert: KvorumHostCopiesFailing
+        expr: |
+          rate(kvorum_host_failed_copies_total[5m]) / rate(kvorum_host_copies_total[5m]) > 0.1
+          and increase(kvorum_host_failed_copies_total[5m]) >= 3
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the copies from other hosts to {{ $labels.host }} fail."
+          runbook_url: docs/guides/runbooks.md#kvorumhostcopiesfailing
+
+      # In a large fleet, one bad holder fails only a small share of each reader's copies.
+      - alert: KvorumHostSlowHolder
+        expr: count by (cluster, holder) (max_over_time(kvorum_host_slow_holder[5m])) >= 2
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} hosts avoid the host node {{ $labels.holder }}, because its copies are slow or fail."
+          runbook_url: docs/guides/runbooks.md#kvorumhostslowholder
+
       - alert: KvorumDirectoryFull
         expr: max by (cluster, shard) (rate(kvorum_directory_dropped_locations_total[5m])) > 0
         for: 15m

@@ -13,21 +13,51 @@ SIZES: Final = ("arena_bytes", "used_bytes", "pinned_bytes", "blocks")
 COUNTS: Final = (
     *("local_hit_blocks", "remote_hit_blocks", "missed_blocks"),
     *("received_bytes", "sent_bytes", "restored_bytes", "cross_zone_bytes"),
+    *("copies", "failed_copies", "recent_copies", "recent_failed_copies"),
 )
 """With `SIZES`, the figures in a host's report."""
+RECENT_MINUTES: Final = 5
+_SLOW_HOLDER: Final = "slow_holder:"
+_SLOW_HOLDERS_MAX: Final = 8
+_FAILED_COPIES_MIN: Final = 3
+_FAILED_SHARE_MAX: Final = 0.1
+"""As in the alert `KvorumHostCopiesFailing`."""
 
-_STATES: Final = ("not serving", "drive fault", "down", "up")
+_STATES: Final = ("not serving", "drive fault", "copies failing", "down", "up")
 """The most urgent first. A host that is down may just have been removed."""
+
+
+def slow_holder_counters(names: Sequence[str]) -> dict[str, int]:
+    """Return the counters in which a host reports the holders that it avoids."""
+    return {_SLOW_HOLDER + name: 1 for name in names[:_SLOW_HOLDERS_MAX]}
+
+
+def slow_holders(counters: Iterable[str]) -> list[str]:
+    """Return the names in `slow_holder_counters`."""
+    names = (name for name in counters if name.startswith(_SLOW_HOLDER))
+    return sorted(name.removeprefix(_SLOW_HOLDER) for name in names)
+
+
+def _copy_problem(counters: Mapping[str, int]) -> str | None:
+    failed, copies = counters.get("recent_failed_copies", 0), counters.get("recent_copies", 0)
+    if failed < _FAILED_COPIES_MIN or failed <= _FAILED_SHARE_MAX * copies:
+        return None
+    return f"{failed} of {copies} copies from other hosts failed in {RECENT_MINUTES} minutes"
 
 
 def host_status(problem: str, counters: Mapping[str, int]) -> dict[str, Any]:
     """Return the state and the figures in a host's latest report."""
-    state = "drive fault" if drive_faults(counters) else "up"
+    copy_problem = None if problem else _copy_problem(counters)
+    state = "copies failing" if copy_problem else "up"
+    if drive_faults(counters):
+        state = "drive fault"
     if problem:
         state = "down" if problem == NO_RESPONSE else "not serving"
     return {
         "state": state,
         "problem": problem or None,
+        "copy_problem": copy_problem,
+        "slow_holders": [] if problem else slow_holders(counters),
         **{name: counters.get(name, 0) for name in (*SIZES, *COUNTS, "single_pins")},
         "disk": disk_status(counters),
         "unerased": "unknown: it does not serve" if problem else erasure_status(counters),
@@ -37,10 +67,10 @@ def host_status(problem: str, counters: Mapping[str, int]) -> dict[str, Any]:
 def by_urgency(hosts: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     """Sort `host_status` results so that a shortened list has those that need attention."""
 
-    def rank(host: dict[str, Any]) -> tuple[int, bool, bool, bool]:
+    def rank(host: dict[str, Any]) -> tuple[int, bool, bool, bool, bool]:
         disk = host["disk"] or {"state": "ok", "conditions": ()}
         is_plain = disk["state"] == "ok", not disk["conditions"], not host["unerased"]
-        return _STATES.index(host["state"]), *is_plain
+        return _STATES.index(host["state"]), *is_plain, not host["slow_holders"]
 
     return sorted(hosts, key=rank)
 

@@ -53,6 +53,7 @@ _STYLES: Final = {
     "degraded": "yellow",
     "not serving": "yellow",
     "drive fault": "yellow",
+    "copies failing": "yellow",
     "paused": "yellow",
     "faulty reader": "bold red",
     "faulty writer": "bold red",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from kvorum.cli.output import Table, format_size
@@ -45,7 +45,7 @@ def host_tables(hosts: Sequence[dict[str, Any]]) -> tuple[Table, Table]:
             serving = sum(not host["problem"] for host in group)
             rows.append(_row(name, f"{serving}/{len(group)} serve", group))
     problems: list[tuple[str, ...]] = [
-        (text, host["name"]) for host in shown if (text := _problem(host))
+        (text, host["name"]) for host in shown for text in _problems(host)
     ]
     heads = ("trouble", "host")
     return (
@@ -54,11 +54,17 @@ def host_tables(hosts: Sequence[dict[str, Any]]) -> tuple[Table, Table]:
     )
 
 
-def _problem(host: dict[str, Any]) -> str:
+def _problems(host: dict[str, Any]) -> Iterator[str]:
     if host["problem"]:
-        return str(host["problem"])
+        yield host["problem"]
+        return
     disk = host["disk"]
-    return f"disk: {disk['state']}" if disk and disk["state"] != "ok" else ""
+    if disk and disk["state"] != "ok":
+        yield f"disk: {disk['state']}"
+    if host["copy_problem"]:
+        yield host["copy_problem"]
+    if host["slow_holders"]:
+        yield f"avoids slow holders: {', '.join(host['slow_holders'])}"
 
 
 def _row(name: str, state: str, hosts: Sequence[dict[str, Any]]) -> tuple[str, ...]:

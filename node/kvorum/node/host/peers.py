@@ -7,12 +7,14 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
+from kvorum.core.errors import DeadlineError, KvorumError, OverloadedError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.edge.follower import EdgeContext
 from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.host.holder_health import HolderHealth
 from kvorum.node.mirror import Filler
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, edge_pb2, host_pb2
@@ -22,6 +24,16 @@ _LOG: Final = logging.getLogger(__name__)
 _IDLE_S_MAX: Final = 300.0
 """Longer than any call."""
 _AVOID_S: Final = 2.0
+_SILENT_S: Final = 0.15
+"""A lookup's budget ends a call to a silent host long before the call's own timeout."""
+
+
+@dataclass(slots=True)
+class CopyProgress:
+    """The payload that has arrived, and whether this host has accepted all of it."""
+
+    size_bytes: int = 0
+    is_accepted: bool = True
 
 
 class HostPeer:
@@ -39,6 +51,7 @@ class HostPeers:
     """The hosts that this one has called recently."""
 
     def __init__(self, node: EdgeContext, channels: PeerChannels) -> None:
+        self.health = HolderHealth()
         self._node = node
         self._channels = channels
         self._peers: dict[str, HostPeer] = {}
@@ -63,6 +76,40 @@ class HostPeers:
             if is_silent or isinstance(error, UnavailableError):
                 self._failed_s[host.name] = time.monotonic()
             raise
+
+    @contextlib.contextmanager
+    def read_from(
+        self, host: host_pb2.Host, copy: CopyProgress | None = None
+    ) -> Iterator[HostPeer]:
+        """`use` a holder for a lookup or a copy, and record in `health` how it performed."""
+        clock = self._node.driver.clock
+        stalled_ms, started_s = clock.stalled_ms(), time.monotonic()
+        error: BaseException | None = None
+        try:
+            with self.use(host) as peer:
+                yield peer
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            if clock.stalled_ms() == stalled_ms:
+                self._record(host.name, started_s, copy, error)
+            del error  # its traceback refers to this frame
+
+    def _record(
+        self, name: str, started_s: float, copy: CopyProgress | None, error: BaseException | None
+    ) -> None:
+        now_s = time.monotonic()
+        # An overload may be this host's own, so only the time that it took counts.
+        if isinstance(error, KvorumError) and not isinstance(error, OverloadedError):
+            self.health.record_failure(name, started_s, now_s)
+        elif copy is None:
+            if error is not None and now_s - started_s > _SILENT_S:
+                self.health.record_failure(name, started_s, now_s)
+        elif error is not None:
+            self.health.record_interrupted(name, copy.size_bytes, started_s, now_s)
+        elif copy.is_accepted:
+            self.health.record_copy(name, copy.size_bytes, started_s, now_s)
 
     def _peer(self, host: host_pb2.Host) -> HostPeer:
         peer = self._peers.get(host.name)

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from itertools import groupby, takewhile
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
+from kvorum.core.host_status import slow_holder_counters
 from kvorum.core.keys import blocks_per_segment
 from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import Lookup, NamespaceId, NamespaceRecord, Stat, Touch
+from kvorum.node.host.holder_health import RecentCopies
 from kvorum.node.host.locator import Locator
-from kvorum.node.host.peers import HostPeers, blocks_message
+from kvorum.node.host.peers import CopyProgress, HostPeers, blocks_message
 from kvorum.node.rpc.proto_conversion import block_stat
 from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
 
@@ -46,22 +49,52 @@ class _Source(NamedTuple):
 
 
 class RemoteBlocks:
-    """Lookups and copies between hosts.
-
-    Attributes:
-        counters: for the node's status.
-    """
+    """Lookups and copies between hosts."""
 
     def __init__(
         self, own: host_pb2.Host, driver: EngineClient, locator: Locator, peers: HostPeers
     ) -> None:
-        self.counters = Counter(received_bytes=0, failed_copies=0, stale_locations=0)
+        self._counters = Counter(received_bytes=0, copies=0, failed_copies=0, stale_locations=0)
+        self._recent = RecentCopies()
         self._own = own
         self._driver = driver
         self._locator = locator
         self._peers = peers
         self._sources: OrderedDict[tuple[NamespaceId, bytes], _Source] = OrderedDict()
         self._copying: dict[tuple[NamespaceId, bytes], asyncio.Event] = {}
+
+    @property
+    def counters(self) -> Mapping[str, int]:
+        """For the node's status."""
+        now_s = time.monotonic()
+        slow = slow_holder_counters(self._peers.health.confirmed(now_s))
+        return {**self._counters, **self._recent.counters(now_s), **slow}
+
+    # Holders. The first request includes the avoided ones, so that a miss needs no second.
+
+    async def _locate_furthest(
+        self, record: NamespaceRecord, keys: Sequence[bytes], excluded: set[str]
+    ) -> host_pb2.Host | None:
+        host = await self._locator.furthest(record, keys, excluded)
+        if host is None:
+            return None
+        avoided = self._peers.health.avoided(time.monotonic())
+        if host.name not in avoided:
+            return host
+        return await self._locator.furthest(record, keys, excluded | avoided) or host
+
+    async def _locate_each(
+        self, record: NamespaceRecord, keys: Sequence[bytes], excluded: set[str]
+    ) -> list[tuple[host_pb2.Host, list[bytes]]]:
+        holders = await self._locator.each(record, keys, excluded)
+        avoided = self._peers.health.avoided(time.monotonic())
+        slow_keys = [key for host, some in holders if host.name in avoided for key in some]
+        if not slow_keys:
+            return holders
+        better = await self._locator.each(record, slow_keys, excluded | avoided)
+        moved = {key for _, some in better for key in some}
+        kept = [(host, [key for key in some if key not in moved]) for host, some in holders]
+        return better + [(host, some) for host, some in kept if some]
 
     # Lookups
 
@@ -74,12 +107,12 @@ class RemoteBlocks:
         for _ in range(_ROUNDS_MAX):
             if first == len(keys):
                 return
-            host = await self._locator.furthest(record, keys[first:], unreachable | lacking)
+            host = await self._locate_furthest(record, keys[first:], unreachable | lacking)
             if host is None:
                 return
             stats = _leading(await self._describe(host, record, keys[first:][:_BATCH], lease_ms))
             if not stats:
-                self.counters["stale_locations"] += 1
+                self._counters["stale_locations"] += 1
                 lacking.add(host.name)
                 continue
             end = first + len(stats)
@@ -104,7 +137,7 @@ class RemoteBlocks:
         """Yield those of up to `BATCH_ITEMS_MAX` independent blocks that other hosts have."""
         missing, excluded = dict(enumerate(keys)), self._peers.unreachable()
         for _ in range(_ATTEMPTS):
-            holders = await self._locator.each(record, list(missing.values()), excluded)
+            holders = await self._locate_each(record, list(missing.values()), excluded)
             calls = (self._describe(host, record, some, lease_ms) for host, some in holders)
             found: dict[bytes, tuple[str, cache_pb2.BlockStat]] = {}
             stale = set()
@@ -119,7 +152,7 @@ class RemoteBlocks:
                 yield FoundRun(name, at, (stat,))
             if not stale:
                 return
-            self.counters["stale_locations"] += len(stale)
+            self._counters["stale_locations"] += len(stale)
             excluded |= stale
 
     async def describe_own(
@@ -138,7 +171,7 @@ class RemoteBlocks:
     ) -> Sequence[cache_pb2.BlockStat]:
         """Call `describe_own` on another host; return nothing if that fails."""
         try:
-            with self._peers.use(host) as peer:
+            with self._peers.read_from(host) as peer:
                 request = host_pb2.DescribeRequest(
                     context=peer.context,
                     blocks=blocks_message(record, keys),
@@ -217,7 +250,7 @@ class RemoteBlocks:
             if source is not None and source.host.name not in excluded:
                 holders[key] = source.host
         unknown = [key for key in keys if key not in holders]
-        for host, some in await self._locator.each(record, unknown, excluded):
+        for host, some in await self._locate_each(record, unknown, excluded):
             holders |= dict.fromkeys(some, host)
         return holders
 
@@ -229,22 +262,24 @@ class RemoteBlocks:
         absent: dict[bytes, None],
     ) -> bool:
         """Copy blocks and remove them from `absent`; return False if this host rejected one."""
+        progress = CopyProgress()
 
         def on_block(position: int, size_bytes: int) -> None:
             absent.pop(keys[position], None)
-            self.counters["received_bytes"] += size_bytes
+            self._counters["received_bytes"] += size_bytes
+            progress.size_bytes += size_bytes
 
-        is_accepted = True
         try:
-            with contextlib.suppress(KvorumError), self._peers.use(host) as peer:
+            with contextlib.suppress(KvorumError), self._peers.read_from(host, progress) as peer:
                 request = edge_pb2.FillRequest(
                     context=peer.context, blocks=blocks_message(record, keys)
                 )
-                is_accepted = await peer.filler.fill(request, on_block)
+                progress.is_accepted = await peer.filler.fill(request, on_block)
         finally:  # the client's deadline cancels it
-            if not is_accepted or not absent.keys().isdisjoint(keys):
-                self.counters["failed_copies"] += 1
-        return is_accepted
+            has_failed = not progress.is_accepted or not absent.keys().isdisjoint(keys)
+            self._counters.update(copies=1, failed_copies=int(has_failed))
+            self._recent.record(time.monotonic(), has_failed=has_failed)
+        return progress.is_accepted
 
 
 def _leading(stats: Sequence[cache_pb2.BlockStat]) -> list[cache_pb2.BlockStat]:

@@ -12,7 +12,7 @@ from typing import Final
 
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.disk_status import is_disk_counter
-from kvorum.core.host_status import COUNTS, SIZES
+from kvorum.core.host_status import COUNTS, SIZES, slow_holder_counters, slow_holders
 from kvorum.node.edge.status import BaseStatus, StatusSources, status_metric
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.http import Request, Response
@@ -20,7 +20,7 @@ from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.metrics.catalog import SHARED_METRICS, Snapshot
 from kvorum.node.reporting.endpoint import block_tokens_of, cold_disk_bytes, scrape
 from kvorum.node.service.cluster import namespace_status
-from kvorum.system.exposition import families
+from kvorum.system.exposition import Metric, families
 from kvorum.v1 import cluster_pb2, host_pb2
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 
@@ -30,7 +30,7 @@ _PROBLEM_CHARS_MAX: Final = 1_024
 _REPORTED: Final = (*COUNTS, "single_pins")
 _metric: Final = partial(status_metric, "kvorum_host_")
 
-HOST_METRICS: Final = (
+HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (
     _metric("ready", "1 if the host node serves, and has restored its drives.", "ready"),
     _metric("lease_seconds", "Time until its lease ends.", "lease_ms", 1e-3),
     _metric("resident_memory_bytes", "Memory of both processes.", "resident_bytes"),
@@ -43,9 +43,17 @@ HOST_METRICS: Final = (
     _metric("evicted_blocks_total", "Blocks evicted for lack of room.", "evicted_blocks"),
     _metric("received_bytes_total", "Payload copied from other hosts.", "received_bytes"),
     _metric("sent_bytes_total", "Payload copied to other hosts.", "sent_bytes"),
+    _metric("copies_total", "Copies from other hosts, including failed ones.", "copies"),
     _metric("failed_copies_total", "Copies that failed or did not fit.", "failed_copies"),
     _metric("stale_locations_total", "Requests to a holder that found nothing.", "stale_locations"),
     _metric("single_pins", "Pinned blocks that no second host holds.", "single_pins"),
+    Metric(
+        "kvorum_host_slow_holder",
+        "gauge",
+        "1 for up to 8 hosts that it avoids because they were repeatedly slow or silent.",
+        ("holder",),
+        lambda status: {(name,): 1 for name in slow_holders(status.counters)},
+    ),
 )
 
 
@@ -81,6 +89,7 @@ class HostStatus(BaseStatus):
             counters = self._report.counters
             counters.clear()
             counters.update({name: getattr(status, name) for name in SIZES})
+            counters.update(slow_holder_counters(slow_holders(status.counters)))
             for name, count in status.counters.items():
                 if name in _REPORTED or is_disk_counter(name):
                     counters[name] = count

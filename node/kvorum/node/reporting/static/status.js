@@ -9,7 +9,7 @@ const DOT_RADIUS = 4; // of a sample that no line joins
 const LEVEL_TONES = { 1: "good", 2: "info", 3: "warn" };
 const TONES = {
   up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn", "drive suspended": "warn",
-  "not replicating": "warn", "not serving": "warn", "drive fault": "warn", down: "bad",
+  "not replicating": "warn", "not serving": "warn", "drive fault": "warn", "copies failing": "warn", down: "bad",
 };
 const AUDIT_TONES = {
   serving: "good", paused: "warn", faulty_reader: "bad", faulty_writer: "bad",
@@ -232,7 +232,7 @@ function hostTotals({ host_total: total, directory_fill: directoryFill }) {
   return [
     fact("local hits", local), fact("remote hits", remote), fact("memory", usage(total.used_bytes, total.arena_bytes)),
     fact("disk", usage(total.disk_used_bytes, total.disk_size_bytes)), fact("copied between hosts", size(total.received_bytes)),
-    fact("directory fill", percent(directoryFill)),
+    fact("failed copies", portion(total.failed_copies, total.copies)), fact("directory fill", percent(directoryFill)),
   ];
 }
 
@@ -240,7 +240,10 @@ function hostRow(host) {
   const head = [host.name, badge(host.state, TONES[host.state]), ...hitShares(host)];
   if (host.state === "down") return [...head, "–", "–", host.problem];
   const { disk } = host;
-  const notes = [host.problem, disk && disk.state !== "ok" && `disk: ${disk.state}`].filter(Boolean).map((text) => el("div", "", text));
+  const notes = [
+    host.problem, disk && disk.state !== "ok" && `disk: ${disk.state}`, host.copy_problem,
+    host.slow_holders?.length && `avoids slow holders: ${host.slow_holders.join(", ")}`,
+  ].filter(Boolean).map((text) => el("div", "", text));
   return [
     ...head, usage(host.used_bytes, host.arena_bytes), usage(disk?.used_bytes, disk?.size_bytes),
     el("div", "", ...notes, ...(disk ? driveNotes(disk) : [])),
