@@ -75,6 +75,7 @@ def vectors() -> list[dict[str, Any]]:
         _log(ControlMachine(), _retirement()),
         _log(ControlMachine(), _billing()),
         _log(ControlMachine(), _audit()),
+        _log(ControlMachine(), _host_leases()),
     ]
 
 
@@ -246,6 +247,15 @@ def _audit() -> Iterable[Step]:
     yield "a ledger, a conflict and an unknown namespace", Kind.RECORD_AUDIT, body, now
     (body,) = encode_bodies([Update("t", "n", 0, None, engines)])
     yield "heartbeat", Kind.RECORD_AUDIT, body, now
+
+
+def _host_leases() -> Iterable[Step]:
+    now, policy = Proposal(stamp_ms=1_000), NamespacePolicy(replicas=2, at_writer=4)
+    create = control.create_namespace("t", "n", FINGERPRINT, policy)
+    yield "an hour", Kind.CREATE_WITH_HOST_LEASE, control.with_host_lease(create, 3_600_000), now
+    change = control.change_namespace("t", "n", policy)
+    yield "a minute", Kind.CHANGE_WITH_HOST_LEASE, control.with_host_lease(change, 60_000), now
+    yield "the lease stays", Kind.CHANGE_NAMESPACE, change, now
 
 
 if __name__ == "__main__":

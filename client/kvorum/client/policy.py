@@ -14,6 +14,7 @@ from kvorum.core.settings import (
     DURATION,
     INTEGER,
     check_fields,
+    require,
     setting,
 )
 from kvorum.core.validation import check_adaptive, check_at_writer
@@ -76,6 +77,9 @@ class NamespacePolicy:
             has those, or else "local" if it has a cross-zone price.
         prefer_latency: with "local" or "host", fetch hits from other zones even if recomputing is
             cheaper.
+        host_lease_s: seconds for which a host node serves the namespace without the members, and so
+            may serve a deleted block; 10 s to 24 h. 0 selects the members' `auto_host_lease_s`,
+            and in an update keeps the current value. Ignored unless the blocks are on host nodes.
 
     Raises:
         InvalidArgumentError: a value is out of range, `adaptive_ttl` lacks one of the two TTLs, or
@@ -91,12 +95,17 @@ class NamespacePolicy:
     tier: Tier | str = "eventual"
     locality: Locality | str = "spread"
     prefer_latency: bool = False
+    host_lease_s: float = setting(0.0, DURATION, 0, limits.HOST_LEASE_S_MAX)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tier", _one_of(Tier, self.tier, "tier"))
         object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
         object.__setattr__(self, "codec", codec_policy_of(self.codec, "policy.codec"))
         check_fields(self, "policy.")
+        if self.host_lease_s:
+            least_s = limits.HOST_LEASE_S_DEFAULT
+            limit = f"0, or at least {least_s:g} s"
+            require(self, "policy.host_lease_s", self.host_lease_s >= least_s, limit)
         if self.adaptive_ttl:
             check_adaptive(self.ttl_s, self.idle_ttl_s, "policy.adaptive_ttl")
         if self.locality in _AT_WRITER:
@@ -119,6 +128,7 @@ class NamespacePolicy:
             prefer_latency=self.prefer_latency,
             auto_locality=self.locality is Locality.AUTO,
             on_hosts=self.locality is Locality.HOST,
+            host_lease_ms=round(self.host_lease_s * 1000),
         )
 
     @classmethod
@@ -136,6 +146,7 @@ class NamespacePolicy:
             adaptive_ttl=message.adaptive_ttl,
             locality=at_writer if message.locality == _WRITER else spread,
             prefer_latency=message.prefer_latency,
+            host_lease_s=message.host_lease_ms / 1000,
         )
 
 

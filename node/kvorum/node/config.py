@@ -196,6 +196,9 @@ class NodeConfig:
         auto_replicas: copies of each block in a new namespace with the locality "auto", as engines
             create them. The namespace is then spread over the zones, whatever their price. 0 lets
             the price decide. Must be the same on all nodes.
+        auto_host_lease_s: how long host nodes serve a namespace without the members, if it is
+            created on them or moved there without a `host_lease_s`, as those of engines are. Must
+            be the same on all members.
     """
 
     name: str
@@ -266,6 +269,9 @@ class NodeConfig:
     drain_s: float = setting(10.0, DURATION, 0, 3_600)
     cross_zone_price: float = setting(0.0, PRICE, 0, PRICE_MAX)
     auto_replicas: int = setting(0, INTEGER, 0, limits.REPLICAS_MAX)
+    auto_host_lease_s: float = setting(
+        limits.HOST_LEASE_S_DEFAULT, DURATION, limits.HOST_LEASE_S_DEFAULT, limits.HOST_LEASE_S_MAX
+    )
 
     def __post_init__(self) -> None:
         convert_fields(self)

@@ -271,7 +271,8 @@ def _add_services(
         MembershipService(node, deps.membership, tls=config.tls), server
     )
     namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(
-        NamespaceService(node, deps.membership, config.auto_replicas), server
+        NamespaceService(node, deps.membership, config.auto_replicas, config.auto_host_lease_s),
+        server,
     )
     edges = EdgeService(node, deps.edges, tls=config.tls)
     frames.serve_fill_frames(server, edges.Fill)

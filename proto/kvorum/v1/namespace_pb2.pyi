@@ -180,6 +180,7 @@ class NamespacePolicy(_message.Message):
     PREFER_LATENCY_FIELD_NUMBER: _builtins.int
     AUTO_LOCALITY_FIELD_NUMBER: _builtins.int
     ON_HOSTS_FIELD_NUMBER: _builtins.int
+    HOST_LEASE_MS_FIELD_NUMBER: _builtins.int
     tier: _common_pb2.Tier.ValueType
     """TIER_UNSPECIFIED means EVENTUAL. It cannot be changed."""
     replicas: _builtins.int
@@ -212,6 +213,11 @@ class NamespacePolicy(_message.Message):
     """With SPREAD, clients keep the blocks on host nodes while there are any. With `auto_locality` it
     says that the client expects a host node. Releases up to 0.4.0 ignore it.
     """
+    host_lease_ms: _builtins.int
+    """With `on_hosts`, milliseconds for which a host node serves the namespace without the members,
+    from 10 s to 24 h. 0 keeps the current value, or selects the members' `auto_host_lease_s` if
+    there is none. Releases up to 0.5.0 ignore it.
+    """
     def __init__(
         self,
         *,
@@ -227,10 +233,11 @@ class NamespacePolicy(_message.Message):
         prefer_latency: _builtins.bool = ...,
         auto_locality: _builtins.bool = ...,
         on_hosts: _builtins.bool = ...,
+        host_lease_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_ttl", b"adaptive_ttl", "auto_locality", b"auto_locality", "codec", b"codec", "idle_ttl_ms", b"idle_ttl_ms", "local", b"local", "locality", b"locality", "on_hosts", b"on_hosts", "prefer_latency", b"prefer_latency", "quota_bytes", b"quota_bytes", "replicas", b"replicas", "tier", b"tier", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_ttl", b"adaptive_ttl", "auto_locality", b"auto_locality", "codec", b"codec", "host_lease_ms", b"host_lease_ms", "idle_ttl_ms", b"idle_ttl_ms", "local", b"local", "locality", b"locality", "on_hosts", b"on_hosts", "prefer_latency", b"prefer_latency", "quota_bytes", b"quota_bytes", "replicas", b"replicas", "tier", b"tier", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,7 +22,8 @@ from kvorum.cli.output import Table, format_size, print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.client import AsyncAdmin, Locality, NamespaceInfo
 from kvorum.core.codec_policy import codec_policy_of
-from kvorum.core.limits import REPLICAS_MAX
+from kvorum.core.errors import UnavailableError
+from kvorum.core.limits import HOST_LEASE_S_DEFAULT, HOST_LEASE_S_MAX, REPLICAS_MAX
 
 _RELEASED: Final = {Locality.SPREAD, Locality.WRITER}
 
@@ -114,6 +115,12 @@ def show(*, name: str, tenant: str, connection: Connection, as_json: bool) -> No
     default=None,
     help="With local or host, fetch hits from other zones even if recomputing is cheaper.",
 )
+@click.option(
+    "--host-lease",
+    "host_lease_s",
+    type=duration(HOST_LEASE_S_DEFAULT, HOST_LEASE_S_MAX),
+    help="How long host nodes serve it without the members, and so may miss a delete; 10s to 24h.",
+)
 @connection_options
 @tenant_options
 @common_options
@@ -142,10 +149,22 @@ def update(
                 field="--prefer-latency",
                 hint="add --locality local",
             )
+        if "host_lease_s" in given and locality != Locality.HOST:
+            raise UsageError(
+                f"--host-lease needs host placement, but the locality is {locality}",
+                field="--host-lease",
+                hint="add --locality host",
+            )
         policy = replace(before.policy, **(implied | given))
         return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 
     after = run_admin(connection, work)
+    if "host_lease_s" in given and not after.policy.host_lease_s:
+        raise UnavailableError(
+            "a member of release 0.5.0 or earlier ignored the host lease",
+            field="--host-lease",
+            hint="upgrade all members, and repeat the command",
+        )
     print_result(as_json, _value(after), f"{name} is now at revision {after.revision}")
 
 
@@ -211,6 +230,7 @@ def _codec(one: NamespaceInfo) -> str:
 
 def _row(one: NamespaceInfo) -> tuple[str, ...]:
     policy = one.policy
+    lease = f", lease {policy.host_lease_s:g} s" if policy.host_lease_s else ""
     return (
         one.name,
         str(policy.tier),
@@ -221,5 +241,5 @@ def _row(one: NamespaceInfo) -> tuple[str, ...]:
         format_size(policy.quota_bytes) if policy.quota_bytes else "none",
         _codec(one),
         str(one.revision),
-        f"{policy.locality}{', prefers latency' * policy.prefer_latency}",
+        f"{policy.locality}{', prefers latency' * policy.prefer_latency}{lease}",
     )

@@ -82,6 +82,8 @@ class Kind(enum.IntEnum):
     RECORD_USAGE = 68
     SET_BILLING = 69
     RECORD_AUDIT = 70
+    CREATE_WITH_HOST_LEASE = 72
+    CHANGE_WITH_HOST_LEASE = 73
 
 
 KINDS: Final = frozenset(int(kind) for kind in Kind)

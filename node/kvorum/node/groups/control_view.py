@@ -13,6 +13,7 @@ from kvorum.consensus.machines import Change, ControlMachine, MalformedError, Na
 from kvorum.consensus.machines.control.commands import decode_slots
 from kvorum.consensus.machines.control.credentials import decode_credential, is_credential
 from kvorum.consensus.machines.control.machine import (
+    HOST_LEASE,
     LEADER,
     MOVE,
     NAMESPACE,
@@ -28,6 +29,7 @@ from kvorum.consensus.machines.control.namespaces import (
     ON_HOSTS_PREFERS_LATENCY,
     PREFERS_LATENCY,
     TOMBSTONES_MAX,
+    HostLeaseEntry,
     NamespacePolicy,
     fingerprint_of,
 )
@@ -138,6 +140,7 @@ class ControlView:
     Attributes:
         namespaces: the live namespaces.
         deleted: numbers of the namespaces that the feed most recently reported as deleted.
+        host_leases_ms: those that are not the default, by `NamespaceEntry.key`.
         nodes: by name.
         leaders: each shard's leader, by shard number.
         moves: the batches of the latest migration plan, by number.
@@ -152,6 +155,7 @@ class ControlView:
     ) -> None:
         self.namespaces: dict[NamespaceId, NamespaceEntry] = {}
         self.deleted: OrderedDict[int, None] = OrderedDict()
+        self.host_leases_ms: dict[bytes, int] = {}
         self.nodes: dict[str, NodeEntry] = {}
         self.leaders: dict[int, LeaderEntry] = {}
         self.quotas: dict[str, int] = {}
@@ -225,7 +229,8 @@ class ControlView:
             self.nodes.clear()
             self.leaders.clear()
             self._credentials.clear()
-            changes.sort(key=lambda change: not _is_needed_by_map(change))
+            self.host_leases_ms.clear()
+            changes.sort(key=lambda change: not _is_needed_by_others(change))
         for change in changes:
             await self._apply_change(change)
         if update.whole:
@@ -243,16 +248,15 @@ class ControlView:
                 namespace = NamespaceEntry.decode(change.value)
                 self._note_deletion(namespace)
                 await self._apply_namespace(namespace)
+            elif change.kind == HOST_LEASE:
+                self._note_host_lease(change)
             elif change.kind == NODE:
                 self._apply_node(change)
             elif change.kind == QUOTA:
                 value = ValueEntry.decode(change.value).value if change.value else b""
                 await self._apply_quota(change.name.decode(), int.from_bytes(value, "little"))
             elif change.kind == LEADER:
-                shard = int.from_bytes(change.name, "big")
-                self.leaders.pop(shard, None)
-                if change.value:
-                    self.leaders[shard] = LeaderEntry.decode(change.value)
+                self._apply_leader(change)
             elif change.kind == POLICY:
                 await self._apply_policy(change)
             elif change.kind == SLOTS:
@@ -289,6 +293,18 @@ class ControlView:
         else:
             self.nodes.pop(name, None)
 
+    def _apply_leader(self, change: Change) -> None:
+        shard = int.from_bytes(change.name, "big")
+        self.leaders.pop(shard, None)
+        if change.value:
+            self.leaders[shard] = LeaderEntry.decode(change.value)
+
+    def _note_host_lease(self, change: Change) -> None:
+        """Keep a lease for the change of its namespace, which always follows."""
+        self.host_leases_ms.pop(change.name, None)
+        if change.value:
+            self.host_leases_ms[change.name] = HostLeaseEntry.decode(change.value).lease_ms
+
     async def _apply_move(self, number: int, entry: MoveEntry | None) -> None:
         await self._on_move(number, entry)
         self.moves.pop(number, None)
@@ -314,7 +330,7 @@ class ControlView:
             self.deleted.popitem(last=False)
 
     async def _apply_namespace(self, entry: NamespaceEntry) -> None:
-        record = record_of(entry)
+        record = record_of(entry, self.host_leases_ms.get(entry.key, 0))
         await self._driver.apply(ApplyNamespace(record))
         if entry.deleted:
             self.namespaces.pop(record.id, None)
@@ -338,11 +354,14 @@ class ControlView:
                 await self._apply_namespace(ended)
 
 
-def _is_needed_by_map(change: Change) -> bool:
-    return change.kind == NODE or (change.kind, change.name) == (POLICY, CLUSTER_POLICY.encode())
+def _is_needed_by_others(change: Change) -> bool:
+    """Return whether the map or a namespace is built from a change."""
+    if change.kind in (NODE, HOST_LEASE):
+        return True
+    return (change.kind, change.name) == (POLICY, CLUSTER_POLICY.encode())
 
 
-def record_of(entry: NamespaceEntry) -> NamespaceRecord:
+def record_of(entry: NamespaceEntry, host_lease_ms: int = 0) -> NamespaceRecord:
     """Convert a control group entry to the engine's namespace record.
 
     The engine sees an invalidation as a delete and re-create: old blocks are dropped and late
@@ -352,14 +371,14 @@ def record_of(entry: NamespaceEntry) -> NamespaceRecord:
     return NamespaceRecord(
         NamespaceId(entry.tenant, entry.name),
         fingerprint_of(entry.fingerprint),
-        engine_policy(entry.policy),
+        engine_policy(entry.policy, host_lease_ms),
         entry.revision,
         bool(entry.deleted),
         entry.created + entry.generation - 1,
     )
 
 
-def engine_policy(policy: NamespacePolicy) -> Policy:
+def engine_policy(policy: NamespacePolicy, host_lease_ms: int = 0) -> Policy:
     """Convert the control group's form of a policy to the engine's."""
     return Policy(
         replicas=policy.replicas,
@@ -373,6 +392,7 @@ def engine_policy(policy: NamespacePolicy) -> Policy:
         local=policy.at_writer in (LOCAL, PREFERS_LATENCY),
         prefer_latency=policy.at_writer in (PREFERS_LATENCY, ON_HOSTS_PREFERS_LATENCY),
         on_hosts=policy.at_writer >= ON_HOSTS,
+        host_lease_ms=host_lease_ms,
     )
 
 

@@ -45,11 +45,14 @@ _LEASE_MS_MAX: Final = round(limits.LEASE_S_MAX * 1000)
 INDEX_MAX: Final = limits.PROMPT_TOKENS_MAX // limits.BLOCK_TOKENS_MULTIPLE - 1
 MissValue = common_pb2.MissReason.ValueType
 
+HOST_LEASE_MS_DEFAULT: Final = round(limits.HOST_LEASE_S_DEFAULT * 1000)
+
 _OUTCOMES: Final = {
     Outcome.STORED: cache_pb2.PUT_OUTCOME_STORED,
     Outcome.ALREADY_STORED: cache_pb2.PUT_OUTCOME_ALREADY_STORED,
     Outcome.STAGED: cache_pb2.PUT_OUTCOME_STAGED,
 }
+_HOST_LEASE_MS_MAX: Final = round(limits.HOST_LEASE_S_MAX * 1000)
 _REVISION_MAX: Final = 2**63 - 1
 
 
@@ -353,6 +356,8 @@ def policy_of(message: namespace_pb2.NamespacePolicy, zones: int) -> Policy:
     check_range(message.replicas, 0, min(limits.REPLICAS_MAX, zones), "policy.replicas")
     for name in ("ttl_ms", "idle_ttl_ms", "quota_bytes"):
         check_range(getattr(message, name), 0, _REVISION_MAX, f"policy.{name}")
+    if lease_ms := message.host_lease_ms:
+        check_range(lease_ms, HOST_LEASE_MS_DEFAULT, _HOST_LEASE_MS_MAX, "policy.host_lease_ms")
     if message.adaptive_ttl:
         check_adaptive(message.ttl_ms, message.idle_ttl_ms, "policy.adaptive_ttl")
     if message.locality not in namespace_pb2.Locality.values():
@@ -407,6 +412,7 @@ def namespace_message(record: NamespaceRecord, key_salt: bytes = b"") -> namespa
             local=policy.local,
             on_hosts=policy.on_hosts,
             prefer_latency=policy.prefer_latency,
+            host_lease_ms=(policy.host_lease_ms or HOST_LEASE_MS_DEFAULT) if policy.on_hosts else 0,
         ),
         revision=record.revision,
         created=record.created,

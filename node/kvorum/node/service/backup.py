@@ -48,7 +48,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
             revision=view.revision,
         )
         for entry in view.namespaces.values():
-            message = namespace_message(record_of(entry))
+            message = namespace_message(record_of(entry, view.host_leases_ms.get(entry.key, 0)))
             catalog.namespaces.add(
                 number=entry.number, generation=entry.generation, namespace=message
             )

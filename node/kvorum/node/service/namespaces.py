@@ -19,6 +19,7 @@ from kvorum.consensus.machines.control.commands import (
     create_namespace,
     delete_namespace,
     set_quota,
+    with_host_lease,
 )
 from kvorum.consensus.machines.encoding import Reader
 from kvorum.core.codec_policy import codec_policy_of
@@ -31,14 +32,20 @@ from kvorum.core.errors import (
     shown,
 )
 from kvorum.core.keys import tenant_salt
-from kvorum.core.limits import NAMESPACES_MAX, REPLICAS_DEFAULT
+from kvorum.core.limits import HOST_LEASE_S_DEFAULT, NAMESPACES_MAX, REPLICAS_DEFAULT
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.groups.control_view import entry_policy
+from kvorum.node.groups.reports import ReleaseGate
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
-from kvorum.node.rpc.proto_conversion import fingerprint_of, namespace_message, policy_of
+from kvorum.node.rpc.proto_conversion import (
+    HOST_LEASE_MS_DEFAULT,
+    fingerprint_of,
+    namespace_message,
+    policy_of,
+)
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)
@@ -48,12 +55,20 @@ _QUOTA_MAX: Final = 2**63 - 1
 
 
 class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
-    """Handlers of `NamespaceService`. `auto_replicas` is the node's setting of that name."""
+    """Handlers of `NamespaceService`. The `auto_` arguments are the node's settings."""
 
-    def __init__(self, node: ServiceContext, membership: Membership, auto_replicas: int) -> None:
+    def __init__(
+        self,
+        node: ServiceContext,
+        membership: Membership,
+        auto_replicas: int,
+        auto_host_lease_s: float = HOST_LEASE_S_DEFAULT,
+    ) -> None:
         self._node = node
         self._membership = membership
         self._auto_replicas = auto_replicas
+        self._auto_host_lease_ms = round(auto_host_lease_s * 1000)
+        self._lease_gate = ReleaseGate("choice of host leases", membership, membership.has_audit)
 
     async def CreateNamespace(
         self, request: namespace_pb2.CreateNamespaceRequest, context: Context
@@ -67,15 +82,20 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         policy = policy_of(wanted.policy, len(self._node.map_store.map.zones))
         policy = await self._placed(policy, wanted.policy)
         codec_policy_of(policy.codec, "policy.codec").check(fingerprint)
-        draft = NamespaceRecord(identity, fingerprint, policy, revision=1)
         known = self._node.driver.record(identity)
+        lease_ms = await self._host_lease_ms(policy, wanted.policy, known)
+        policy = replace(policy, host_lease_ms=lease_ms)
+        draft = NamespaceRecord(identity, fingerprint, policy, revision=1)
         if known is not None and not known.deleted and _definition(known) == _definition(draft):
             # An identical namespace needs no consensus, so this works without a quorum.
             return namespace_pb2.CreateNamespaceResponse(namespace=self._message(known, context))
         body = create_namespace(
             tenant, identity.name, fingerprint.canonical(), entry_policy(policy)
         )
-        result = await self._submit(Kind.CREATE_NAMESPACE, body)
+        kind = Kind.CREATE_NAMESPACE
+        if lease_ms:
+            kind, body = Kind.CREATE_WITH_HOST_LEASE, with_host_lease(body, lease_ms)
+        result = await self._submit(kind, body)
         if result.outcome is Outcome.CAPACITY:
             raise TooLargeError(
                 "the cluster has reached its namespace limit",
@@ -130,7 +150,11 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         body = change_namespace(
             identity.tenant, identity.name, entry_policy(policy), request.if_revision
         )
-        result = await self._submit(Kind.CHANGE_NAMESPACE, body)
+        kind = Kind.CHANGE_NAMESPACE
+        lease_ms = await self._host_lease_ms(policy, request.policy, known)
+        if policy.on_hosts and lease_ms != known.policy.host_lease_ms:
+            kind, body = Kind.CHANGE_WITH_HOST_LEASE, with_host_lease(body, lease_ms)
+        result = await self._submit(kind, body)
         self._check_outcome(result, identity)
         return namespace_pb2.UpdateNamespaceResponse(
             namespace=self._message(self._node.driver.namespace(identity), context)
@@ -217,6 +241,30 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         return replace(
             policy, replicas=1, at_writer=True, local=True, prefer_latency=message.prefer_latency
         )
+
+    async def _host_lease_ms(
+        self, policy: Policy, message: namespace_pb2.NamespacePolicy, known: NamespaceRecord | None
+    ) -> int:
+        """Return the lease that a request selects; 0 for the default, which every release has."""
+        if not policy.on_hosts:
+            return 0
+        is_on_hosts = known is not None and not known.deleted and known.policy.on_hosts
+        if known is not None and is_on_hosts and not message.host_lease_ms:
+            return known.policy.host_lease_ms
+        lease_ms = message.host_lease_ms or self._auto_host_lease_ms
+        if lease_ms == HOST_LEASE_MS_DEFAULT:
+            return 0
+        node = self._node
+        is_in_use = bool(node.groups.view.host_leases_ms)
+        try:
+            await self._lease_gate.check(node.map_store.map, remaining_s(), is_in_use=is_in_use)
+        except UnavailableError as error:
+            if message.host_lease_ms:
+                raise
+            # Engines must be able to start during an upgrade.
+            _LOG.warning("namespace gets a host lease of %g s: %s", HOST_LEASE_S_DEFAULT, error)
+            return 0
+        return lease_ms
 
     async def _is_supported(self, policy: Policy, *, on_hosts: bool) -> bool:
         """Return whether all members know host or local placement; raise if `policy` needs it."""

@@ -29,7 +29,7 @@ def maker() -> ModuleType:
 
 
 @pytest.mark.parametrize(
-    "vector", VECTORS, ids=["shard", "control", "retirement", "billing", "audit"]
+    "vector", VECTORS, ids=["shard", "control", "retirement", "billing", "audit", "host leases"]
 )
 def test_vector_log_yields_the_recorded_results_and_digest(vector: dict[str, Any]) -> None:
     machine = MACHINES[vector["machine"]]()

@@ -23,8 +23,10 @@ from kvorum.consensus.machines.control.commands import (
     delete_namespace,
     set_policy,
     set_quota,
+    with_host_lease,
 )
 from kvorum.consensus.machines.control.migrations import MoveEntry, PlanMoves
+from kvorum.consensus.machines.control.namespaces import ON_HOSTS
 from kvorum.core.errors import UnavailableError
 from kvorum.node.engine.events import NamespaceId, SetQuota
 from kvorum.node.groups import control_view
@@ -148,6 +150,30 @@ async def test_view_applies_changes_from_before_and_after_it_started() -> None:
     assert record is not None
     assert (record.revision, record.policy.ttl_ms) == (2, 77)
     assert {one.name for one in follower.view.namespaces.values()} == {"one", "three"}
+
+
+async def test_the_host_lease_reaches_the_engine_from_a_snapshot_and_from_changes() -> None:
+    control, policy = Control(), NamespacePolicy(2, at_writer=ON_HOSTS)
+    create = create_namespace("t", "n", CANONICAL, policy)
+    change = change_namespace("t", "n", policy)
+    to_members = change_namespace("t", "n", NamespacePolicy(2))
+    follower = Follower(control)
+    with following(follower):
+        for kind, body, expected_ms in (
+            (Kind.CREATE_WITH_HOST_LEASE, with_host_lease(create, 60_000), 60_000),
+            (Kind.CHANGE_NAMESPACE, change, 60_000),  # as a member of 0.5.0 proposes it
+            (Kind.BUMP_GENERATION, bump_generation("t", "n"), 60_000),
+            (Kind.CHANGE_WITH_HOST_LEASE, with_host_lease(change, 0), 0),
+            (Kind.CHANGE_WITH_HOST_LEASE, with_host_lease(change, 20_000), 20_000),
+            (Kind.CHANGE_NAMESPACE, to_members, 0),
+            (Kind.CHANGE_WITH_HOST_LEASE, with_host_lease(change, 30_000), 30_000),
+            (Kind.DELETE_NAMESPACE, delete_namespace("t", "n"), 0),
+            (Kind.CREATE_NAMESPACE, create, 0),
+        ):
+            control.apply(kind, body)
+            await follower.catch_up(control)
+            record = follower.fake_node.async_driver.record(NamespaceId("t", "n"))
+            assert record.policy.host_lease_ms == expected_ms, kind
 
 
 async def test_set_synced_is_sent_once_after_the_initial_state_is_applied() -> None:

@@ -70,6 +70,11 @@ def change_namespace(
     return _named(tenant, name).u64(if_revision).raw(policy.encode()).finish()
 
 
+def with_host_lease(body: bytes, lease_ms: int) -> bytes:
+    """Extend either body for `CREATE_WITH_HOST_LEASE` or `CHANGE_WITH_HOST_LEASE`."""
+    return Writer().raw(body).u32(lease_ms).finish()
+
+
 def delete_namespace(tenant: str, name: str, if_revision: int = 0) -> bytes:
     """Return the body of a `DELETE_NAMESPACE`; revision 0 for any."""
     return _named(tenant, name).u64(if_revision).finish()

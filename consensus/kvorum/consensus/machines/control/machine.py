@@ -29,6 +29,8 @@ from kvorum.consensus.machines.control.migrations import (
 )
 from kvorum.consensus.machines.control.namespaces import (
     FINGERPRINT_BYTES_MAX,
+    ON_HOSTS,
+    HostLeaseEntry,
     NamespaceEntry,
     NamespacePolicy,
     Namespaces,
@@ -57,6 +59,7 @@ NODE: Final = 5
 LEADER: Final = 6
 LEASE: Final = 7
 MOVE: Final = 8
+HOST_LEASE: Final = 9
 
 _COUNTERS: Final = SECTION_FIRST
 _MAP: Final = SECTION_FIRST + 1
@@ -145,6 +148,7 @@ class ControlMachine(Machine):
         cluster: the cluster's name; empty before bootstrap.
         epoch: version of the members and slots together.
         slots: the owner of every slot; None before bootstrap.
+        host_leases: those of the live namespaces on host nodes.
         values: cluster policies and tenant quotas.
         registry: the nodes and each shard's leader.
         moves: the batches of the latest migration plan.
@@ -159,6 +163,7 @@ class ControlMachine(Machine):
         self.epoch = 0
         self.slots: SlotMap | None = None
         self.namespaces = Namespaces(NAMESPACE)
+        self.host_leases = Table(HOST_LEASE, HostLeaseEntry.decode)
         self.values = PolicyStore(POLICY, QUOTA)
         self.registry = NodeRegistry(NODE, LEADER)
         self.leases = Leases(LEASE)
@@ -173,6 +178,8 @@ class ControlMachine(Machine):
             Kind.BOOTSTRAP: self._bootstrap,
             Kind.CREATE_NAMESPACE: self._create_namespace,
             Kind.CHANGE_NAMESPACE: self._change_namespace,
+            Kind.CREATE_WITH_HOST_LEASE: self._create_namespace,
+            Kind.CHANGE_WITH_HOST_LEASE: self._change_namespace,
             Kind.DELETE_NAMESPACE: self._delete_namespace,
             Kind.BUMP_GENERATION: self._bump_generation,
             Kind.SET_POLICY: self._set_policy,
@@ -212,20 +219,22 @@ class ControlMachine(Machine):
 
     # Namespaces
 
-    def _create_namespace(self, _header: Header, body: bytes) -> Result:
+    def _create_namespace(self, header: Header, body: bytes) -> Result:
         reader = Reader(body)
         tenant, name = read_name(reader)
         fingerprint = reader.data(FINGERPRINT_BYTES_MAX)
         policy = NamespacePolicy.read(reader)
+        lease_ms = reader.u32() if header.kind == Kind.CREATE_WITH_HOST_LEASE else None
         reader.end()
-        return self._namespace(self.namespaces.create(tenant, name, fingerprint, policy))
+        return self._namespace(self.namespaces.create(tenant, name, fingerprint, policy), lease_ms)
 
-    def _change_namespace(self, _header: Header, body: bytes) -> Result:
+    def _change_namespace(self, header: Header, body: bytes) -> Result:
         reader = Reader(body)
         (tenant, name), if_revision = read_name(reader), reader.u64()
         policy = NamespacePolicy.read(reader)
+        lease_ms = reader.u32() if header.kind == Kind.CHANGE_WITH_HOST_LEASE else None
         reader.end()
-        return self._namespace(self.namespaces.change(tenant, name, if_revision, policy))
+        return self._namespace(self.namespaces.change(tenant, name, if_revision, policy), lease_ms)
 
     def _delete_namespace(self, _header: Header, body: bytes) -> Result:
         reader = Reader(body)
@@ -245,14 +254,28 @@ class ControlMachine(Machine):
         reader.end()
         return self._namespace(self.namespaces.bump(tenant, name, if_generation))
 
-    def _namespace(self, done: tuple[Outcome, NamespaceEntry | None]) -> Result:
+    def _namespace(
+        self, done: tuple[Outcome, NamespaceEntry | None], lease_ms: int | None = None
+    ) -> Result:
         outcome, entry = done
         if entry is None:
             return Result(outcome)
         if outcome is Outcome.OK:
+            # Published first, because a follower applies it with the namespace's next revision.
+            self._set_host_lease(entry, lease_ms)
             self._publish(self.namespaces.table.change, entry.key)
         writer = Writer().u32(entry.number).u64(entry.revision).u64(entry.created)
         return Result(outcome, writer.u32(entry.generation).finish())
+
+    def _set_host_lease(self, entry: NamespaceEntry, lease_ms: int | None) -> None:
+        """Set a changed namespace's lease; None keeps it, and 0 selects the default."""
+        known = self.host_leases.get(entry.key)
+        if lease_ms == 0 or entry.deleted or entry.policy.at_writer < ON_HOSTS:
+            self.host_leases.remove(entry.key)
+        elif lease_ms is not None:
+            self.host_leases.put(entry.key, HostLeaseEntry(lease_ms))
+        if self.host_leases.get(entry.key) != known:
+            self._publish(self.host_leases.change, entry.key)
 
     # Policies and quotas
 
@@ -470,6 +493,7 @@ class ControlMachine(Machine):
             self.registry.leaders,
             self.leases.table,
             self.moves.table,
+            self.host_leases,
         ]
 
     def sections(self, views: Views, *, frozen: bool) -> Sections:  # noqa: ARG002  # small

@@ -124,6 +124,28 @@ class NamespaceEntry(NamedTuple):
         )
 
 
+class HostLeaseEntry(NamedTuple):
+    """A namespace's host lease, unless that is the default. It has the namespace's key.
+
+    It is not part of `NamespaceEntry`, because nodes up to 0.5.0 would skip such an entry, and so
+    miss an invalidation. They ignore this one, and keep to the default, which is never longer.
+    """
+
+    lease_ms: int
+
+    def encode(self) -> bytes:
+        """Encode the entry."""
+        return Writer().u32(self.lease_ms).finish()
+
+    @classmethod
+    def decode(cls, data: bytes) -> HostLeaseEntry:
+        """Decode an entry, or raise `MalformedError`."""
+        reader = Reader(data)
+        entry = cls(reader.u32())
+        reader.end()
+        return entry
+
+
 def read_name(reader: Reader) -> tuple[str, str]:
     """Read a tenant and a namespace name, or raise `MalformedError`."""
     most = limits.NAME_CHARS_MAX
