@@ -1,8 +1,8 @@
 """The directory of which host has which block; see docs/design/hosts.md.
 
-A large fleet has hundreds of millions of blocks, so a location is 8 bytes in a byte array, not an
-object: 48 bits of the block's id, and the 16-bit number of a *listing*, the blocks of one host.
-Two blocks with the same id cost a needless request, never a wrong byte.
+A location is a block's id with the number of a *listing*, the blocks of one host. A large fleet has
+hundreds of millions, so they are cells of a `LocationTable`, not objects. Two blocks that it
+cannot distinguish cost a needless request, never a wrong byte.
 """
 
 from __future__ import annotations
@@ -10,28 +10,23 @@ from __future__ import annotations
 import hashlib
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
+
+if TYPE_CHECKING:
+    from kvorum.placement.location_table import LocationTable
 
 HOSTS_MAX: Final = 4_096
 IDS_MAX: Final = 32_768
 """Added ids in one request, and removed ones."""
 ENTRY_BYTES: Final = 10
-"""Memory for each location, with the unused ends of the arrays."""
+"""Memory for each location, with the table's empty cells."""
 
 _ID_BYTES: Final = 8
-_TAG_BYTES: Final = 6
-_TAG_BITS: Final = 8 * _TAG_BYTES
-_TAG_MASK: Final = (1 << _TAG_BITS) - 1
 _SLOT_SHIFT: Final = 50
-_LISTINGS_MAX: Final = 1 << 16
-_BUCKET_ENTRIES: Final = 128
-"""The mean in a full directory. A bucket is searched linearly."""
-_BUCKET_BYTES_MAX: Final = 2 * HOSTS_MAX * _ID_BYTES
-_CANDIDATES_MAX: Final = 8
 _SWEPT_SHARE: Final = 1 / 8
 
 
@@ -61,133 +56,113 @@ def unpack_ids(data: bytes, field: str) -> Sequence[int]:
 
 
 class Directory:
-    """The locations of one shard.
+    """The locations of one shard. Of a block with many holders, it keeps the earliest and latest.
 
-    Invariant: a listing's number is reused only after `sweep` has removed all its entries.
+    Invariant: a listing's number is never 0, and is reused only after all its entries are gone.
 
     Attributes:
-        entries: the locations, including those of closed listings.
-        entries_max: the number from which a new location replaces the oldest of its bucket.
-        dropped: the locations that were replaced in that way.
+        entries_max: the number from which a new location replaces the oldest of its row.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.entries_max = max(bytes_max // ENTRY_BYTES, 1)
-        self.entries = 0
-        self.dropped = 0
-        self._buckets: list[bytearray] = []
-        self._counts: dict[int, int] = {}  # entries by listing
-        self._closed: set[int] = set()
+        self._last_number = 0  # while it is 0, `_table` must not be used
+        self._closed = array("H")  # listings that may still have entries
         self._free: deque[int] = deque()
-        self._next_bucket = 0
+        self._next_row = 0
+
+    @cached_property
+    def _table(self) -> LocationTable:
+        # NumPy takes over 10 MB, which only a member with host nodes should pay.
+        from kvorum.placement.location_table import LocationTable  # noqa: PLC0415
+
+        try:
+            return LocationTable(self.entries_max)
+        except MemoryError as error:
+            message = f"cannot allocate {self.entries_max * ENTRY_BYTES} bytes for the directory"
+            raise OverloadedError(message, field="directory_max") from error
+
+    @property
+    def entries(self) -> int:
+        """The locations, including those of closed listings."""
+        return self._table.entries if self._last_number else 0
+
+    @property
+    def dropped(self) -> int:
+        """The locations that were replaced for lack of room."""
+        return self._table.dropped if self._last_number else 0
 
     def open(self) -> int:
-        """Start a listing and return its number, or raise `OverloadedError`."""
-        if not self._buckets:  # most clusters have no hosts
-            count = self.entries_max // _BUCKET_ENTRIES | 1
-            self._buckets = [bytearray() for _ in range(count)]
-        if len(self._counts) == _LISTINGS_MAX:
-            raise OverloadedError("too many listings", field="listing", limit=str(_LISTINGS_MAX))
-        listing = self._free.popleft() if self._free else len(self._counts)
-        self._counts[listing] = 0
-        return listing
+        """Start an empty listing and return its number.
+
+        Raises:
+            OverloadedError: all numbers are in use, or there is no memory for the table.
+        """
+        if self._free:
+            return self._free.popleft()
+        if self._last_number + 1 == len(self._table.counts):
+            limit = str(self._last_number)
+            raise OverloadedError("too many listings", field="listing", limit=limit)
+        self._last_number += 1
+        return self._last_number
 
     def close(self, listing: int) -> None:
-        """End a listing. Queries must ignore it from now on."""
-        self._closed.add(listing)
+        """End an open listing. Queries must ignore it from now on."""
+        self._table.is_closed[listing] = True
+        self._closed.append(listing)
         self._free_empty()
 
-    def add(self, listing: int, ids: Iterable[int]) -> None:
+    def add(self, listing: int, ids: Sequence[int]) -> None:
         """Add blocks to an open listing, unless it has them."""
-        for block_id in ids:
-            bucket, entry = self._bucket(block_id), _entry(block_id, listing)
-            if entry in bucket:
-                continue
-            bucket += entry
-            self._counts[listing] += 1
-            self.entries += 1
-            if self.entries > self.entries_max or len(bucket) > _BUCKET_BYTES_MAX:
-                self._delete(bucket, 0)
-                self.dropped += 1
+        self._table.add(listing, ids)
 
-    def remove(self, listing: int, ids: Iterable[int]) -> None:
+    def remove(self, listing: int, ids: Sequence[int]) -> None:
         """Remove blocks from an open listing, if it has them."""
-        for block_id in ids:
-            bucket = self._bucket(block_id)
-            offset = bucket.find(_entry(block_id, listing))
-            if offset % _ID_BYTES == 0:
-                self._delete(bucket, offset)
+        self._table.remove(listing, ids)
 
-    def has(self, listing: int, block_id: int) -> bool:
-        """Return whether an open listing has a block."""
-        return _entry(block_id, listing) in self._bucket(block_id)
-
-    def holders(self, block_id: int) -> Iterator[int]:
-        """Yield the listings that have a block. The latest is first: it is likely in memory."""
-        if not self._buckets:
-            return
-        bucket, tag = self._bucket(block_id), _entry(block_id, 0)[:_TAG_BYTES]
-        offset = len(bucket)
-        while (offset := bucket.rfind(tag, 0, offset)) >= 0:
-            if offset % _ID_BYTES == 0:
-                yield _listing_at(bucket, offset)
+    def holders(self, block_id: int) -> list[int]:
+        """Return the listings that have a block. The latest is first: it is likely in memory."""
+        return self._table.holders(block_id) if self._last_number else []
 
     def furthest(self, ids: Sequence[int], is_usable: Callable[[int], bool]) -> int | None:
         """Return the usable listing that has the first of a prompt's blocks, and the deepest."""
-        best = None
-        for block_id in ids:
-            if best is not None and self.has(best, block_id):
-                continue
-            candidates = islice(filter(is_usable, self.holders(block_id)), _CANDIDATES_MAX)
-            found = next((one for one in candidates if self.has(one, ids[0])), None)
-            if found is None:
-                break
-            best = found
-        return best
+        candidates = list(filter(is_usable, self.holders(ids[0]))) if ids else []
+        if len(candidates) > 1:
+            return self._table.furthest(ids, candidates)
+        return candidates[0] if candidates else None
+
+    def each(
+        self, ids: Sequence[int], is_usable: Callable[[int], bool], *, earliest: bool = False
+    ) -> list[int]:
+        """Return a usable listing for each block, or 0.
+
+        It prefers the holders of the preceding blocks, so that few hosts are called, and then the
+        latest. With `earliest`, it returns each block's earliest holder.
+        """
+        if not self._last_number:
+            return [0] * len(ids)
+        return self._table.each(ids, is_usable, earliest=earliest)
 
     @property
     def needs_sweep(self) -> bool:
         """Whether closed listings take enough memory or numbers, or a pass has begun."""
         if not self._closed:
             return False
-        if self._next_bucket or len(self._closed) > HOSTS_MAX or self.entries >= self.entries_max:
+        if self._next_row or len(self._closed) > HOSTS_MAX or self.entries >= self.entries_max:
             return True
-        return sum(map(self._counts.__getitem__, self._closed)) > _SWEPT_SHARE * self.entries
+        return int(self._table.counts.take(self._closed).sum()) > _SWEPT_SHARE * self.entries
 
     def sweep(self, entries_max: int) -> None:
-        """Remove the entries of closed listings among about `entries_max` further ones."""
-        while entries_max > 0:
-            bucket = self._buckets[self._next_bucket]
-            listings = array("H", bucket)[_TAG_BYTES // 2 :: _ID_BYTES // 2]
-            for at in reversed(range(len(listings))):
-                if listings[at] in self._closed:
-                    self._delete(bucket, at * _ID_BYTES)
-            entries_max -= len(listings) + _CANDIDATES_MAX  # an empty bucket takes time too
-            self._next_bucket = (self._next_bucket + 1) % len(self._buckets)
-            if not self._next_bucket:
-                break
-        self._free_empty()
-
-    def _bucket(self, block_id: int) -> bytearray:
-        return self._buckets[block_id % len(self._buckets)]
-
-    def _delete(self, bucket: bytearray, offset: int) -> None:
-        self._counts[_listing_at(bucket, offset)] -= 1
-        self.entries -= 1
-        del bucket[offset : offset + _ID_BYTES]
+        """Remove the entries of closed listings among up to about `entries_max` further ones."""
+        if self._closed:
+            self._next_row = self._table.sweep(self._next_row, entries_max)
+            self._free_empty()
 
     def _free_empty(self) -> None:
-        for listing in [one for one in self._closed if not self._counts[one]]:
-            self._closed.remove(listing)
-            del self._counts[listing]
+        (empty,) = (self._table.counts.take(self._closed) == 0).nonzero()
+        for at in reversed(empty.tolist()):
+            listing = self._closed.pop(at)
+            self._table.is_closed[listing] = False
             self._free.append(listing)
         if not self._closed:
-            self._next_bucket = 0
-
-
-def _entry(block_id: int, listing: int) -> bytes:
-    return (block_id & _TAG_MASK | listing << _TAG_BITS).to_bytes(_ID_BYTES, "little")
-
-
-def _listing_at(bucket: bytearray, offset: int) -> int:
-    return bucket[offset + _TAG_BYTES] | bucket[offset + _TAG_BYTES + 1] << 8
+            self._next_row = 0

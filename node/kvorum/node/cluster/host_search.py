@@ -30,44 +30,31 @@ class _Search:
 
     def run(self, ids: Sequence[int]) -> host_pb2.LocateResponse:
         """Return the response."""
+        spare = None
         if self._request.purpose == host_pb2.LOCATE_PURPOSE_PIN:
-            holders = self._for_pins(ids)
+            # All hosts choose the earliest holder, so that a pin does not spread to every copy.
+            numbers = self._directory.each(ids, self._is_usable, earliest=True)
+            spare = None if all(numbers) else self._spare()
         elif self._request.purpose == host_pb2.LOCATE_PURPOSE_EACH:
-            holders = self._for_each(ids)
+            numbers = self._directory.each(ids, self._is_usable)
         else:
-            number = self._directory.furthest(ids, self._is_usable)
-            holders = [None if number is None else self._registry.listed[number]]
-        distinct = dict.fromkeys(filter(None, holders))
-        positions = {entry: at for at, entry in enumerate(distinct, 1)}
+            numbers = [self._directory.furthest(ids, self._is_usable) or 0]
+        hosts: dict[HostEntry, int] = {}  # positions in the response, from 1
+        positions = dict.fromkeys(numbers, 0)
+        for number in positions:
+            if (entry := self._registry.listed[number] if number else spare) is not None:
+                positions[number] = hosts.setdefault(entry, len(hosts) + 1)
         return host_pb2.LocateResponse(
-            hosts=[entry.report.host for entry in distinct],
-            holders=[0 if entry is None else positions[entry] for entry in holders],
+            hosts=[entry.report.host for entry in hosts],
+            holders=map(positions.__getitem__, numbers),
             is_partial=self._is_partial,
         )
 
-    def _for_each(self, ids: Sequence[int]) -> list[HostEntry | None]:
-        """Keep to one host for as long as it has the blocks, so that few are asked."""
-        holders: list[HostEntry | None] = []
-        number = None
-        for block_id in ids:
-            if number is None or not self._directory.has(number, block_id):
-                number = next(filter(self._is_usable, self._directory.holders(block_id)), None)
-            holders.append(None if number is None else self._registry.listed[number])
-        return holders
-
-    def _for_pins(self, ids: Sequence[int]) -> list[HostEntry | None]:
-        """All hosts choose the earliest holder, so that a pin does not spread to every copy."""
+    def _spare(self) -> HostEntry | None:
+        """Return the host for the pins of blocks that only the caller has."""
         caller = self._request.host
         usual = self._registry.choose(caller.name, caller.zone, len(self._excluded) + 1)
-        spare = next((one for one in usual if one.report.host.name not in self._excluded), None)
-        holders: list[HostEntry | None] = []
-        number = None
-        for block_id in ids:
-            if number is None or not self._directory.has(number, block_id):
-                earliest_first = reversed(list(self._directory.holders(block_id)))
-                number = next(filter(self._is_usable, earliest_first), None)
-            holders.append(spare if number is None else self._registry.listed[number])
-        return holders
+        return next((one for one in usual if one.report.host.name not in self._excluded), None)
 
     def _is_usable(self, number: int) -> bool:
         entry = self._registry.listed.get(number)
