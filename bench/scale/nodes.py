@@ -192,6 +192,7 @@ class Node:
             cast("Any", SimpleNamespace(view=_FakeControlView())),
             cast("Any", None),
             ClusterPrices(),
+            cast("Any", None),
         )
         strong = StrongBlocks(cast("Any", None), lifecycle, config.call_s_max)
         self.cache = CacheService(context, CAPACITY_BYTES, strong, cast("Any", None))

@@ -43,9 +43,9 @@ from kvorum.node.service.blocks.strong import ForwardedPuts, StrongBlocks
 from kvorum.node.service.bulk_calls import BulkCalls
 from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
-from kvorum.node.service.directory import DirectoryService
 from kvorum.node.service.edge import EdgeService
 from kvorum.node.service.groups import GroupService
+from kvorum.node.service.hosts.service import DirectoryService
 from kvorum.node.service.load import LoadService
 from kvorum.node.service.membership import MembershipService
 from kvorum.node.service.migration import MoveService, PassageService, ShardService
@@ -197,11 +197,12 @@ def make_server(
     authenticator = deps.node.authorizer.authenticator
     batches = BatchService(authenticator, deps.node.admission, interceptor, handlers)
     batch_pb2_grpc.add_BatchServiceServicer_to_server(batches, generic)
-    directory = DirectoryService(deps.node, deps.node.control.hosts, tls=config.tls)
+    usage = UsageService(deps.node, deps.usage)
+    directory = DirectoryService(deps.node, usage, tls=config.tls)
     host_pb2_grpc.add_DirectoryServiceServicer_to_server(directory, server)
     resp = RespService(deps.node.authorizer, deps.keys)
     resp.add_to(server)
-    usage_pb2_grpc.add_UsageServiceServicer_to_server(UsageService(deps.node, deps.usage), server)
+    usage_pb2_grpc.add_UsageServiceServicer_to_server(usage, server)
     audit = AuditService(deps.node, deps.audit)
     audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, server)
     health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
@@ -241,7 +242,7 @@ def _add_services(
     """Register the services, fill `handlers`, and return the services with long-lived streams."""
     config, node = deps.config, deps.node
     replication = ReplicationService(node, deps.membership, deps.replicator.resend, deps.channels)
-    groups = GroupService(node.authorizer, node.groups, node.salt)
+    groups = GroupService(node.authorizer, node.groups, node.salt, node.control.hosts)
     group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
     raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)
     blocks = StrongBlocks(deps.strong, node.lifecycle, config.call_s_max)

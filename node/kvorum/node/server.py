@@ -16,6 +16,7 @@ from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.heartbeat import ClockSkewEstimator, Heartbeats
+from kvorum.node.cluster.host_changes import OutboxSender
 from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.cluster.hot_slots import HotSlots
 from kvorum.node.cluster.membership import Membership
@@ -43,6 +44,7 @@ from kvorum.node.groups.audit import AuditRecorder
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.control_view import engine_policy
 from kvorum.node.groups.edge_registry import EdgeRegistry
+from kvorum.node.groups.host_log import HostLog
 from kvorum.node.groups.housekeeping import Housekeeper
 from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.groups.tuning import apply_tuning
@@ -249,6 +251,16 @@ class Node:
         self._edges = EdgeRegistry(self._groups, self._control, self._driver.clock)
         self._usage = UsageRecorder(self._groups, self._membership, self._driver.clock)
         self._audit = AuditRecorder(self._groups, self._membership, self._driver.clock)
+        self._host_log = HostLog(
+            self._groups,
+            self._control.hosts,
+            self._membership,
+            self._channels,
+            self._driver,
+            map_digest=self._lifecycle.identity.map_digest,
+            cluster_ms=skew_estimator.cluster_ms,
+        )
+        self._host_outbox = OutboxSender(self._driver, self._host_log.append)
         self._groups.view.watch_policy(TUNING_POLICY, partial(apply_tuning, self._driver))
         self._groups.view.watch_policy(PRICES_POLICY, self._prices.apply)
         housekeeper = Housekeeper(
@@ -287,6 +299,8 @@ class Node:
             "migration": self._migration,
             "edge registry": self._edges,
             "host registry": self._control.hosts,
+            "host roster": self._host_log,
+            "host outbox": self._host_outbox,
             "usage": self._usage,
             "audit": self._audit,
             "http": self._http,
@@ -390,6 +404,8 @@ class Node:
                 await self._driver.apply(EndWrites())
         except (KvorumError, TimeoutError) as error:
             _LOG.warning("failed to stop writes in the data process: %s", error)
+        else:
+            await self._host_outbox.flush(STOP_GRACE_S)
         await self._replicator.flush(STOP_GRACE_S)
 
     def _route_effect(self, effect: Effect) -> None:
@@ -416,6 +432,7 @@ class Node:
             self._groups,
             self._control,
             self._prices,
+            self._host_log,
         )
         host, _ = split_address(self._lifecycle.identity.member.address)
         bulk = BulkService(node, host, child.endpoints, self._admission)

@@ -901,6 +901,7 @@ class DeleteResponse(_message.Message):
 
     ANSWERER_FIELD_NUMBER: _builtins.int
     DELETED_BLOCKS_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_HOSTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -909,15 +910,20 @@ class DeleteResponse(_message.Message):
     def deleted_blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each requested block, the number of deleted blocks including descendants; 0 if absent."""
 
+    @_builtins.property
+    def unconfirmed_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Host nodes that have not applied the delete yet, and may still hold the blocks."""
+
     def __init__(
         self,
         *,
         answerer: _common_pb2.Answerer | None = ...,
         deleted_blocks: _abc.Iterable[_builtins.int] | None = ...,
+        unconfirmed_hosts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "deleted_blocks", b"deleted_blocks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "deleted_blocks", b"deleted_blocks", "unconfirmed_hosts", b"unconfirmed_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -167,10 +167,13 @@ class EdgeBlocks(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
+    AFTER_CHANGE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Tenant of the namespace."""
     namespace: _builtins.str
     """Name of the namespace."""
+    after_change: _builtins.int
+    """Between host nodes: the number of a change that the holder must have applied."""
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
         """The blocks."""
@@ -181,12 +184,15 @@ class EdgeBlocks(_message.Message):
         tenant: _builtins.str = ...,
         namespace: _builtins.str = ...,
         blocks: _abc.Iterable[_common_pb2.BlockRef] | None = ...,
+        after_change: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after_change", b"_after_change", "after_change", b"after_change"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "namespace", b"namespace", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after_change", b"_after_change", "after_change", b"after_change", "blocks", b"blocks", "namespace", b"namespace", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__after_change: _TypeAlias = _typing.Literal["after_change"]  # noqa: Y015
+    _WhichOneofArgType__after_change: _TypeAlias = _typing.Literal["_after_change", b"_after_change"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__after_change) -> _WhichOneofReturnType__after_change | None: ...
 
 Global___EdgeBlocks: _TypeAlias = EdgeBlocks  # noqa: Y015
 

@@ -25,10 +25,12 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import cache_pb2 as kvorum_dot_v1_dot_cache__pb2
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 from kvorum.v1 import edge_pb2 as kvorum_dot_v1_dot_edge__pb2
+from kvorum.v1 import group_pb2 as kvorum_dot_v1_dot_group__pb2
 from kvorum.v1 import replication_pb2 as kvorum_dot_v1_dot_replication__pb2
+from kvorum.v1 import usage_pb2 as kvorum_dot_v1_dot_usage__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvorum/v1/host.proto\x12\tkvorum.v1\x1a\x15kvorum/v1/cache.proto\x1a\x16kvorum/v1/common.proto\x1a\x14kvorum/v1/edge.proto\x1a\x1bkvorum/v1/replication.proto\"H\n\x04Host\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\x04\"\xeb\x01\n\nHostReport\x12\x1d\n\x04host\x18\x01 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12\x11\n\tunix_path\x18\x03 \x01(\t\x12\x0f\n\x07problem\x18\x04 \x01(\t\x12\x0f\n\x07version\x18\x05 \x01(\t\x12\x10\n\x08http_url\x18\x06 \x01(\t\x12\x35\n\x08\x63ounters\x18\x07 \x03(\x0b\x32#.kvorum.v1.HostReport.CountersEntry\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"W\n\x0c\x43hangeCursor\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x11\n\tpositions\x18\x03 \x03(\x04\x12\x0e\n\x06serial\x18\x04 \x01(\x04\"\xdb\x01\n\x12PollChangesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12%\n\x06report\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.HostReport\x12\'\n\x06\x63ursor\x18\x03 \x01(\x0b\x32\x17.kvorum.v1.ChangeCursor\x12\x13\n\x0b\x63omplete_ms\x18\x04 \x01(\x04\x12\x10\n\x08may_wait\x18\x05 \x01(\x08\x12\x13\n\x0bis_starting\x18\x06 \x01(\x08\x12\r\n\x05leave\x18\x07 \x01(\x08\"\xe2\x01\n\x13PollChangesResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\'\n\x06\x63ursor\x18\x02 \x01(\x0b\x32\x17.kvorum.v1.ChangeCursor\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0f\n\x07records\x18\x04 \x03(\x0c\x12\x0c\n\x04more\x18\x05 \x01(\x08\x12\x0e\n\x06missed\x18\x06 \x01(\x0c\x12\x12\n\ncluster_ms\x18\x07 \x01(\x04\x12\x0f\n\x07listing\x18\x08 \x01(\x04\x12\x15\n\rhosts_version\x18\t \x01(\x04\"a\n\tOverwrite\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\"\n\x05\x62lock\x18\x03 \x01(\x0b\x32\x13.kvorum.v1.BlockRef\x12\r\n\x05\x63lock\x18\x04 \x01(\x06\"\xdd\x01\n\x0ePublishRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1d\n\x04host\x18\x02 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12\x0f\n\x07listing\x18\x03 \x01(\x04\x12\x10\n\x08is_first\x18\x04 \x01(\x08\x12\x13\n\x0bis_complete\x18\x05 \x01(\x08\x12\x0f\n\x07removed\x18\x06 \x01(\x0c\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x07 \x01(\x0c\x12(\n\noverwrites\x18\x08 \x03(\x0b\x32\x14.kvorum.v1.Overwrite\"4\n\x0fPublishResponse\x12\x0f\n\x07listing\x18\x01 \x01(\x04\x12\x10\n\x08pause_ms\x18\x02 \x01(\r\"\xb6\x01\n\rLocateRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1d\n\x04host\x18\x02 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12\x0b\n\x03ids\x18\x03 \x01(\x0c\x12)\n\x07purpose\x18\x04 \x01(\x0e\x32\x18.kvorum.v1.LocatePurpose\x12\x10\n\x08\x65xcluded\x18\x05 \x03(\t\x12\x10\n\x08\x61ny_zone\x18\x06 \x01(\x08\"U\n\x0eLocateResponse\x12\x1e\n\x05hosts\x18\x01 \x03(\x0b\x32\x0f.kvorum.v1.Host\x12\x0f\n\x07holders\x18\x02 \x03(\r\x12\x12\n\nis_partial\x18\x03 \x01(\x08\"Z\n\x10ListHostsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04near\x18\x02 \x01(\t\x12\x0c\n\x04zone\x18\x03 \x01(\t\"T\n\tHostState\x12%\n\x06report\x18\x01 \x01(\x0b\x32\x15.kvorum.v1.HostReport\x12\r\n\x05is_up\x18\x02 \x01(\x08\x12\x11\n\tsilent_ms\x18\x03 \x01(\x04\"8\n\x11ListHostsResponse\x12#\n\x05hosts\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.HostState\"\xb1\x01\n\x13LookupRemoteRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12*\n\tnamespace\x18\x02 \x01(\x0b\x32\x17.kvorum.v1.NamespaceRef\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\x12\r\n\x05\x66irst\x18\x04 \x01(\r\x12\x13\n\x0bindependent\x18\x05 \x01(\x08\x12\x10\n\x08lease_ms\x18\x06 \x01(\r\"8\n\tRemoteRun\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\r\n\x05\x66irst\x18\x02 \x01(\r\x12\x0e\n\x06states\x18\x03 \x01(\x0c\":\n\x14LookupRemoteResponse\x12\"\n\x04runs\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.RemoteRun\"\x87\x01\n\x0f\x44\x65scribeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12%\n\x06\x62locks\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.EdgeBlocks\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x04\x12\x10\n\x08lease_ms\x18\x04 \x01(\r\"7\n\x10\x44\x65scribeResponse\x12#\n\x05stats\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.BlockStat\"\xb7\x01\n\x0fHoldPinsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1d\n\x04host\x18\x02 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12%\n\x06\x62locks\x18\x03 \x01(\x0b\x32\x15.kvorum.v1.EdgeBlocks\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x04\x12!\n\x05marks\x18\x05 \x03(\x0b\x32\x12.kvorum.v1.PinMark\"#\n\x10HoldPinsResponse\x12\x0f\n\x07refused\x18\x01 \x03(\r*`\n\rLocatePurpose\x12\x1e\n\x1aLOCATE_PURPOSE_UNSPECIFIED\x10\x00\x12\x17\n\x13LOCATE_PURPOSE_EACH\x10\x01\x12\x16\n\x12LOCATE_PURPOSE_PIN\x10\x02\x32\xa9\x02\n\x10\x44irectoryService\x12L\n\x0bPollChanges\x12\x1d.kvorum.v1.PollChangesRequest\x1a\x1e.kvorum.v1.PollChangesResponse\x12@\n\x07Publish\x12\x19.kvorum.v1.PublishRequest\x1a\x1a.kvorum.v1.PublishResponse\x12=\n\x06Locate\x12\x18.kvorum.v1.LocateRequest\x1a\x19.kvorum.v1.LocateResponse\x12\x46\n\tListHosts\x12\x1b.kvorum.v1.ListHostsRequest\x1a\x1c.kvorum.v1.ListHostsResponse2\xe8\x01\n\x0bHostService\x12O\n\x0cLookupRemote\x12\x1e.kvorum.v1.LookupRemoteRequest\x1a\x1f.kvorum.v1.LookupRemoteResponse\x12\x43\n\x08\x44\x65scribe\x12\x1a.kvorum.v1.DescribeRequest\x1a\x1b.kvorum.v1.DescribeResponse\x12\x43\n\x08HoldPins\x12\x1a.kvorum.v1.HoldPinsRequest\x1a\x1b.kvorum.v1.HoldPinsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvorum/v1/host.proto\x12\tkvorum.v1\x1a\x15kvorum/v1/cache.proto\x1a\x16kvorum/v1/common.proto\x1a\x14kvorum/v1/edge.proto\x1a\x15kvorum/v1/group.proto\x1a\x1bkvorum/v1/replication.proto\x1a\x15kvorum/v1/usage.proto\"H\n\x04Host\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\x04\"\xff\x01\n\nHostReport\x12\x1d\n\x04host\x18\x01 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12\x11\n\tunix_path\x18\x03 \x01(\t\x12\x0f\n\x07problem\x18\x04 \x01(\t\x12\x0f\n\x07version\x18\x05 \x01(\t\x12\x10\n\x08http_url\x18\x06 \x01(\t\x12\x35\n\x08\x63ounters\x18\x07 \x03(\x0b\x32#.kvorum.v1.HostReport.CountersEntry\x12\x12\n\nhas_drives\x18\x08 \x01(\x08\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"~\n\rAttachRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1d\n\x04host\x18\x02 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12\"\n\x05\x63\x61lls\x18\x03 \x03(\x0b\x32\x13.kvorum.v1.HostCall\"8\n\x0e\x41ttachResponse\x12&\n\x07results\x18\x01 \x03(\x0b\x32\x15.kvorum.v1.HostResult\"\xda\x02\n\x08HostCall\x12\n\n\x02id\x18\x01 \x01(\x04\x12&\n\x04sync\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.SyncRequestH\x00\x12,\n\x07publish\x18\x03 \x01(\x0b\x32\x19.kvorum.v1.PublishRequestH\x00\x12*\n\x06locate\x18\x04 \x01(\x0b\x32\x18.kvorum.v1.LocateRequestH\x00\x12+\n\x03log\x18\x05 \x01(\x0b\x32\x1c.kvorum.v1.LogChangesRequestH\x00\x12\x0f\n\x05leave\x18\x06 \x01(\x08H\x00\x12.\n\x05usage\x18\x07 \x01(\x0b\x32\x1d.kvorum.v1.ReportUsageRequestH\x00\x12\x30\n\x08hot_keys\x18\x08 \x01(\x0b\x32\x1c.kvorum.v1.GetHotKeysRequestH\x00\x12\x15\n\rauthorization\x18\t \x01(\tB\t\n\x07request\"\x85\x02\n\nHostResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\'\n\x04sync\x18\x02 \x01(\x0b\x32\x17.kvorum.v1.SyncResponseH\x00\x12-\n\x07publish\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.PublishResponseH\x00\x12+\n\x06locate\x18\x04 \x01(\x0b\x32\x19.kvorum.v1.LocateResponseH\x00\x12\x31\n\x08hot_keys\x18\x05 \x01(\x0b\x32\x1d.kvorum.v1.GetHotKeysResponseH\x00\x12\'\n\x05\x65rror\x18\x06 \x01(\x0b\x32\x16.kvorum.v1.ErrorDetailH\x00\x42\n\n\x08response\"\x91\x01\n\nHostChange\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12%\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x15.kvorum.v1.HostAction\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\r\n\x05\x63lock\x18\x05 \x01(\x06\x12\x0c\n\x04keys\x18\x06 \x01(\x0c\x12\x0e\n\x06number\x18\x07 \x01(\x04\",\n\x0bLogPosition\x12\r\n\x05\x65poch\x18\x01 \x01(\x06\x12\x0e\n\x06number\x18\x02 \x01(\x04\"|\n\x07LogPage\x12&\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x15.kvorum.v1.HostChange\x12(\n\x08position\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.LogPosition\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x11\n\tbarrier_s\x18\x04 \x01(\x01\"\xa6\x01\n\x0bSyncRequest\x12%\n\x06report\x18\x01 \x01(\x0b\x32\x15.kvorum.v1.HostReport\x12\x0e\n\x06serial\x18\x02 \x01(\x04\x12\x10\n\x08may_wait\x18\x03 \x01(\x08\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12(\n\x08position\x18\x05 \x01(\x0b\x32\x16.kvorum.v1.LogPosition\x12\x12\n\nhas_lapsed\x18\x06 \x01(\x08\"\xe5\x02\n\x0cSyncResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06serial\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12)\n\x07\x63ontrol\x18\x04 \x03(\x0b\x32\x18.kvorum.v1.ControlChange\x12 \n\x04page\x18\x05 \x01(\x0b\x32\x12.kvorum.v1.LogPage\x12\x0f\n\x07problem\x18\x06 \x01(\t\x12\x12\n\ncluster_ms\x18\x07 \x01(\x04\x12\x0f\n\x07listing\x18\x08 \x01(\x04\x12\x15\n\rhosts_version\x18\t \x01(\x04\x12>\n\x0ctenant_salts\x18\n \x03(\x0b\x32(.kvorum.v1.SyncResponse.TenantSaltsEntry\x1a\x32\n\x10TenantSaltsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"u\n\x11LogChangesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12&\n\x07\x63hanges\x18\x02 \x03(\x0b\x32\x15.kvorum.v1.HostChange\x12\x0c\n\x04wait\x18\x03 \x01(\x08\")\n\x12LogChangesResponse\x12\x13\n\x0bunconfirmed\x18\x01 \x03(\t\"W\n\x0c\x43hangeCursor\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x11\n\tpositions\x18\x03 \x03(\x04\x12\x0e\n\x06serial\x18\x04 \x01(\x04\"\xdb\x01\n\x12PollChangesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12%\n\x06report\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.HostReport\x12\'\n\x06\x63ursor\x18\x03 \x01(\x0b\x32\x17.kvorum.v1.ChangeCursor\x12\x13\n\x0b\x63omplete_ms\x18\x04 \x01(\x04\x12\x10\n\x08may_wait\x18\x05 \x01(\x08\x12\x13\n\x0bis_starting\x18\x06 \x01(\x08\x12\r\n\x05leave\x18\x07 \x01(\x08\"\xe2\x01\n\x13PollChangesResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\'\n\x06\x63ursor\x18\x02 \x01(\x0b\x32\x17.kvorum.v1.ChangeCursor\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0f\n\x07records\x18\x04 \x03(\x0c\x12\x0c\n\x04more\x18\x05 \x01(\x08\x12\x0e\n\x06missed\x18\x06 \x01(\x0c\x12\x12\n\ncluster_ms\x18\x07 \x01(\x04\x12\x0f\n\x07listing\x18\x08 \x01(\x04\x12\x15\n\rhosts_version\x18\t \x01(\x04\"a\n\tOverwrite\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\"\n\x05\x62lock\x18\x03 \x01(\x0b\x32\x13.kvorum.v1.BlockRef\x12\r\n\x05\x63lock\x18\x04 \x01(\x06\"\xdd\x01\n\x0ePublishRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1d\n\x04host\x18\x02 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12\x0f\n\x07listing\x18\x03 \x01(\x04\x12\x10\n\x08is_first\x18\x04 \x01(\x08\x12\x13\n\x0bis_complete\x18\x05 \x01(\x08\x12\x0f\n\x07removed\x18\x06 \x01(\x0c\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x07 \x01(\x0c\x12(\n\noverwrites\x18\x08 \x03(\x0b\x32\x14.kvorum.v1.Overwrite\"4\n\x0fPublishResponse\x12\x0f\n\x07listing\x18\x01 \x01(\x04\x12\x10\n\x08pause_ms\x18\x02 \x01(\r\"\xb6\x01\n\rLocateRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1d\n\x04host\x18\x02 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12\x0b\n\x03ids\x18\x03 \x01(\x0c\x12)\n\x07purpose\x18\x04 \x01(\x0e\x32\x18.kvorum.v1.LocatePurpose\x12\x10\n\x08\x65xcluded\x18\x05 \x03(\t\x12\x10\n\x08\x61ny_zone\x18\x06 \x01(\x08\"U\n\x0eLocateResponse\x12\x1e\n\x05hosts\x18\x01 \x03(\x0b\x32\x0f.kvorum.v1.Host\x12\x0f\n\x07holders\x18\x02 \x03(\r\x12\x12\n\nis_partial\x18\x03 \x01(\x08\"Z\n\x10ListHostsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04near\x18\x02 \x01(\t\x12\x0c\n\x04zone\x18\x03 \x01(\t\"T\n\tHostState\x12%\n\x06report\x18\x01 \x01(\x0b\x32\x15.kvorum.v1.HostReport\x12\r\n\x05is_up\x18\x02 \x01(\x08\x12\x11\n\tsilent_ms\x18\x03 \x01(\x04\"8\n\x11ListHostsResponse\x12#\n\x05hosts\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.HostState\"\xb1\x01\n\x13LookupRemoteRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12*\n\tnamespace\x18\x02 \x01(\x0b\x32\x17.kvorum.v1.NamespaceRef\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\x12\r\n\x05\x66irst\x18\x04 \x01(\r\x12\x13\n\x0bindependent\x18\x05 \x01(\x08\x12\x10\n\x08lease_ms\x18\x06 \x01(\r\"8\n\tRemoteRun\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\r\n\x05\x66irst\x18\x02 \x01(\r\x12\x0e\n\x06states\x18\x03 \x01(\x0c\":\n\x14LookupRemoteResponse\x12\"\n\x04runs\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.RemoteRun\"\x87\x01\n\x0f\x44\x65scribeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12%\n\x06\x62locks\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.EdgeBlocks\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x04\x12\x10\n\x08lease_ms\x18\x04 \x01(\r\"7\n\x10\x44\x65scribeResponse\x12#\n\x05stats\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.BlockStat\"\xb7\x01\n\x0fHoldPinsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1d\n\x04host\x18\x02 \x01(\x0b\x32\x0f.kvorum.v1.Host\x12%\n\x06\x62locks\x18\x03 \x01(\x0b\x32\x15.kvorum.v1.EdgeBlocks\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x04\x12!\n\x05marks\x18\x05 \x03(\x0b\x32\x12.kvorum.v1.PinMark\"#\n\x10HoldPinsResponse\x12\x0f\n\x07refused\x18\x01 \x03(\r*\xa4\x01\n\nHostAction\x12\x1b\n\x17HOST_ACTION_UNSPECIFIED\x10\x00\x12\x16\n\x12HOST_ACTION_DELETE\x10\x01\x12\x19\n\x15HOST_ACTION_OVERWRITE\x10\x02\x12\x15\n\x11HOST_ACTION_UNPIN\x10\x03\x12\x16\n\x12HOST_ACTION_EXPIRE\x10\x04\x12\x17\n\x13HOST_ACTION_DISCARD\x10\x05*`\n\rLocatePurpose\x12\x1e\n\x1aLOCATE_PURPOSE_UNSPECIFIED\x10\x00\x12\x17\n\x13LOCATE_PURPOSE_EACH\x10\x01\x12\x16\n\x12LOCATE_PURPOSE_PIN\x10\x02\x32\xb7\x03\n\x10\x44irectoryService\x12\x41\n\x06\x41ttach\x12\x18.kvorum.v1.AttachRequest\x1a\x19.kvorum.v1.AttachResponse(\x01\x30\x01\x12I\n\nLogChanges\x12\x1c.kvorum.v1.LogChangesRequest\x1a\x1d.kvorum.v1.LogChangesResponse\x12L\n\x0bPollChanges\x12\x1d.kvorum.v1.PollChangesRequest\x1a\x1e.kvorum.v1.PollChangesResponse\x12@\n\x07Publish\x12\x19.kvorum.v1.PublishRequest\x1a\x1a.kvorum.v1.PublishResponse\x12=\n\x06Locate\x12\x18.kvorum.v1.LocateRequest\x1a\x19.kvorum.v1.LocateResponse\x12\x46\n\tListHosts\x12\x1b.kvorum.v1.ListHostsRequest\x1a\x1c.kvorum.v1.ListHostsResponse2\xe8\x01\n\x0bHostService\x12O\n\x0cLookupRemote\x12\x1e.kvorum.v1.LookupRemoteRequest\x1a\x1f.kvorum.v1.LookupRemoteResponse\x12\x43\n\x08\x44\x65scribe\x12\x1a.kvorum.v1.DescribeRequest\x1a\x1b.kvorum.v1.DescribeResponse\x12\x43\n\x08HoldPins\x12\x1a.kvorum.v1.HoldPinsRequest\x1a\x1b.kvorum.v1.HoldPinsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,52 +39,80 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_HOSTREPORT_COUNTERSENTRY']._loaded_options = None
   _globals['_HOSTREPORT_COUNTERSENTRY']._serialized_options = b'8\001'
-  _globals['_LOCATEPURPOSE']._serialized_start=2586
-  _globals['_LOCATEPURPOSE']._serialized_end=2682
-  _globals['_HOST']._serialized_start=133
-  _globals['_HOST']._serialized_end=205
-  _globals['_HOSTREPORT']._serialized_start=208
-  _globals['_HOSTREPORT']._serialized_end=443
-  _globals['_HOSTREPORT_COUNTERSENTRY']._serialized_start=396
-  _globals['_HOSTREPORT_COUNTERSENTRY']._serialized_end=443
-  _globals['_CHANGECURSOR']._serialized_start=445
-  _globals['_CHANGECURSOR']._serialized_end=532
-  _globals['_POLLCHANGESREQUEST']._serialized_start=535
-  _globals['_POLLCHANGESREQUEST']._serialized_end=754
-  _globals['_POLLCHANGESRESPONSE']._serialized_start=757
-  _globals['_POLLCHANGESRESPONSE']._serialized_end=983
-  _globals['_OVERWRITE']._serialized_start=985
-  _globals['_OVERWRITE']._serialized_end=1082
-  _globals['_PUBLISHREQUEST']._serialized_start=1085
-  _globals['_PUBLISHREQUEST']._serialized_end=1306
-  _globals['_PUBLISHRESPONSE']._serialized_start=1308
-  _globals['_PUBLISHRESPONSE']._serialized_end=1360
-  _globals['_LOCATEREQUEST']._serialized_start=1363
-  _globals['_LOCATEREQUEST']._serialized_end=1545
-  _globals['_LOCATERESPONSE']._serialized_start=1547
-  _globals['_LOCATERESPONSE']._serialized_end=1632
-  _globals['_LISTHOSTSREQUEST']._serialized_start=1634
-  _globals['_LISTHOSTSREQUEST']._serialized_end=1724
-  _globals['_HOSTSTATE']._serialized_start=1726
-  _globals['_HOSTSTATE']._serialized_end=1810
-  _globals['_LISTHOSTSRESPONSE']._serialized_start=1812
-  _globals['_LISTHOSTSRESPONSE']._serialized_end=1868
-  _globals['_LOOKUPREMOTEREQUEST']._serialized_start=1871
-  _globals['_LOOKUPREMOTEREQUEST']._serialized_end=2048
-  _globals['_REMOTERUN']._serialized_start=2050
-  _globals['_REMOTERUN']._serialized_end=2106
-  _globals['_LOOKUPREMOTERESPONSE']._serialized_start=2108
-  _globals['_LOOKUPREMOTERESPONSE']._serialized_end=2166
-  _globals['_DESCRIBEREQUEST']._serialized_start=2169
-  _globals['_DESCRIBEREQUEST']._serialized_end=2304
-  _globals['_DESCRIBERESPONSE']._serialized_start=2306
-  _globals['_DESCRIBERESPONSE']._serialized_end=2361
-  _globals['_HOLDPINSREQUEST']._serialized_start=2364
-  _globals['_HOLDPINSREQUEST']._serialized_end=2547
-  _globals['_HOLDPINSRESPONSE']._serialized_start=2549
-  _globals['_HOLDPINSRESPONSE']._serialized_end=2584
-  _globals['_DIRECTORYSERVICE']._serialized_start=2685
-  _globals['_DIRECTORYSERVICE']._serialized_end=2982
-  _globals['_HOSTSERVICE']._serialized_start=2985
-  _globals['_HOSTSERVICE']._serialized_end=3217
+  _globals['_SYNCRESPONSE_TENANTSALTSENTRY']._loaded_options = None
+  _globals['_SYNCRESPONSE_TENANTSALTSENTRY']._serialized_options = b'8\001'
+  _globals['_HOSTACTION']._serialized_start=4463
+  _globals['_HOSTACTION']._serialized_end=4627
+  _globals['_LOCATEPURPOSE']._serialized_start=4629
+  _globals['_LOCATEPURPOSE']._serialized_end=4725
+  _globals['_HOST']._serialized_start=179
+  _globals['_HOST']._serialized_end=251
+  _globals['_HOSTREPORT']._serialized_start=254
+  _globals['_HOSTREPORT']._serialized_end=509
+  _globals['_HOSTREPORT_COUNTERSENTRY']._serialized_start=462
+  _globals['_HOSTREPORT_COUNTERSENTRY']._serialized_end=509
+  _globals['_ATTACHREQUEST']._serialized_start=511
+  _globals['_ATTACHREQUEST']._serialized_end=637
+  _globals['_ATTACHRESPONSE']._serialized_start=639
+  _globals['_ATTACHRESPONSE']._serialized_end=695
+  _globals['_HOSTCALL']._serialized_start=698
+  _globals['_HOSTCALL']._serialized_end=1044
+  _globals['_HOSTRESULT']._serialized_start=1047
+  _globals['_HOSTRESULT']._serialized_end=1308
+  _globals['_HOSTCHANGE']._serialized_start=1311
+  _globals['_HOSTCHANGE']._serialized_end=1456
+  _globals['_LOGPOSITION']._serialized_start=1458
+  _globals['_LOGPOSITION']._serialized_end=1502
+  _globals['_LOGPAGE']._serialized_start=1504
+  _globals['_LOGPAGE']._serialized_end=1628
+  _globals['_SYNCREQUEST']._serialized_start=1631
+  _globals['_SYNCREQUEST']._serialized_end=1797
+  _globals['_SYNCRESPONSE']._serialized_start=1800
+  _globals['_SYNCRESPONSE']._serialized_end=2157
+  _globals['_SYNCRESPONSE_TENANTSALTSENTRY']._serialized_start=2107
+  _globals['_SYNCRESPONSE_TENANTSALTSENTRY']._serialized_end=2157
+  _globals['_LOGCHANGESREQUEST']._serialized_start=2159
+  _globals['_LOGCHANGESREQUEST']._serialized_end=2276
+  _globals['_LOGCHANGESRESPONSE']._serialized_start=2278
+  _globals['_LOGCHANGESRESPONSE']._serialized_end=2319
+  _globals['_CHANGECURSOR']._serialized_start=2321
+  _globals['_CHANGECURSOR']._serialized_end=2408
+  _globals['_POLLCHANGESREQUEST']._serialized_start=2411
+  _globals['_POLLCHANGESREQUEST']._serialized_end=2630
+  _globals['_POLLCHANGESRESPONSE']._serialized_start=2633
+  _globals['_POLLCHANGESRESPONSE']._serialized_end=2859
+  _globals['_OVERWRITE']._serialized_start=2861
+  _globals['_OVERWRITE']._serialized_end=2958
+  _globals['_PUBLISHREQUEST']._serialized_start=2961
+  _globals['_PUBLISHREQUEST']._serialized_end=3182
+  _globals['_PUBLISHRESPONSE']._serialized_start=3184
+  _globals['_PUBLISHRESPONSE']._serialized_end=3236
+  _globals['_LOCATEREQUEST']._serialized_start=3239
+  _globals['_LOCATEREQUEST']._serialized_end=3421
+  _globals['_LOCATERESPONSE']._serialized_start=3423
+  _globals['_LOCATERESPONSE']._serialized_end=3508
+  _globals['_LISTHOSTSREQUEST']._serialized_start=3510
+  _globals['_LISTHOSTSREQUEST']._serialized_end=3600
+  _globals['_HOSTSTATE']._serialized_start=3602
+  _globals['_HOSTSTATE']._serialized_end=3686
+  _globals['_LISTHOSTSRESPONSE']._serialized_start=3688
+  _globals['_LISTHOSTSRESPONSE']._serialized_end=3744
+  _globals['_LOOKUPREMOTEREQUEST']._serialized_start=3747
+  _globals['_LOOKUPREMOTEREQUEST']._serialized_end=3924
+  _globals['_REMOTERUN']._serialized_start=3926
+  _globals['_REMOTERUN']._serialized_end=3982
+  _globals['_LOOKUPREMOTERESPONSE']._serialized_start=3984
+  _globals['_LOOKUPREMOTERESPONSE']._serialized_end=4042
+  _globals['_DESCRIBEREQUEST']._serialized_start=4045
+  _globals['_DESCRIBEREQUEST']._serialized_end=4180
+  _globals['_DESCRIBERESPONSE']._serialized_start=4182
+  _globals['_DESCRIBERESPONSE']._serialized_end=4237
+  _globals['_HOLDPINSREQUEST']._serialized_start=4240
+  _globals['_HOLDPINSREQUEST']._serialized_end=4423
+  _globals['_HOLDPINSRESPONSE']._serialized_start=4425
+  _globals['_HOLDPINSRESPONSE']._serialized_end=4460
+  _globals['_DIRECTORYSERVICE']._serialized_start=4728
+  _globals['_DIRECTORYSERVICE']._serialized_end=5167
+  _globals['_HOSTSERVICE']._serialized_start=5170
+  _globals['_HOSTSERVICE']._serialized_end=5402
 # @@protoc_insertion_point(module_scope)

@@ -11,7 +11,9 @@ from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from kvorum.v1 import cache_pb2 as _cache_pb2
 from kvorum.v1 import common_pb2 as _common_pb2
 from kvorum.v1 import edge_pb2 as _edge_pb2
+from kvorum.v1 import group_pb2 as _group_pb2
 from kvorum.v1 import replication_pb2 as _replication_pb2
+from kvorum.v1 import usage_pb2 as _usage_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -22,6 +24,42 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _HostAction:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _HostActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HostAction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    HOST_ACTION_UNSPECIFIED: _HostAction.ValueType  # 0
+    """Invalid."""
+    HOST_ACTION_DELETE: _HostAction.ValueType  # 1
+    """Removes blocks and their descendants."""
+    HOST_ACTION_OVERWRITE: _HostAction.ValueType  # 2
+    """Removes every version of a block but the overwrite at `clock` and later ones."""
+    HOST_ACTION_UNPIN: _HostAction.ValueType  # 3
+    """Ends the pins from before `clock`."""
+    HOST_ACTION_EXPIRE: _HostAction.ValueType  # 4
+    """The blocks stored (slot 16,384) or last used (slot 16,385) before `clock` have expired."""
+    HOST_ACTION_DISCARD: _HostAction.ValueType  # 5
+    """Removes all blocks of the namespace."""
+
+class HostAction(_HostAction, metaclass=_HostActionEnumTypeWrapper):
+    """What a change does."""
+
+HOST_ACTION_UNSPECIFIED: HostAction.ValueType  # 0
+"""Invalid."""
+HOST_ACTION_DELETE: HostAction.ValueType  # 1
+"""Removes blocks and their descendants."""
+HOST_ACTION_OVERWRITE: HostAction.ValueType  # 2
+"""Removes every version of a block but the overwrite at `clock` and later ones."""
+HOST_ACTION_UNPIN: HostAction.ValueType  # 3
+"""Ends the pins from before `clock`."""
+HOST_ACTION_EXPIRE: HostAction.ValueType  # 4
+"""The blocks stored (slot 16,384) or last used (slot 16,385) before `clock` have expired."""
+HOST_ACTION_DISCARD: HostAction.ValueType  # 5
+"""Removes all blocks of the namespace."""
+Global___HostAction: _TypeAlias = HostAction  # noqa: Y015
 
 class _LocatePurpose:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -114,6 +152,7 @@ class HostReport(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     HTTP_URL_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
+    HAS_DRIVES_FIELD_NUMBER: _builtins.int
     boot_id: _builtins.str
     """Boot id of its machine."""
     unix_path: _builtins.str
@@ -124,6 +163,8 @@ class HostReport(_message.Message):
     """Its Kvorum version."""
     http_url: _builtins.str
     """URL of its probes and metrics."""
+    has_drives: _builtins.bool
+    """Whether its blocks survive a restart."""
     @_builtins.property
     def host(self) -> Global___Host:
         """The host."""
@@ -142,14 +183,497 @@ class HostReport(_message.Message):
         version: _builtins.str = ...,
         http_url: _builtins.str = ...,
         counters: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        has_drives: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "host", b"host", "http_url", b"http_url", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HostReport: _TypeAlias = HostReport  # noqa: Y015
+
+@_typing.final
+class AttachRequest(_message.Message):
+    """The calls that are ready to be sent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """In the first message only: protocol and map of the caller."""
+
+    @_builtins.property
+    def host(self) -> Global___Host:
+        """In the first message only: the caller."""
+
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostCall]:
+        """At most 128 may be unanswered."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        host: Global___Host | None = ...,
+        calls: _abc.Iterable[Global___HostCall] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "host", b"host"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "context", b"context", "host", b"host"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttachRequest: _TypeAlias = AttachRequest  # noqa: Y015
+
+@_typing.final
+class AttachResponse(_message.Message):
+    """The results that are ready to be sent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostResult]:
+        """One for each call."""
+
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___HostResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttachResponse: _TypeAlias = AttachResponse  # noqa: Y015
+
+@_typing.final
+class HostCall(_message.Message):
+    """One call. Its request needs neither `context` nor `host`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    PUBLISH_FIELD_NUMBER: _builtins.int
+    LOCATE_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    LEAVE_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    HOT_KEYS_FIELD_NUMBER: _builtins.int
+    AUTHORIZATION_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """Chosen by the caller, and repeated in the result."""
+    leave: _builtins.bool
+    """Deregisters the host."""
+    authorization: _builtins.str
+    """With an engine's call: its `authorization` header, if it sent one."""
+    @_builtins.property
+    def sync(self) -> Global___SyncRequest:
+        """Registers the host, and returns what it must apply. Waits up to two seconds for a change."""
+
+    @_builtins.property
+    def publish(self) -> Global___PublishRequest:
+        """Records the blocks that the host has added and removed."""
+
+    @_builtins.property
+    def locate(self) -> Global___LocateRequest:
+        """Returns hosts that probably have some blocks."""
+
+    @_builtins.property
+    def log(self) -> Global___LogChangesRequest:
+        """Logs the host's overwrites, or discards of namespaces that had too many."""
+
+    @_builtins.property
+    def usage(self) -> _usage_pb2.ReportUsageRequest:
+        """An engine's `UsageService.ReportUsage`."""
+
+    @_builtins.property
+    def hot_keys(self) -> _usage_pb2.GetHotKeysRequest:
+        """An engine's `UsageService.GetHotKeys`."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        sync: Global___SyncRequest | None = ...,
+        publish: Global___PublishRequest | None = ...,
+        locate: Global___LocateRequest | None = ...,
+        log: Global___LogChangesRequest | None = ...,
+        leave: _builtins.bool = ...,
+        usage: _usage_pb2.ReportUsageRequest | None = ...,
+        hot_keys: _usage_pb2.GetHotKeysRequest | None = ...,
+        authorization: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hot_keys", b"hot_keys", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "hot_keys", b"hot_keys", "id", b"id", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["sync", "publish", "locate", "log", "leave", "usage", "hot_keys"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
+
+Global___HostCall: _TypeAlias = HostCall  # noqa: Y015
+
+@_typing.final
+class HostResult(_message.Message):
+    """The outcome of a call."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    PUBLISH_FIELD_NUMBER: _builtins.int
+    LOCATE_FIELD_NUMBER: _builtins.int
+    HOT_KEYS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """The call's ID."""
+    @_builtins.property
+    def sync(self) -> Global___SyncResponse:
+        """See `HostCall.sync`."""
+
+    @_builtins.property
+    def publish(self) -> Global___PublishResponse:
+        """See `HostCall.publish`."""
+
+    @_builtins.property
+    def locate(self) -> Global___LocateResponse:
+        """See `HostCall.locate`."""
+
+    @_builtins.property
+    def hot_keys(self) -> _usage_pb2.GetHotKeysResponse:
+        """See `HostCall.hot_keys`."""
+
+    @_builtins.property
+    def error(self) -> _common_pb2.ErrorDetail:
+        """Why the call failed."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        sync: Global___SyncResponse | None = ...,
+        publish: Global___PublishResponse | None = ...,
+        locate: Global___LocateResponse | None = ...,
+        hot_keys: _usage_pb2.GetHotKeysResponse | None = ...,
+        error: _common_pb2.ErrorDetail | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "hot_keys", b"hot_keys", "locate", b"locate", "publish", b"publish", "response", b"response", "sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "hot_keys", b"hot_keys", "id", b"id", "locate", b"locate", "publish", b"publish", "response", b"response", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["sync", "publish", "locate", "hot_keys", "error"]  # noqa: Y015
+    _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
+
+Global___HostResult: _TypeAlias = HostResult  # noqa: Y015
+
+@_typing.final
+class HostChange(_message.Message):
+    """An entry of a namespace's log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """Tenant of the namespace."""
+    namespace: _builtins.str
+    """Name of the namespace."""
+    action: Global___HostAction.ValueType
+    """What it does."""
+    slot: _builtins.int
+    """The slot of its blocks."""
+    clock: _builtins.int
+    """Its hybrid logical clock."""
+    keys: _builtins.bytes
+    """The keys of at most 1,024 blocks, concatenated."""
+    number: _builtins.int
+    """Its number; 0 until it is logged."""
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        action: Global___HostAction.ValueType = ...,
+        slot: _builtins.int = ...,
+        clock: _builtins.int = ...,
+        keys: _builtins.bytes = ...,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "clock", b"clock", "keys", b"keys", "namespace", b"namespace", "number", b"number", "slot", b"slot", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostChange: _TypeAlias = HostChange  # noqa: Y015
+
+@_typing.final
+class LogPosition(_message.Message):
+    """A place in the logs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EPOCH_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    """Identifies the history to which `number` belongs."""
+    number: _builtins.int
+    """All changes up to this one are before it."""
+    def __init__(
+        self,
+        *,
+        epoch: _builtins.int = ...,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogPosition: _TypeAlias = LogPosition  # noqa: Y015
+
+@_typing.final
+class LogPage(_message.Message):
+    """The changes after a position."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    BARRIER_S_FIELD_NUMBER: _builtins.int
+    more: _builtins.bool
+    """Whether more changes follow, so that this page does not renew the lease."""
+    barrier_s: _builtins.float
+    """Seconds from the request's arrival to the start of the read barrier; may be negative."""
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostChange]:
+        """In the order of their numbers."""
+
+    @_builtins.property
+    def position(self) -> Global___LogPosition:
+        """The position after them. Unset if the request's is not in this cluster's history."""
+
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[Global___HostChange] | None = ...,
+        position: Global___LogPosition | None = ...,
+        more: _builtins.bool = ...,
+        barrier_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["barrier_s", b"barrier_s", "changes", b"changes", "more", b"more", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogPage: _TypeAlias = LogPage  # noqa: Y015
+
+@_typing.final
+class SyncRequest(_message.Message):
+    """Requests the next changes, and confirms the previous ones."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPORT_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    MAY_WAIT_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    HAS_LAPSED_FIELD_NUMBER: _builtins.int
+    serial: _builtins.int
+    """That of the last response on this stream that the caller has applied; 0 for none."""
+    may_wait: _builtins.bool
+    """Whether the member may wait for a change."""
+    revision: _builtins.int
+    """The caller's control revision."""
+    has_lapsed: _builtins.bool
+    """Whether the caller's lease has ended or not begun, so that it needs a new read barrier."""
+    @_builtins.property
+    def report(self) -> Global___HostReport:
+        """The caller's state."""
+
+    @_builtins.property
+    def position(self) -> Global___LogPosition:
+        """The caller's position; unset to start at the end."""
+
+    def __init__(
+        self,
+        *,
+        report: Global___HostReport | None = ...,
+        serial: _builtins.int = ...,
+        may_wait: _builtins.bool = ...,
+        revision: _builtins.int = ...,
+        position: Global___LogPosition | None = ...,
+        has_lapsed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "report", b"report"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_lapsed", b"has_lapsed", "may_wait", b"may_wait", "position", b"position", "report", b"report", "revision", b"revision", "serial", b"serial"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SyncRequest: _TypeAlias = SyncRequest  # noqa: Y015
+
+@_typing.final
+class SyncResponse(_message.Message):
+    """What a host must apply."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TenantSaltsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ANSWERER_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    CONTROL_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    CLUSTER_MS_FIELD_NUMBER: _builtins.int
+    LISTING_FIELD_NUMBER: _builtins.int
+    HOSTS_VERSION_FIELD_NUMBER: _builtins.int
+    TENANT_SALTS_FIELD_NUMBER: _builtins.int
+    serial: _builtins.int
+    """Counts the changes for which the member waits until hosts have applied them."""
+    revision: _builtins.int
+    """The control revision that the caller must apply first."""
+    problem: _builtins.str
+    """Why such a member sends no page."""
+    cluster_ms: _builtins.int
+    """Unix milliseconds with which this member stamps changes now."""
+    listing: _builtins.int
+    """The caller's listing that this member has; 0 for none."""
+    hosts_version: _builtins.int
+    """Changes whenever a host starts or stops serving."""
+    @_builtins.property
+    def answerer(self) -> _common_pb2.Answerer:
+        """The responding node."""
+
+    @_builtins.property
+    def control(self) -> _containers.RepeatedCompositeFieldContainer[_group_pb2.ControlChange]:
+        """The control changes after the caller's revision, if they are few. Otherwise it calls `Follow`."""
+
+    @_builtins.property
+    def page(self) -> Global___LogPage:
+        """Only from a member of the control group."""
+
+    @_builtins.property
+    def tenant_salts(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """The key salts of the tenants that are new on this stream, by name."""
+
+    def __init__(
+        self,
+        *,
+        answerer: _common_pb2.Answerer | None = ...,
+        serial: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        control: _abc.Iterable[_group_pb2.ControlChange] | None = ...,
+        page: Global___LogPage | None = ...,
+        problem: _builtins.str = ...,
+        cluster_ms: _builtins.int = ...,
+        listing: _builtins.int = ...,
+        hosts_version: _builtins.int = ...,
+        tenant_salts: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "page", b"page"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster_ms", b"cluster_ms", "control", b"control", "hosts_version", b"hosts_version", "listing", b"listing", "page", b"page", "problem", b"problem", "revision", b"revision", "serial", b"serial", "tenant_salts", b"tenant_salts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SyncResponse: _TypeAlias = SyncResponse  # noqa: Y015
+
+@_typing.final
+class LogChangesRequest(_message.Message):
+    """Appends changes to their namespaces' logs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    wait: _builtins.bool
+    """Whether to wait up to two seconds until the hosts have applied them."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Protocol and map of the caller."""
+
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostChange]:
+        """At most 1,024."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        changes: _abc.Iterable[Global___HostChange] | None = ...,
+        wait: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "context", b"context", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogChangesRequest: _TypeAlias = LogChangesRequest  # noqa: Y015
+
+@_typing.final
+class LogChangesResponse(_message.Message):
+    """The changes are logged."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def unconfirmed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `wait`, the hosts that have not applied them."""
+
+    def __init__(
+        self,
+        *,
+        unconfirmed: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unconfirmed", b"unconfirmed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogChangesResponse: _TypeAlias = LogChangesResponse  # noqa: Y015
 
 @_typing.final
 class ChangeCursor(_message.Message):
@@ -369,7 +893,7 @@ class PublishRequest(_message.Message):
 
     @_builtins.property
     def overwrites(self) -> _containers.RepeatedCompositeFieldContainer[Global___Overwrite]:
-        """At most 1,024."""
+        """For the member's own copies, and for hosts of 0.5.0; at most 1,024."""
 
     def __init__(
         self,

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class DirectoryServiceStub(object):
-    """Served by members. All calls but ListHosts need the peer token.
+    """Served by members. A call needs the host token or the peer token, unless it states otherwise.
     """
 
     def __init__(self, channel):
@@ -35,6 +35,16 @@ class DirectoryServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
+        self.Attach = channel.stream_stream(
+                '/kvorum.v1.DirectoryService/Attach',
+                request_serializer=kvorum_dot_v1_dot_host__pb2.AttachRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_host__pb2.AttachResponse.FromString,
+                _registered_method=True)
+        self.LogChanges = channel.unary_unary(
+                '/kvorum.v1.DirectoryService/LogChanges',
+                request_serializer=kvorum_dot_v1_dot_host__pb2.LogChangesRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_host__pb2.LogChangesResponse.FromString,
+                _registered_method=True)
         self.PollChanges = channel.unary_unary(
                 '/kvorum.v1.DirectoryService/PollChanges',
                 request_serializer=kvorum_dot_v1_dot_host__pb2.PollChangesRequest.SerializeToString,
@@ -58,25 +68,39 @@ class DirectoryServiceStub(object):
 
 
 class DirectoryServiceServicer(object):
-    """Served by members. All calls but ListHosts need the peer token.
+    """Served by members. A call needs the host token or the peer token, unless it states otherwise.
     """
 
+    def Attach(self, request_iterator, context):
+        """Carries all calls of one host. Their results arrive in any order.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LogChanges(self, request, context):
+        """Logs changes for a member that is not in the control group. It needs the peer token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PollChanges(self, request, context):
-        """Registers a host and returns the changes that it must apply. Waits up to two seconds for one.
+        """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Publish(self, request, context):
-        """Records the blocks that a host has added, removed and overwritten.
+        """For hosts of 0.5.0: see `HostCall.publish`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Locate(self, request, context):
-        """Returns hosts that probably have some blocks.
+        """For hosts of 0.5.0: see `HostCall.locate`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -92,6 +116,16 @@ class DirectoryServiceServicer(object):
 
 def add_DirectoryServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'Attach': grpc.stream_stream_rpc_method_handler(
+                    servicer.Attach,
+                    request_deserializer=kvorum_dot_v1_dot_host__pb2.AttachRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_host__pb2.AttachResponse.SerializeToString,
+            ),
+            'LogChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.LogChanges,
+                    request_deserializer=kvorum_dot_v1_dot_host__pb2.LogChangesRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_host__pb2.LogChangesResponse.SerializeToString,
+            ),
             'PollChanges': grpc.unary_unary_rpc_method_handler(
                     servicer.PollChanges,
                     request_deserializer=kvorum_dot_v1_dot_host__pb2.PollChangesRequest.FromString,
@@ -121,8 +155,62 @@ def add_DirectoryServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class DirectoryService(object):
-    """Served by members. All calls but ListHosts need the peer token.
+    """Served by members. A call needs the host token or the peer token, unless it states otherwise.
     """
+
+    @staticmethod
+    def Attach(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/kvorum.v1.DirectoryService/Attach',
+            kvorum_dot_v1_dot_host__pb2.AttachRequest.SerializeToString,
+            kvorum_dot_v1_dot_host__pb2.AttachResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LogChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.DirectoryService/LogChanges',
+            kvorum_dot_v1_dot_host__pb2.LogChangesRequest.SerializeToString,
+            kvorum_dot_v1_dot_host__pb2.LogChangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def PollChanges(request,
@@ -272,14 +360,14 @@ class HostServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Describe(self, request, context):
-        """Describes and leases this host's own blocks. It needs the peer token.
+        """Describes and leases this host's own blocks. It needs the host or the peer token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HoldPins(self, request, context):
-        """Pins blocks, and copies the absent ones from the caller. It needs the peer token.
+        """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

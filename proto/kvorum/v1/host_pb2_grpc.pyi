@@ -27,37 +27,61 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class DirectoryServiceStub:
-    """Served by members. All calls but ListHosts need the peer token."""
+    """Served by members. A call needs the host token or the peer token, unless it states otherwise."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DirectoryServiceAsyncStub: ...
+    Attach: _grpc.StreamStreamMultiCallable[_host_pb2.AttachRequest, _host_pb2.AttachResponse]
+    """Carries all calls of one host. Their results arrive in any order."""
+    LogChanges: _grpc.UnaryUnaryMultiCallable[_host_pb2.LogChangesRequest, _host_pb2.LogChangesResponse]
+    """Logs changes for a member that is not in the control group. It needs the peer token."""
     PollChanges: _grpc.UnaryUnaryMultiCallable[_host_pb2.PollChangesRequest, _host_pb2.PollChangesResponse]
-    """Registers a host and returns the changes that it must apply. Waits up to two seconds for one."""
+    """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds."""
     Publish: _grpc.UnaryUnaryMultiCallable[_host_pb2.PublishRequest, _host_pb2.PublishResponse]
-    """Records the blocks that a host has added, removed and overwritten."""
+    """For hosts of 0.5.0: see `HostCall.publish`."""
     Locate: _grpc.UnaryUnaryMultiCallable[_host_pb2.LocateRequest, _host_pb2.LocateResponse]
-    """Returns hosts that probably have some blocks."""
+    """For hosts of 0.5.0: see `HostCall.locate`."""
     ListHosts: _grpc.UnaryUnaryMultiCallable[_host_pb2.ListHostsRequest, _host_pb2.ListHostsResponse]
     """Returns the hosts that this member knows. Any valid token is accepted."""
 
 @_typing.type_check_only
 class DirectoryServiceAsyncStub(DirectoryServiceStub):
-    """Served by members. All calls but ListHosts need the peer token."""
+    """Served by members. A call needs the host token or the peer token, unless it states otherwise."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
+    Attach: _aio.StreamStreamMultiCallable[_host_pb2.AttachRequest, _host_pb2.AttachResponse]  # type: ignore[assignment]
+    """Carries all calls of one host. Their results arrive in any order."""
+    LogChanges: _aio.UnaryUnaryMultiCallable[_host_pb2.LogChangesRequest, _host_pb2.LogChangesResponse]  # type: ignore[assignment]
+    """Logs changes for a member that is not in the control group. It needs the peer token."""
     PollChanges: _aio.UnaryUnaryMultiCallable[_host_pb2.PollChangesRequest, _host_pb2.PollChangesResponse]  # type: ignore[assignment]
-    """Registers a host and returns the changes that it must apply. Waits up to two seconds for one."""
+    """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds."""
     Publish: _aio.UnaryUnaryMultiCallable[_host_pb2.PublishRequest, _host_pb2.PublishResponse]  # type: ignore[assignment]
-    """Records the blocks that a host has added, removed and overwritten."""
+    """For hosts of 0.5.0: see `HostCall.publish`."""
     Locate: _aio.UnaryUnaryMultiCallable[_host_pb2.LocateRequest, _host_pb2.LocateResponse]  # type: ignore[assignment]
-    """Returns hosts that probably have some blocks."""
+    """For hosts of 0.5.0: see `HostCall.locate`."""
     ListHosts: _aio.UnaryUnaryMultiCallable[_host_pb2.ListHostsRequest, _host_pb2.ListHostsResponse]  # type: ignore[assignment]
     """Returns the hosts that this member knows. Any valid token is accepted."""
 
 class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by members. All calls but ListHosts need the peer token."""
+    """Served by members. A call needs the host token or the peer token, unless it states otherwise."""
+
+    @_abc_1.abstractmethod
+    def Attach(
+        self,
+        request_iterator: _MaybeAsyncIterator[_host_pb2.AttachRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_host_pb2.AttachResponse], _abc.AsyncIterator[_host_pb2.AttachResponse]]:
+        """Carries all calls of one host. Their results arrive in any order."""
+
+    @_abc_1.abstractmethod
+    def LogChanges(
+        self,
+        request: _host_pb2.LogChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_host_pb2.LogChangesResponse, _abc.Awaitable[_host_pb2.LogChangesResponse]]:
+        """Logs changes for a member that is not in the control group. It needs the peer token."""
 
     @_abc_1.abstractmethod
     def PollChanges(
@@ -65,7 +89,7 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.PollChangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.PollChangesResponse, _abc.Awaitable[_host_pb2.PollChangesResponse]]:
-        """Registers a host and returns the changes that it must apply. Waits up to two seconds for one."""
+        """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds."""
 
     @_abc_1.abstractmethod
     def Publish(
@@ -73,7 +97,7 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.PublishRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.PublishResponse, _abc.Awaitable[_host_pb2.PublishResponse]]:
-        """Records the blocks that a host has added, removed and overwritten."""
+        """For hosts of 0.5.0: see `HostCall.publish`."""
 
     @_abc_1.abstractmethod
     def Locate(
@@ -81,7 +105,7 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.LocateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.LocateResponse, _abc.Awaitable[_host_pb2.LocateResponse]]:
-        """Returns hosts that probably have some blocks."""
+        """For hosts of 0.5.0: see `HostCall.locate`."""
 
     @_abc_1.abstractmethod
     def ListHosts(
@@ -103,9 +127,9 @@ class HostServiceStub:
     LookupRemote: _grpc.UnaryUnaryMultiCallable[_host_pb2.LookupRemoteRequest, _host_pb2.LookupRemoteResponse]
     """Continues a tenant's lookup on other hosts. `CacheService.Touch` with `copy` then gets the blocks."""
     Describe: _grpc.UnaryUnaryMultiCallable[_host_pb2.DescribeRequest, _host_pb2.DescribeResponse]
-    """Describes and leases this host's own blocks. It needs the peer token."""
+    """Describes and leases this host's own blocks. It needs the host or the peer token."""
     HoldPins: _grpc.UnaryUnaryMultiCallable[_host_pb2.HoldPinsRequest, _host_pb2.HoldPinsResponse]
-    """Pins blocks, and copies the absent ones from the caller. It needs the peer token."""
+    """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token."""
 
 @_typing.type_check_only
 class HostServiceAsyncStub(HostServiceStub):
@@ -115,9 +139,9 @@ class HostServiceAsyncStub(HostServiceStub):
     LookupRemote: _aio.UnaryUnaryMultiCallable[_host_pb2.LookupRemoteRequest, _host_pb2.LookupRemoteResponse]  # type: ignore[assignment]
     """Continues a tenant's lookup on other hosts. `CacheService.Touch` with `copy` then gets the blocks."""
     Describe: _aio.UnaryUnaryMultiCallable[_host_pb2.DescribeRequest, _host_pb2.DescribeResponse]  # type: ignore[assignment]
-    """Describes and leases this host's own blocks. It needs the peer token."""
+    """Describes and leases this host's own blocks. It needs the host or the peer token."""
     HoldPins: _aio.UnaryUnaryMultiCallable[_host_pb2.HoldPinsRequest, _host_pb2.HoldPinsResponse]  # type: ignore[assignment]
-    """Pins blocks, and copies the absent ones from the caller. It needs the peer token."""
+    """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token."""
 
 class HostServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by host nodes."""
@@ -136,7 +160,7 @@ class HostServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.DescribeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.DescribeResponse, _abc.Awaitable[_host_pb2.DescribeResponse]]:
-        """Describes and leases this host's own blocks. It needs the peer token."""
+        """Describes and leases this host's own blocks. It needs the host or the peer token."""
 
     @_abc_1.abstractmethod
     def HoldPins(
@@ -144,6 +168,6 @@ class HostServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.HoldPinsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.HoldPinsResponse, _abc.Awaitable[_host_pb2.HoldPinsResponse]]:
-        """Pins blocks, and copies the absent ones from the caller. It needs the peer token."""
+        """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token."""
 
 def add_HostServiceServicer_to_server(servicer: HostServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -255,7 +255,7 @@ class UsageMeter:
         method: Callable[[Any], Any],
         request: usage_pb2.ReportUsageRequest | usage_pb2.GetHotKeysRequest,
     ) -> Any:  # noqa: ANN401  # the method's response
-        """Try each member of the control group once, starting with the last that responded.
+        """Try the host node, and then each member of the control group from the last to respond.
 
         Raises:
             ProtocolVersionError: none of them has the service.
@@ -266,6 +266,10 @@ class UsageMeter:
             raise UnavailableError("the client is not connected")
         request.context.CopyFrom(request_context(meta.map_digest))
         request.namespace = meta.namespace
+        if meta.home is not None:
+            with contextlib.suppress(KvorumError):
+                call = method(self._rpc.link(meta.home).usage)
+                return await self._rpc.unary_untracked(meta.home.name, call, request, _ATTEMPT_S)
         members = [one for one in meta.map.members if one.shard == _CONTROL_SHARD]
         failure: KvorumError = ProtocolVersionError("no node has UsageService")
         for number in range(self._node, self._node + len(members)):

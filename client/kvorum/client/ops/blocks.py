@@ -112,8 +112,14 @@ class BlockOps:
     ) -> int:
         """Delete blocks and their descendants; raises if some block has no reachable replica.
 
-        The names of the replicas that did not confirm are added to `unconfirmed`.
+        The names of the replicas and host nodes that did not confirm are added to `unconfirmed`.
         """
+
+        def counts(response: cache_pb2.DeleteResponse) -> Sequence[int]:
+            if unconfirmed is not None:
+                unconfirmed.update(response.unconfirmed_hosts)
+            return response.deleted_blocks
+
         present = 0
         # A zone without the blocks also sends tombstones, which may reach their holder first.
         # With host nodes, the members have no blocks to count.
@@ -123,7 +129,7 @@ class BlockOps:
             meta.without_home(),
             blocks,
             lambda link, common: (link.cache.Delete, cache_pb2.DeleteRequest(**common)),
-            _DELETED,
+            counts,
             deadline,
             writes=True,
             hot_copies=True,

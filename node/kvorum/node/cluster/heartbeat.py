@@ -55,6 +55,7 @@ class ClockSkewEstimator:
         self._clock = clock
         self._report = report
         self._samples: dict[str, tuple[int, int]] = {}
+        self._reported_ms = 0
 
     def record_sample(self, name: str, unix_ms: int, round_trip_ms: float) -> None:
         """Record a peer's wall-clock time, from a response with round-trip time `took_ms`."""
@@ -70,6 +71,10 @@ class ClockSkewEstimator:
             return SetSkew(own_ms, is_sure=is_sure)
         skew_ms = statistics.median_low([own_ms, *others])
         return SetSkew(skew_ms, is_sure=True)
+
+    def cluster_ms(self) -> int:
+        """Return the cluster's time, as the engine has it."""
+        return self._clock.now_ms() + self._reported_ms
 
     def is_disputed(self) -> bool:
         """Return whether this node and its only peer reject writes over their clocks' offset."""
@@ -97,6 +102,7 @@ class ClockSkewEstimator:
                 try:
                     await self._report(skew)
                     reported, rounds = skew, 0
+                    self._reported_ms = skew.skew_ms
                 except KvorumError as error:
                     _LOG.debug("clock skew report failed: %s", error)
             await asyncio.sleep(PERIOD_S)

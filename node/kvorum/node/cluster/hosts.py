@@ -11,7 +11,7 @@ import hashlib
 import heapq
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
@@ -28,9 +28,9 @@ DOWN_AFTER_S: Final = HOST_POLL_S + 3.0
 FORGET_AFTER_S: Final = 600.0
 SETTLE_S_MAX: Final = 2.0
 """How long a change waits for the hosts. One that is slower has it before its lease ends."""
-PUBLICATIONS_PER_S_MAX: Final = 100
-"""Of all hosts together. A request costs a member up to a millisecond."""
-_POLLS_PER_S_MAX: Final = 500
+PUBLICATIONS_PER_S_MAX: Final = 250
+"""Of all hosts together. A message costs a member up to half a millisecond."""
+_POLLS_PER_S_MAX: Final = 1_000
 """Likewise, while there are changes."""
 _PAUSE_S_MAX: Final = 5.0
 _CHECK_S: Final = 1.0
@@ -47,6 +47,8 @@ class HostEntry:
         listing: the host's own number of its listing; 0 for none.
         number: the directory's number of it.
         is_listed: whether the listing is complete.
+        serial: the changes up to this one are applied on the host.
+        stream: the one of its last poll; None for a host of 0.5.0.
     """
 
     report: host_pb2.HostReport
@@ -55,6 +57,8 @@ class HostEntry:
     listing: int = 0
     number: int = -1
     is_listed: bool = False
+    serial: int = 0
+    stream: object = None
 
     @property
     def is_serving(self) -> bool:
@@ -68,7 +72,9 @@ class HostRegistry:
     Attributes:
         hosts: by name.
         listed: those with a listing, by its number in `directory`.
-        serial: counts the calls of `notify`.
+        serial: counts the calls of `notify`, from 1.
+        revision: the control revision that hosts must have before they confirm `serial`.
+        roster: returns the names of all hosts that may hold blocks, if this member knows them.
         version: changes whenever a host starts or stops serving.
     """
 
@@ -76,7 +82,9 @@ class HostRegistry:
         self.directory = Directory(directory_bytes)
         self.hosts: dict[str, HostEntry] = {}
         self.listed: dict[int, HostEntry] = {}
-        self.serial = 0
+        self.serial = 1
+        self.revision = 0
+        self.roster: Callable[[], Iterable[str]] = tuple
         self.version = 0
         self._is_partial = True
         self._clock = clock
@@ -157,7 +165,7 @@ class HostRegistry:
         if entry.is_serving:
             self.version += 1
         entry.is_up = False
-        self.confirm(entry, self.serial)
+        self._stop_waiting(entry, self.serial)
 
     def remove(self, entry: HostEntry) -> None:
         """Forget a host and its locations."""
@@ -202,8 +210,9 @@ class HostRegistry:
 
     # Changes
 
-    def notify(self) -> None:
-        """End the waiting polls, because there is a change."""
+    def notify(self, revision: int = 0) -> None:
+        """End the waiting polls, because there is a change, or a new control revision."""
+        self.revision = max(self.revision, revision)
         self.serial += 1
         self._changed.set()
         self._changed = asyncio.Event()
@@ -217,23 +226,30 @@ class HostRegistry:
 
     def confirm(self, entry: HostEntry, serial: int) -> None:
         """Record that a host has applied the changes up to `serial`."""
+        entry.serial = max(entry.serial, serial)
+        self._stop_waiting(entry, serial)
+
+    def _stop_waiting(self, entry: HostEntry, serial: int) -> None:
         for settled, (wanted, pending) in self._settling.items():
             if serial >= wanted:
                 pending.discard(entry)
             if not pending:
                 settled.set()
 
-    async def settle(self, deadline_s: float) -> list[str]:
-        """Wait until the serving hosts have this member's changes; return those that do not."""
-        self.notify()
-        settled, pending = asyncio.Event(), {one for one in self.hosts.values() if one.is_serving}
+    async def settle(self, deadline_s: float, *, only_legacy: bool = False) -> list[str]:
+        """Wait until the serving hosts have this member's changes; return all that lack them."""
+        entries = [one for one in self.hosts.values() if one.stream is None or not only_legacy]
+        if entries:
+            self.notify()
+        serial, names = self.serial, {one.report.host.name for one in entries}.union(self.roster())
+        settled, pending = asyncio.Event(), {one for one in entries if one.is_serving}
         if pending:
-            self._settling[settled] = self.serial, pending
+            self._settling[settled] = serial, pending
             try:
                 await wait_for_event(settled, min(deadline_s / 2, SETTLE_S_MAX))
             finally:
                 del self._settling[settled]
-        return sorted(one.report.host.name for one in pending)
+        return sorted(names - {one.report.host.name for one in entries if one.serial >= serial})
 
     # Upkeep
 

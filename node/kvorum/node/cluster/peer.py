@@ -12,6 +12,7 @@ import grpc.aio
 from kvorum.v1 import (
     cluster_pb2_grpc,
     edge_pb2_grpc,
+    group_pb2_grpc,
     host_pb2_grpc,
     node_health_pb2_grpc,
     replication_pb2_grpc,
@@ -63,6 +64,11 @@ class Peer:
     def directory(self) -> host_pb2_grpc.DirectoryServiceAsyncStub:
         """Its `DirectoryService`."""
         return host_pb2_grpc.DirectoryServiceStub(self._channel)
+
+    @cached_property
+    def groups(self) -> group_pb2_grpc.GroupServiceAsyncStub:
+        """Its `GroupService`."""
+        return group_pb2_grpc.GroupServiceStub(self._channel)
 
     @cached_property
     def host(self) -> host_pb2_grpc.HostServiceAsyncStub:

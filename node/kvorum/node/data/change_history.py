@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import compress
 from pathlib import Path
 from typing import Final
@@ -22,7 +22,7 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.last_use import LastUseFile
-from kvorum.node.data.restore_filter import RestoreFilter
+from kvorum.node.data.restore_filter import ANY_CLOCK, RestoreFilter
 from kvorum.node.data.tombstone_log import (
     ALL_NAMESPACES,
     IDLE_TTL_SLOT,
@@ -71,9 +71,9 @@ _OWN: Final = ""
 """Name of the cursor of this node's own logs."""
 _OWN_MARGIN_MS: Final = 120_000
 """Longer than a drive can hold back a tombstone before it is taken out of use."""
-_CLOCK_MAX: Final = 2**64 - 1
 _SYNC_S: Final = 0.25
 _CHECKPOINT_S: Final = 5.0
+_CHECKPOINT_PAUSE_S: Final = 0.05
 _LAST_USE_MS: Final = 60_000
 
 
@@ -81,6 +81,10 @@ class ChangeHistory:
     """A node's logs of changes, and its cursors in those of its shard.
 
     Overwrites are logged only if this node has a disk, or another node has requested them.
+
+    Attributes:
+        cursors_to_save: returns what a checkpoint saves.
+        sync_pins: awaited by a checkpoint, if the cursors also cover unpins.
     """
 
     def __init__(
@@ -98,6 +102,9 @@ class ChangeHistory:
         self._logs = {ChangeKind.DELETE: deletes, ChangeKind.OVERWRITE: self._overwrites}
         self._path = directory / "cursors"
         self._cursors: dict[str, int] = {}
+        self.cursors_to_save: Callable[[], dict[str, int]] = lambda: self._cursors
+        self.sync_pins: Callable[[], Awaitable[None]] | None = None
+        self._is_checkpoint_due = asyncio.Event()
         self._last_contact_ms: int | None = None  # before this start; None without saved cursors
         self._last_use = LastUseFile(directory)
         self._last_use_due_ms = 0
@@ -106,15 +113,20 @@ class ChangeHistory:
         self._closing = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
+    @property
+    def restore_filter(self) -> RestoreFilter | None:
+        """The changes for the drives; None without any, or once they are restored."""
+        return self._filter
+
     def handlers(self) -> Handlers:
         """Return the handlers of `change_messages`."""
         return {
-            BeginCatchUp: lambda _: self._begin_catch_up(),
+            BeginCatchUp: lambda _: self.begin_catch_up(),
             ReadChanges: self._read,
             ApplyChanges: self._apply,
             DiscardMissed: self._discard_missed,
             SetCursor: lambda request: self._cursors.update({request.peer: request.time_ms}),
-            BeginRestore: lambda _: self._begin_restore(),
+            BeginRestore: lambda _: self.begin_restore(),
         }
 
     def start(self) -> None:
@@ -125,6 +137,7 @@ class ChangeHistory:
     async def close(self) -> None:
         """Save everything and close the log of overwrites. Call it before the tiers close."""
         self._closing.set()
+        self._is_checkpoint_due.set()
         await asyncio.gather(*self._tasks)
         self._overwrites.close()
 
@@ -144,18 +157,24 @@ class ChangeHistory:
         if self._filter is not None:
             self._filter.add(kind, namespace_digest(record), change)
 
-    def record_policy(self, before: NamespaceRecord, policy: Policy) -> None:
-        """If a TTL was raised or removed, log which blocks had expired by then."""
+    def record_policy(self, before: NamespaceRecord, policy: Policy) -> dict[int, int]:
+        """If a TTL was raised or removed, log which blocks had expired by then.
+
+        Returns:
+            The timestamps of those records, by their slot.
+        """
+        expired: dict[int, int] = {}
         if not self._has_current_view:  # the change may be an old one
-            return
+            return expired
         now_ms = self._driver.clock.now_ms()
         ttls = [(TTL_SLOT, before.policy.ttl_ms, policy.ttl_ms)]
         if not before.policy.adaptive_ttl:
             ttls.append((IDLE_TTL_SLOT, before.policy.idle_ttl_ms, policy.idle_ttl_ms))
         for slot, old_ms, new_ms in ttls:
             if 0 < old_ms < now_ms and (new_ms > old_ms or not new_ms):
-                clock = (now_ms - old_ms) << COUNTER_BITS
+                clock = expired[slot] = (now_ms - old_ms) << COUNTER_BITS
                 self.record(ChangeKind.OVERWRITE, before.id, NO_KEY, slot, clock)
+        return expired
 
     def record_departure(self, slots: Iterable[int]) -> None:
         """Log that slots have left this shard, which does not see their further changes."""
@@ -187,7 +206,8 @@ class ChangeHistory:
 
     # Missed changes
 
-    async def _begin_catch_up(self) -> dict[str, int]:
+    async def begin_catch_up(self) -> dict[str, int]:
+        """Handle `BeginCatchUp`."""
         self._has_current_view = True
         if self._filter is None:
             return {}
@@ -243,11 +263,10 @@ class ChangeHistory:
     def _discard_missed(self, request: DiscardMissed) -> None:
         if self._filter is None:
             return
-        clocks = {ALL_NAMESPACES: _CLOCK_MAX}
+        clocks = {ALL_NAMESPACES: ANY_CLOCK}
         if request.watermarks is not None:
             clocks = decode_page(request.watermarks)[1].namespaces
-        slots = dict.fromkeys(range(limits.SLOTS), _CLOCK_MAX)
-        self._filter.add_watermarks(ChangeKind.DELETE, Watermarks(slots, clocks))
+        self._filter.discard(clocks)
 
     def _apply_change(self, kind: ChangeKind, namespace: NamespaceId, change: Tombstone) -> None:
         key, slot, clock, _ = change
@@ -264,7 +283,8 @@ class ChangeHistory:
 
     # The restore
 
-    def _begin_restore(self) -> None:
+    def begin_restore(self) -> None:
+        """Handle `BeginRestore`."""
         if self._tiers is not None:
             self._tiers.begin_restore(self._offer)
             self._tasks.append(asyncio.create_task(self._checkpoints(self._tiers), name="cursors"))
@@ -292,11 +312,18 @@ class ChangeHistory:
         answers = iter(self._driver.apply(RestoreColdBatch(selected)))
         return [is_wanted and next(answers) for is_wanted in wanted]
 
+    def checkpoint_soon(self) -> None:
+        """Save the cursors without waiting for the next interval."""
+        self._is_checkpoint_due.set()
+
     async def _checkpoints(self, tiers: Tiers) -> None:
         is_last = is_failing = False
         while not is_last:
             interval_s = _CHECKPOINT_S if self._filter is None else _SYNC_S
-            is_last = await wait_for_event(self._closing, interval_s)
+            await wait_for_event(self._closing, _CHECKPOINT_PAUSE_S)
+            await wait_for_event(self._is_checkpoint_due, interval_s)
+            self._is_checkpoint_due.clear()
+            is_last = self._closing.is_set()
             if tiers.is_restoring:
                 continue
             self._filter = None
@@ -313,6 +340,8 @@ class ChangeHistory:
         if is_last or now_ms >= self._last_use_due_ms:
             self._last_use_due_ms = now_ms + _LAST_USE_MS
             await asyncio.to_thread(self._last_use.save, *self._driver.apply(ListLastUse()))
-        body = msgspec.json.encode({**self._cursors, _OWN: now_ms})
+        body = msgspec.json.encode({**self.cursors_to_save(), _OWN: now_ms})
         await tiers.sync()
+        if self.sync_pins is not None:
+            await self.sync_pins()
         await asyncio.to_thread(write_checksummed, self._path, _MAGIC, body)

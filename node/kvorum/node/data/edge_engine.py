@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import islice
-from typing import ClassVar, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, TypeVar, cast
 
 import numpy as np
 
@@ -35,12 +35,12 @@ USED_MAX: Final = 2_048
 
 
 class LeasedEngine(Engine):
-    """An `Engine` that rejects `leased_events` from `lease_until_ms` on.
+    """An `Engine` that rejects `leased_events` once its lease has ended.
 
     The lease is checked here, on every read, so that it ends even if the control process hangs.
     """
 
-    leased_events: ClassVar[tuple[type, ...]] = (Lookup, BeginReadBatch)
+    leased_events: ClassVar[tuple[type[Any], ...]] = (Lookup, BeginReadBatch)
 
     def __init__(self, settings: EngineSettings) -> None:
         super().__init__(settings)
@@ -50,7 +50,7 @@ class LeasedEngine(Engine):
 
     def handle(self, event: Event[ReplyT], now_ms: int) -> tuple[ReplyT, tuple[Effect, ...]]:
         """See `Engine.handle`."""
-        if now_ms >= self.lease_until_ms and isinstance(event, self.leased_events):
+        if isinstance(event, self.leased_events) and now_ms >= self._until_ms(event.namespace):
             raise UnavailableError("the node has no lease", field="node", hint="use another node")
         return super().handle(event, now_ms)
 
@@ -63,7 +63,7 @@ class LeasedEngine(Engine):
         self, namespace: NamespaceId, digest: bytes, key: bytes, lease_ms: int, now_ms: int
     ) -> tuple[PartSpan, int] | None:
         """See `Engine.find`."""
-        if now_ms >= self.lease_until_ms:
+        if now_ms >= self._until_ms(namespace):
             return None
         return super().find(namespace, digest, key, lease_ms, now_ms)
 
@@ -71,9 +71,12 @@ class LeasedEngine(Engine):
         self, namespace: NamespaceId, digest: bytes, item: tuple[bytes, int, int], now_ms: int
     ) -> tuple[int, PartSpan] | None:
         """See `Engine.read`."""
-        if now_ms >= self.lease_until_ms:
+        if now_ms >= self._until_ms(namespace):
             return None
         return super().read(namespace, digest, item, now_ms)
+
+    def _until_ms(self, name: NamespaceId) -> float:  # noqa: ARG002  # for hosts
+        return self.lease_until_ms
 
     def _set_lease(self, event: SetMirroredSlots) -> None:
         self.lease_until_ms = event.until_ms

@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import groupby, islice
 from typing import Final
 
 import numpy as np
 
-from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.node.data.edge_engine import LeasedEngine
-from kvorum.node.data.tombstone_log import decode_page, namespace_digest
+from kvorum.node.data.host_outbox import has_versions
+from kvorum.node.data.restore_filter import ANY_CLOCK
 from kvorum.node.engine import EngineSettings
 from kvorum.node.engine.events import (
     BeginReadBatch,
     BeginWriteBatch,
-    Effect,
+    Event,
     Lookup,
+    Miss,
+    NamespaceId,
     Pin,
     PinMark,
     Replicate,
@@ -31,7 +34,6 @@ from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import LIVE
 from kvorum.node.ipc.host_messages import (
     HOST_POLL_S,
-    ApplyUnpins,
     ListLocations,
     LocationChanges,
     LocationPage,
@@ -39,16 +41,35 @@ from kvorum.node.ipc.host_messages import (
 )
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement.directory import IDS_MAX, location_ids
+from kvorum.placement.host_changes import Action, HostChange, lease_s
 
 CHANGES_MAX: Final = 1 << 18
 """Ids, and overwrites, that wait for the control process."""
 _PAGE_ROWS: Final = IDS_MAX // 2
+DISCARD_BLOCKS: Final = 1_024
 _COPY_DELAY_MS_MAX: Final = 60_000
-"""Longer than the lease of a host that has missed a delete, plus a copy from it."""
+"""Longer than the lease of a host of 0.5.0 that has missed a delete, plus a copy from it."""
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyHostChange(Event[None]):
+    """Apply a delete, an overwrite or an unpin from the logs."""
+
+    change: HostChange
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardBlocks(Event[int]):
+    """Drop a namespace's `DISCARD_BLOCKS` earliest blocks. Reply: how many it still has."""
+
+    namespace: NamespaceId
 
 
 class HostEngine(LeasedEngine):
-    """Also rejects stores without a lease: their timestamps and overwrites need the members."""
+    """Serves and stores only host namespaces, each under its own lease.
+
+    `lease_until_ms` is the end of the default lease.
+    """
 
     leased_events = (Lookup, BeginReadBatch, BeginWriteBatch, Stat, Touch, Pin)
 
@@ -58,30 +79,75 @@ class HostEngine(LeasedEngine):
         self._state.tombstones.watermark_ttl_ms = _COPY_DELAY_MS_MAX
         self._handlers |= {
             AddTally: self._add_tally,
-            ApplyUnpins: self._apply_unpins,
+            ApplyHostChange: self._apply_change,
+            DiscardBlocks: self._discard_blocks,
             DropOlder: self._drop_older,
             ListLocations: self._list_locations,
         }
+
+    def _until_ms(self, name: NamespaceId) -> float:
+        namespace = self._state.namespaces.find(name)
+        if namespace is None:
+            return self.lease_until_ms
+        policy = namespace.record.policy
+        if not policy.on_hosts:  # its deletes are not logged
+            return 0
+        return self.lease_until_ms + 1000 * (lease_s(policy.host_lease_ms) - lease_s())
 
     def _add_tally(self, event: AddTally) -> None:
         self._lookups.add_tally(event)
         self._count("remote_hit_blocks", event.tally.edge_blocks)
 
     def _drop_older(self, event: DropOlder) -> bool:
-        """Another host may still offer the old block."""
-        namespace = self._state.namespaces.get(event.namespace)
-        if event.clock <= self._clock.limit:
-            self._state.tombstones.record_overwrite(namespace, event.key, event.clock)
-        return self._catch_up.drop_older(event)
+        if event.clock != ANY_CLOCK:
+            return self._catch_up.drop_older(event)
+        # A restore has found a deleted block. One with that key in the index was stored since.
+        store = self._state.store
+        orphans = list(store.orphans_of(self._state.namespaces.get(event.namespace), event.key))
+        for row in orphans:
+            store.drop(row, Miss.INVALIDATED)
+        return bool(orphans)
 
-    def _apply_unpins(self, event: ApplyUnpins) -> None:
-        namespaces = {namespace_digest(one.record): one for one in self._state.namespaces.live()}
-        unpins, _ = decode_page(event.records)
-        for space, (key, slot, clock, _) in unpins:
-            if space in namespaces and clock <= self._clock.limit:
-                self._clock.advance_past(clock)
-                mark = PinMark(key, slot, clock, pinned=False)
-                self._state.pins.merge_unpin(namespaces[space], mark)
+    def _apply_change(self, event: ApplyHostChange) -> None:
+        change, state = event.change, self._state
+        namespace = state.namespaces.find(NamespaceId(*change.name))
+        if namespace is None:
+            return
+        # A wrong clock must neither hold up a change nor spread to this host.
+        clock = change.clock if change.clock <= self._clock.limit else self._clock.tick()
+        self._clock.advance_past(clock)
+        for key in change.split_keys():
+            if change.action is Action.UNPIN:
+                state.pins.merge_unpin(namespace, PinMark(key, change.slot, clock, pinned=False))
+                continue
+            # Timestamps still reject old pins, and old blocks from hosts of 0.5.0.
+            if change.action is Action.DELETE:
+                state.tombstones.record(namespace, key, change.slot, clock)
+                state.pins.delete(namespace, ((key, change.slot),), clock)
+            else:
+                state.tombstones.record_overwrite(namespace, key, clock)
+            self._remove(namespace, key, change)
+
+    def _remove(self, namespace: Namespace, key: bytes, change: HostChange) -> None:
+        store, is_delete = self._state.store, change.action is Action.DELETE
+        rows = list(store.orphans_of(namespace, key)) if is_delete else []
+        if key in namespace.rows:
+            rows.append(namespace.rows[key])
+        for row in rows:
+            _, clock, is_overwrite = store.rank(row)
+            if change.removes(clock, is_overwrite=is_overwrite):
+                if is_delete and self._state.rows.pins[row]:
+                    self._state.pins.delete(namespace, store.subtree_keys(row), self._clock.tick())
+                store.drop(row, Miss.INVALIDATED)
+
+    def _discard_blocks(self, event: DiscardBlocks) -> int:
+        namespace = self._state.namespaces.find(event.namespace)
+        if namespace is None:
+            return 0
+        for key in list(islice(namespace.rows, DISCARD_BLOCKS)):
+            if key in namespace.rows:  # otherwise it was dropped with its ancestor
+                self._state.store.drop(namespace.rows[key], Miss.INVALIDATED)
+        return len(namespace.rows)
 
     def _list_locations(self, event: ListLocations) -> LocationPage:
         table, end = self._state.rows, event.start + _PAGE_ROWS
@@ -104,12 +170,10 @@ class LocationLog:
         self._changed = asyncio.Event()
         engine.watch_keys(self._record)
 
-    def apply_effect(self, effect: Effect) -> None:
+    def add_overwrite(self, effect: Replicate) -> None:
         """Record a client's overwrite, unless an engine stored the same prompt's KV again."""
-        if not isinstance(effect, Replicate) or not effect.overwrite:
-            return
         record = self._engine.namespace(effect.namespace)
-        if record is not None and not record.fingerprint.adapter.startswith(KEYED_ADAPTER):
+        if record is not None and has_versions(record):
             self._overwrites.append(effect)
             self._changed.set()
 

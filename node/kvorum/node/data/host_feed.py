@@ -1,4 +1,4 @@
-"""Reads a member's deletes, overwrites and unpins for the host nodes that follow it."""
+"""Reads a member's own deletes, overwrites and unpins for `service/hosts/legacy.py`."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ from typing import Final
 
 from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.node.data.change_history import ChangeHistory
+from kvorum.node.data.host_engine import ApplyHostChange
 from kvorum.node.data.tombstone_log import (
     ALL_NAMESPACES,
     TombstoneLog,
     Watermarks,
+    decode_page,
     namespace_digest,
 )
 from kvorum.node.driver import Driver
 from kvorum.node.engine.events import Pin
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangeKind
-from kvorum.node.ipc.host_messages import HostChanges, ReadHostChanges
+from kvorum.node.ipc.host_messages import ApplyUnpins, OwnChanges, ReadOwnChanges
+from kvorum.placement.host_changes import Action, HostChange
 
 _BYTES_MAX: Final = 256 << 10
 """Records of one log after which a reply ends."""
@@ -45,19 +48,28 @@ class HostFeed:
             self._open_unpins().append(record, Tombstone(key, slot, clock, now_ms))
         return True
 
+    def apply_unpins(self, request: ApplyUnpins) -> None:
+        """Handle `ApplyUnpins` on a host."""
+        names = {namespace_digest(one): one.id for one in self._driver.engine.namespaces()}
+        unpins, _ = decode_page(request.records)
+        for space, (key, slot, clock, _) in unpins:
+            if space in names:
+                change = HostChange(*names[space], Action.UNPIN, slot, clock, key)
+                self._driver.apply(ApplyHostChange(change))
+
     async def sync(self) -> None:
         """Wait until the unpins are durable."""
         await self._unpins.sync()
 
-    async def read(self, request: ReadHostChanges) -> HostChanges:
-        """Handle `ReadHostChanges`."""
+    async def read(self, request: ReadOwnChanges) -> OwnChanges:
+        """Handle `ReadOwnChanges`."""
         log_ms = self._driver.clock.now_ms()
         logs = [*map(self._history.log, ChangeKind), self._open_unpins()]
         starts = request.positions if len(request.positions) == len(logs) else (0,) * len(logs)
         since_ms = request.since_ms if request.since_ms <= log_ms else 0  # the clock was set back
         pages = [await _read(log, since_ms, start) for log, start in zip(logs, starts, strict=True)]
         records, positions = zip(*pages, strict=True)
-        return HostChanges(
+        return OwnChanges(
             records,
             positions,
             any(len(one) >= _BYTES_MAX for one in records),

@@ -28,6 +28,8 @@ from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.edge_engine import EdgeEngine
 from kvorum.node.data.host_engine import HostEngine, LocationLog
 from kvorum.node.data.host_feed import HostFeed
+from kvorum.node.data.host_outbox import HostOutbox
+from kvorum.node.data.host_progress import HostProgress
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
 from kvorum.node.data.peer_reader import PeerReader
@@ -70,7 +72,7 @@ from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.change_messages import ChangeKind
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
-from kvorum.node.ipc.host_messages import ReadHostChanges, TakeLocations
+from kvorum.node.ipc.host_messages import ApplyUnpins, ReadOwnChanges, ReadUnlogged, TakeLocations
 from kvorum.node.ipc.messages import (
     EndWrites,
     FlushCold,
@@ -99,6 +101,7 @@ from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.warm import WarmTier
+from kvorum.placement.host_changes import Action, HostChange
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -154,6 +157,7 @@ class DataProcess:
         )
         self._invalidations.on_overwrite = partial(self._changes.record, ChangeKind.OVERWRITE)
         self._host_feed = HostFeed(self._driver, Path(settings.state_dir), self._changes)
+        self._host_outbox = HostOutbox()
         self._watermarks_restored = False
         self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
         self._warm_tier = WarmTier(self._driver)
@@ -275,10 +279,24 @@ class DataProcess:
             DropSlots: lambda request: self._drop(request, request.slots),
             SetLease: self._set_lease,
             ServedAtEdge: self._demote,
-            ReadHostChanges: self._host_feed.read,
-            **({} if self._locations is None else {TakeLocations: self._locations.take}),
+            ReadOwnChanges: self._host_feed.read,
+            ReadUnlogged: self._host_outbox.read,
             **self._invalidations.handlers(),
             **self._changes.handlers(),
+            **self._host_handlers(),
+        }
+
+    def _host_handlers(self) -> Handlers:
+        if self._locations is None:
+            return {}
+        changes = self._changes
+        if self._pin_log is not None:
+            changes.sync_pins = partial(self._pin_log.sync, SYNC_TIMEOUT_S)
+        progress = HostProgress(self._driver, changes, self._host_outbox, self._puller.discard)
+        return {
+            TakeLocations: self._locations.take,
+            ApplyUnpins: self._host_feed.apply_unpins,
+            **progress.handlers(),
         }
 
     def _drop(self, request: Event[Any], slots: Collection[int]) -> object:
@@ -392,7 +410,10 @@ class DataProcess:
         before = self._driver.engine.namespace(request.record.id)
         changed = self._ipc.apply_namespace(request)
         if changed and before is not None:
-            self._changes.record_policy(before, request.record.policy)
+            expired = self._changes.record_policy(before, request.record.policy)
+            if before.policy.on_hosts and not self._settings.is_host:
+                for slot, clock in expired.items():
+                    self._host_outbox.add(HostChange(*before.id, Action.EXPIRE, slot, clock))
         if self._bulk is not None:
             self._bulk.check_tenants()
         self._restore_tombstones(request.record.id)
@@ -456,8 +477,8 @@ class DataProcess:
         is_new_block = type(effect) is Replicate and not effect.overwrite
         if not is_new_block:
             self._invalidations.apply_effect(effect)
-            if self._locations is not None:
-                self._locations.apply_effect(effect)
+            if isinstance(effect, Replicate):
+                self._queue_overwrite(effect)
             if self._tiers is not None:
                 self._tiers.apply_effect(effect)  # the remote tier needs deletes and overwrites too
             if isinstance(effect, _TOMBSTONES):
@@ -469,6 +490,13 @@ class DataProcess:
                 raise InternalError(f"received {type(effect).__name__} without a cold tier")
         elif self._has_peers and self._ipc is not None:
             self._ipc.push(effect)  # earlier effects come only from the cold restore
+
+    def _queue_overwrite(self, write: Replicate) -> None:
+        record = self._driver.engine.namespace(write.namespace)
+        if record is not None:
+            self._host_outbox.add_overwrite(record, write.key, write.slot, write.clock)
+        if self._locations is not None:
+            self._locations.add_overwrite(write)
 
     def _status(self) -> EngineStatus:
         status = self._driver.engine.status()

@@ -14,6 +14,7 @@ from kvorum.core.keys import blocks_per_segment
 from kvorum.node.data.tombstone_log import (
     ALL_NAMESPACES,
     IDLE_TTL_SLOT,
+    NO_KEY,
     TTL_SLOT,
     Watermarks,
     namespace_digest,
@@ -22,9 +23,12 @@ from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import ColdRows, NamespaceRecord
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangeKind
+from kvorum.placement.host_changes import Action, HostChange
 
 CHANGES_MAX: Final = 1 << 20
 """Changes of each kind that are kept by key. Further ones only raise watermarks."""
+ANY_CLOCK: Final = 2**64 - 1
+"""The timestamp of a change that covers a block whatever its own timestamp is."""
 
 
 class RestoreFilter:
@@ -35,6 +39,7 @@ class RestoreFilter:
         self._clocks: dict[ChangeKind, dict[int, int]] = {kind: {} for kind in ChangeKind}
         self._watermarks = {kind: Watermarks() for kind in ChangeKind}
         self._expired_ms: dict[tuple[bytes, int], int] = {}
+        self._overwritten: set[int] = set()  # only an overwrite of these can be current
 
     def add(self, kind: ChangeKind, space: bytes, change: Tombstone) -> bool:
         """Add a change in the namespace with the digest `space`; return whether it is new."""
@@ -51,6 +56,25 @@ class RestoreFilter:
         else:
             self._watermarks[kind].add(space, change.slot, change.clock)
         return True
+
+    def add_logged(self, space: bytes, change: HostChange) -> None:
+        """Add a change from the hosts' logs, which covers what `HostChange.removes`."""
+        if change.action is Action.DISCARD:
+            self.discard({space: ANY_CLOCK})
+        elif change.action is Action.EXPIRE:
+            self.add(ChangeKind.OVERWRITE, space, Tombstone(NO_KEY, change.slot, change.clock, 0))
+        for key in change.split_keys():
+            if change.action is Action.DELETE:
+                self.add(ChangeKind.DELETE, space, Tombstone(key, change.slot, ANY_CLOCK, 0))
+            elif change.action is Action.OVERWRITE:
+                self.add(ChangeKind.OVERWRITE, space, Tombstone(key, change.slot, change.clock, 0))
+                if len(self._overwritten) < CHANGES_MAX:
+                    self._overwritten.add(hash((space, key)))
+
+    def discard(self, clocks: dict[bytes, int]) -> None:
+        """Cover all blocks up to a timestamp, by namespace digest."""
+        slots = dict.fromkeys(range(limits.SLOTS), ANY_CLOCK)
+        self.add_watermarks(ChangeKind.DELETE, Watermarks(slots, clocks))
 
     def add_watermarks(self, kind: ChangeKind, watermarks: Watermarks) -> None:
         """Add missed changes whose keys are unknown."""
@@ -77,6 +101,9 @@ class RestoreFilter:
         space, stored = namespace_digest(record), _column(rows.clocks)
         is_keyed = record.fingerprint.adapter.startswith(KEYED_ADAPTER)
         mask = np.ones(len(stored), np.bool_)
+        if self._overwritten:
+            is_named = [hash((space, key)) in self._overwritten for key in rows.keys]
+            mask &= np.array(rows.overwrites, np.bool_) | ~np.array(is_named, np.bool_)
         for kind in ChangeKind:
             clocks, watermarks = self._clocks[kind], self._watermarks[kind]
             if clocks:

@@ -6,7 +6,7 @@ import abc
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, ClassVar, Final, NoReturn, TypeAlias
 
@@ -135,8 +135,7 @@ class NonVotingNode(abc.ABC):
         self._stopping = asyncio.Event()
         self._address = config.listen or own.address
         self._resources = Resources(config, self._address, self._node.admission, self._certificates)
-        self._workers = [
-            self._control.view.run,
+        self._workers: list[Callable[[], Coroutine[Any, Any, None]]] = [
             self._http.run,
             self._resources.run,
         ]

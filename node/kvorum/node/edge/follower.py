@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from kvorum.consensus.machines import Change
@@ -11,7 +11,7 @@ from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import EngineClient
-from kvorum.node.groups.control_view import ControlUpdate, ControlView
+from kvorum.node.groups.control_view import SILENCE_S_MAX, ControlUpdate, ControlView
 from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.ipc.messages import SetTenants
 from kvorum.node.lifecycle import Lifecycle
@@ -43,7 +43,10 @@ class EdgeContext:
 
 
 class ControlFollower:
-    """Streams the control state from one member of the control group after another.
+    """The control state of a node that is no member.
+
+    An edge runs `view`, which streams it from one member of the control group after another. A host
+    node gets it with its polls, and calls `catch_up`.
 
     Attributes:
         view: the node's copy of the control state.
@@ -76,6 +79,30 @@ class ControlFollower:
         """Wait for a revision that some member has. The caller sets the timeout."""
         self._wanted_revision = max(self._wanted_revision, revision)
         await self.view.wait_applied(revision)
+
+    async def catch_up(
+        self, member: Member, recent: Iterable[group_pb2.ControlChange], revision: int
+    ) -> None:
+        """Apply a member's recent changes, and fetch whatever else its `revision` needs."""
+        if changes := [one for one in _changes(recent) if one.revision > self.view.revision]:
+            await self.view.apply_update(ControlUpdate((*changes,), changes[-1].revision))
+        while self.view.revision < revision:
+            await self.view.apply_update(await self._next_update(member))
+
+    async def _next_update(self, member: Member) -> ControlUpdate:
+        """Return one update, with all pages if it is a snapshot."""
+        peer, changes = self._channels.peer(member), list[Change]()
+        request = group_pb2.FollowRequest(context=self._context, revision=self.view.revision)
+        call = peer.groups.Follow(request, timeout=SILENCE_S_MAX, metadata=peer.metadata)
+        try:
+            with rpc_errors(member.name):
+                async for update in call:
+                    changes += _changes(update.changes)
+                    if changes and not update.more:
+                        return ControlUpdate((*changes,), update.revision, update.whole)
+        finally:
+            call.cancel()
+        raise UnavailableError("the control feed ended")
 
     def check_incarnation(self, found: int) -> None:
         """Raise `IncarnationError` if a response came from a rebuilt cluster."""
@@ -120,8 +147,12 @@ class ControlFollower:
                         raise UnavailableError(f"{member.name} lacks revision {overdue}")
                     overdue = self._wanted_revision  # an idle member reports once a second
                     self._node.salts.update(update.tenant_salts)
-                    changes = [Change(c.revision, c.kind, c.name, c.value) for c in update.changes]
+                    changes = _changes(update.changes)
                     yield ControlUpdate((*changes,), update.revision, update.whole, update.more)
+
+
+def _changes(messages: Iterable[group_pb2.ControlChange]) -> list[Change]:
+    return [Change(one.revision, one.kind, one.name, one.value) for one in messages]
 
 
 async def _ignore_move(*_: object) -> None:

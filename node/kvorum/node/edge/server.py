@@ -29,7 +29,7 @@ class EdgeNode(NonVotingNode):
         driver.on_effect = mirror.offer
         await driver.apply(SetDraining(draining=True))  # rejects writes
         self._link = ControlLink(self._node, self._control, mirror, channels)
-        self._workers.append(mirror.run)
+        self._workers += [self._control.view.run, mirror.run]
         status = EdgeStatus(sources, mirror, self._link)
         return status, {"LoadService": {"GetLoad": unary(status.GetLoad, load_pb2.GetLoadRequest)}}
 

@@ -162,6 +162,7 @@ class ControlClient:
                 await self._groups.view.wait_applied(revision)
             # The revision is that of a command which this run has submitted.
             self._groups.view.caught_up.set()
+            self.hosts.notify(revision)
             hosts = await self.hosts.settle(deadline_s)
             applied = await others
             return sorted(set(self.others) - set(applied)) + hosts

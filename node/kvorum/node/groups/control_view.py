@@ -207,7 +207,7 @@ class ControlView:
                     update = await anext(updates, None)
                 if update is None:
                     raise UnavailableError("the control feed ended")
-                await self._apply_update(update)
+                await self.apply_update(update)
                 self._log_change("")
         finally:
             close = getattr(updates, "aclose", None)
@@ -220,7 +220,8 @@ class ControlView:
             _LOG.warning("control feed failed: %s", failed)
         self._failed = failed
 
-    async def _apply_update(self, update: ControlUpdate) -> None:
+    async def apply_update(self, update: ControlUpdate) -> None:
+        """Apply the next update. A host node calls this in place of `run`."""
         self._pages += update.changes
         if update.more:
             return

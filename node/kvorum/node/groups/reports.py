@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
 from kvorum.node.cluster.membership import Membership
-from kvorum.node.groups.group import CONTROL_SHARD, members_of
+from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.placement import ClusterMap
 
 PROPOSAL_INTERVAL_S: Final = 0.2
@@ -108,19 +108,26 @@ class ReleaseGate:
         self._membership = membership
         self._has_feature = has_feature
 
-    async def check(self, cluster_map: ClusterMap, deadline_s: float, *, is_in_use: bool) -> None:
-        """Raise `UnavailableError` unless every member of the control group has the feature.
+    async def check(
+        self,
+        cluster_map: ClusterMap,
+        deadline_s: float,
+        *,
+        is_in_use: bool,
+        shards: Collection[int] = (CONTROL_SHARD,),
+    ) -> None:
+        """Raise `UnavailableError` unless every member of `shards` has the feature.
 
         A member that has been down since this node started may run any release, unless the feature
         `is_in_use`: then an earlier check has passed.
         """
-        names = [member.name for member in members_of(cluster_map, CONTROL_SHARD)]
+        names = [member.name for member in cluster_map.members if member.shard in shards]
         try:
             async with asyncio.timeout(deadline_s):
                 while any(map(self._membership.awaits_release, names)):  # noqa: ASYNC110  # also ends by a member's timeout
                     await asyncio.sleep(_HEARTBEAT_POLL_S)
         except TimeoutError:
-            raise UnavailableError("a member of shard 0 has sent no heartbeat yet") from None
+            raise UnavailableError("a member has sent no heartbeat yet") from None
         lacking = [name for name in names if not self._has_feature(name)]
         if old := [name for name in lacking if self._membership.knows_release(name)]:
             raise UnavailableError(

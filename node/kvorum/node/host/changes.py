@@ -1,6 +1,6 @@
-"""Follows the members' logs of changes, and holds the lease that this earns a host node.
+"""Polls the members for a `Follower`, and passes its changes and its lease to the data process.
 
-At a start the order is: the control state, the changes since the saved cursors, the lease, and
+At a start the order is: the control state, the changes since the saved position, the lease, and
 only then the blocks on the drives.
 """
 
@@ -11,31 +11,30 @@ import contextlib
 import logging
 import statistics
 import time
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
+from kvorum.core import limits
 from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.host_changes import changes_of, position_message, position_of
 from kvorum.node.edge.follower import ControlFollower, EdgeContext
 from kvorum.node.engine.events import SetSkew
 from kvorum.node.groups.group import CONTROL_SHARD
-from kvorum.node.ipc.change_messages import (
-    ApplyChanges,
-    BeginCatchUp,
-    BeginRestore,
-    ChangeKind,
-    SetCursor,
-)
-from kvorum.node.ipc.host_messages import HOST_LEASE_S, HOST_POLL_S, ApplyUnpins, DiscardMissed
+from kvorum.node.host.link import MemberLinks
+from kvorum.node.ipc.change_messages import BeginRestore
+from kvorum.node.ipc.host_messages import HOST_POLL_S, ApplyHostChanges, DiscardMissed, LoadProgress
 from kvorum.node.ipc.mirror_messages import SetLease
+from kvorum.node.service.hosts import legacy
 from kvorum.placement import Member
+from kvorum.placement.host_changes import Action, Follower, Page, Poll, lease_s
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
-_CALL_S: Final = HOST_POLL_S + 3.0
+_CALL_S: Final = HOST_POLL_S + 5.0
 _LEAVE_S: Final = 1.0
 _RETRY_S: Final = 0.5
 _START_POLL_S: Final = 0.1
@@ -43,28 +42,30 @@ _CLOCK_SAMPLES: Final = 8
 
 
 @dataclass(slots=True)
-class _Log:
+class _Contact:
     """What the host knows of one member.
 
     Attributes:
-        until_s: the end of the lease that its last complete response gave.
+        serial: that of its last response which the host has applied.
         offsets_ms: recent lower bounds of its clock minus the host's.
         knows_serving: whether it has a report that the host serves.
+        problem: why its last poll has failed.
     """
 
-    cursor: host_pb2.ChangeCursor = field(default_factory=host_pb2.ChangeCursor)
-    until_s: float = 0.0
+    serial: int = 0
     offsets_ms: deque[int] = field(default_factory=lambda: deque(maxlen=_CLOCK_SAMPLES))
     knows_serving: bool = False
-    error: str = ""
+    problem: str = ""
 
 
 class ChangeFollower:
     """Polls the members. `report` returns what they should know of the host.
 
     Attributes:
+        state: the host's position and lease.
         on_response: called with each member's responses.
-        on_missed: called if the host has blocks that a change may cover which it cannot read.
+        on_changes: called after `state` has received changes, and before they are applied.
+        on_diverged: called if the members have lost changes that this run has applied.
     """
 
     def __init__(
@@ -72,178 +73,192 @@ class ChangeFollower:
         node: EdgeContext,
         control: ControlFollower,
         channels: PeerChannels,
+        links: MemberLinks,
         report: Callable[[], Awaitable[host_pb2.HostReport]],
     ) -> None:
-        self.on_response: Callable[[Member, host_pb2.PollChangesResponse], None] = lambda *_: None
-        self.on_missed: Callable[[], None] = lambda: None
+        self.state = Follower()
+        self.on_response: Callable[[Member, host_pb2.SyncResponse], None] = lambda *_: None
+        self.on_changes: Callable[[], None] = lambda: None
+        self.on_diverged: Callable[[], None] = lambda: None
+        self._node = node
         self._driver = node.driver
         self._control = control
         self._channels = channels
+        self._links = links
         self._report = report
-        self._context = request_context(node.lifecycle.identity.map_digest)
-        self._logs: dict[str, _Log] = {}
-        self._until_s = 0.0
-        self._has_served = False
+        self._contacts = defaultdict[Member, _Contact](_Contact)
+        self._legacy_cursors: dict[str, int] = {}
+        self._applying = asyncio.Lock()
+        self._has_restored = False
 
     @property
     def lease_s(self) -> float:
-        """Seconds for which the host may serve without another renewal; 0 if it may not."""
-        return max(self._until_s - time.monotonic(), 0.0)
+        """Seconds for which the host may serve some namespace without a renewal; 0 for none."""
+        policies = [one.policy for one in self._driver.records() if not one.deleted]
+        longest_ms = max((one.host_lease_ms for one in policies if one.on_hosts), default=0)
+        return max(self.state.confirmed_s + lease_s(longest_ms) - time.monotonic(), 0.0)
 
     @property
     def problem(self) -> str:
         """Why members do not renew the lease."""
-        return "; ".join(sorted({log.error for log in self._logs.values() if log.error})[:3])
+        contacts = [one for member, one in self._contacts.items() if member.shard == CONTROL_SHARD]
+        return "; ".join(sorted({one.problem for one in contacts if one.problem})[:3])
 
     @property
     def is_announced(self) -> bool:
-        """Whether all members that renew the lease send clients and other hosts here."""
-        now_s = time.monotonic()
-        return all(
-            log.knows_serving
-            for log in self._logs.values()
-            if log.until_s > now_s and not log.error
-        )
+        """Whether all members that respond send clients and other hosts here."""
+        return all(one.knows_serving for one in self._responding())
 
-    def is_reachable(self, member: Member) -> bool:
-        """Return whether a member answered the last poll."""
-        return not self._log(member).error
+    def _responding(self) -> list[_Contact]:
+        return [one for one in self._contacts.values() if one.offsets_ms and not one.problem]
 
     async def start(self) -> None:
-        """Load the saved cursors. Call it before `follow`."""
-        await self._control.view.wait_applied(1)
-        for name, time_ms in (await self._driver.apply(BeginCatchUp())).items():
-            if time_ms:
-                self._logs[name] = _Log(host_pb2.ChangeCursor(time_ms=time_ms))
+        """Load the saved position. Call it before `follow`."""
+        position, self._legacy_cursors = await self._driver.apply(LoadProgress())
+        self.state.start_at(position)
 
     async def follow(self, member: Member) -> NoReturn:
         """Poll one member until cancelled."""
-        log = self._log(member)
-        while True:
-            try:
-                pause_s = await self._poll(member, log)
-                log.error = ""
-            except (KvorumError, TimeoutError) as error:
-                problem = str(error) or "the control state is behind"
-                if isinstance(error, ProtocolVersionError):
-                    problem = f"{member.name} runs a release without host nodes"
-                if not log.error:
-                    _LOG.warning("cannot follow a member: node=%s: %s", member.name, problem)
-                log.error = problem
-                log.knows_serving = False
-                pause_s = _RETRY_S
-            await asyncio.sleep(pause_s)
+        contact = self._contacts[member]
+        try:
+            while True:
+                try:
+                    pause_s = await self._poll(member, contact)
+                    contact.problem = ""
+                except (KvorumError, TimeoutError) as error:
+                    problem = _describe(member, error)
+                    if not contact.problem:
+                        _LOG.warning("cannot follow a member: node=%s: %s", member.name, problem)
+                    contact.problem = problem
+                    contact.serial = 0
+                    pause_s = _RETRY_S
+                await asyncio.sleep(pause_s)
+        finally:
+            del self._contacts[member]
+            self._links.unreachable.discard(member)
 
-    async def leave(self, host: host_pb2.Host) -> None:
-        """Deregister, after `follow` has ended. If that fails, the registration expires."""
-        report = host_pb2.HostReport(host=host)
-        request = host_pb2.PollChangesRequest(context=self._context, report=report, leave=True)
+    async def leave(self) -> None:
+        """End the lease and deregister, after `follow` has ended. The latter may fail."""
 
         async def send(member: Member) -> None:
-            peer = self._channels.peer(member)
             with contextlib.suppress(KvorumError):
-                await peer.call(peer.directory.PollChanges, request, _LEAVE_S)
+                await self._links.call(member, host_pb2.HostCall(leave=True), _LEAVE_S)
 
+        # Once it has left, a delete no longer waits for this host.
+        await self._driver.apply(SetLease(time.monotonic() - limits.HOST_LEASE_S_MAX))
         await asyncio.gather(*map(send, self._control.map.members))
 
-    def _log(self, member: Member) -> _Log:
-        if member.name not in self._logs:
-            self._logs[member.name] = _Log()
-        return self._logs[member.name]
-
-    async def _poll(self, member: Member, log: _Log) -> float:
+    async def _poll(self, member: Member, contact: _Contact) -> float:
         """Apply one response, and return the pause before the next request."""
-        report, sent_s = await self._report(), time.monotonic()
-        request = host_pb2.PollChangesRequest(
-            context=self._context,
+        report = await self._report()
+        poll = self.state.poll(time.monotonic())
+        is_leaseless = poll.has_lapsed and member.shard == CONTROL_SHARD
+        request = host_pb2.SyncRequest(
             report=report,
-            cursor=log.cursor,
-            complete_ms=self._complete_ms(member.shard),
-            may_wait=log.knows_serving and not report.problem,
-            is_starting=not self._has_served and not log.until_s,
+            serial=contact.serial,
+            may_wait=bool(contact.serial) and contact.knows_serving and not is_leaseless,
+            revision=self._control.view.revision,
+            position=position_message(poll.position),
+            has_lapsed=poll.has_lapsed,
         )
-        peer = self._channels.peer(member)
-        response = await peer.call(peer.directory.PollChanges, request, _CALL_S)
-        if response.answerer.node != member.name:  # it has taken that member's IP address
-            self._channels.reopen(member.name)
-            raise UnavailableError(
-                f"node mismatch: expected {member.name}, got {response.answerer.node}"
-            )
-        if response.answerer.cluster_incarnation:  # a member with a new disk does not know it yet
-            self._control.check_incarnation(response.answerer.cluster_incarnation)
-        self._set_clock(log, response.cluster_ms)
-        async with asyncio.timeout(HOST_LEASE_S):
-            await self._control.wait_applied(response.revision)
-        await self._apply(member, response)
-        log.cursor = response.cursor
-        log.knows_serving = not report.problem and not response.more
-        if response.more:
-            return 0.0
-        self._driver.post(SetCursor(member.name, response.cursor.time_ms))
-        log.until_s = sent_s + HOST_LEASE_S
-        self._renew()
+        response = await self._sync(member, request)
+        contact.serial = 0
+        contact.knows_serving = not report.problem
+        self._set_clock(contact, response.cluster_ms)
         self.on_response(member, response)
+        if not await self._apply(member, poll, response):
+            return 0.0
+        contact.serial = response.serial
         if not report.problem:
             return 0.0
-        return _START_POLL_S if self.lease_s or not self._has_served else _RETRY_S
+        return _RETRY_S if self._has_restored and not self.lease_s else _START_POLL_S
 
-    def _set_clock(self, log: _Log, cluster_ms: int) -> None:
-        """Stamp stores no later than the members would, so that any later delete wins."""
-        log.offsets_ms.append(cluster_ms - self._driver.clock.now_ms() - 2)  # both are rounded
-        logs = [
-            one for one in self._logs.values() if one is log or (one.offsets_ms and not one.error)
-        ]
-        skew_ms = statistics.median_low(max(one.offsets_ms) for one in logs)
-        self._driver.post(SetSkew(skew_ms, is_sure=2 * len(logs) > len(self._logs)))
+    async def _sync(self, member: Member, request: host_pb2.SyncRequest) -> host_pb2.SyncResponse:
+        try:
+            result = await self._links.call(member, host_pb2.HostCall(sync=request), _CALL_S)
+            self._check_answerer(member, result.sync)
+        except KvorumError:
+            self._links.unreachable.add(member)
+            self._links.reset(member)
+            raise
+        self._links.unreachable.discard(member)
+        self._node.salts.update(result.sync.tenant_salts)
+        return result.sync
 
-    async def _apply(self, member: Member, response: host_pb2.PollChangesResponse) -> None:
-        deletes, overwrites, unpins, *_ = response.records
-        for kind, records in ((ChangeKind.DELETE, deletes), (ChangeKind.OVERWRITE, overwrites)):
-            if records:
-                await self._driver.apply(ApplyChanges(kind, records))
-        if unpins:
-            await self._driver.apply(ApplyUnpins(unpins))
-        if response.missed:
-            self._discard(response.missed, f"{member.name} no longer has all changes")
+    def _check_answerer(self, member: Member, response: host_pb2.SyncResponse) -> None:
+        answerer = response.answerer
+        if answerer.node != member.name:  # it has taken that member's IP address
+            self._channels.reopen(member.name)
+            raise UnavailableError(f"node mismatch: expected {member.name}, got {answerer.node}")
+        if answerer.cluster_incarnation:  # a member with a new disk does not know it yet
+            self._control.check_incarnation(answerer.cluster_incarnation)
 
-    def _discard(self, watermarks: bytes | None, reason: str) -> None:
-        """Make sure that no block is served which unknown changes may cover."""
-        if not self._has_served:
-            _LOG.info("older blocks will not be restored: %s", reason)
-            self._driver.post(DiscardMissed(watermarks))
+    def _set_clock(self, contact: _Contact, cluster_ms: int) -> None:
+        """Stamp pins and overwrites no later than the members would, so that later ones win."""
+        contact.offsets_ms.append(cluster_ms - self._driver.clock.now_ms() - 2)  # both are rounded
+        contacts = self._responding() or [contact]
+        skew_ms = statistics.median_low(max(one.offsets_ms) for one in contacts)
+        self._driver.post(SetSkew(skew_ms, is_sure=2 * len(contacts) > len(self._contacts)))
+
+    async def _apply(self, member: Member, poll: Poll, response: host_pb2.SyncResponse) -> bool:
+        """Apply a response; return whether the host then has all that the member knows."""
+        if member.shard != CONTROL_SHARD:
+            async with asyncio.timeout(_CALL_S):
+                await self._control.view.wait_applied(response.revision)
+            return True
+        if not response.HasField("page"):
+            raise UnavailableError(f"{member.name}: {response.problem or 'it is starting'}")
+        async with self._applying:
+            message, position = response.page, position_of(response.page)
+            if position is None:
+                self._start_over(poll)
+                return False
+            await self._control.catch_up(member, response.control, response.revision)
+            page = Page(changes_of(message.changes), position, message.more, message.barrier_s)
+            return await self._apply_page(poll, page)
+
+    def _start_over(self, poll: Poll) -> None:
+        """Handle a position or a revision that is not in the members' history."""
+        if poll.position != self.state.position:
             return
-        if not self.lease_s:  # otherwise the other members may still have those changes
-            self.on_missed()
-        raise UnavailableError(reason, field="changes")
+        if self._control.view.revision:
+            self.on_diverged()
+            raise UnavailableError("the members have returned to an earlier state")
+        _LOG.warning("discarding all blocks: the members have returned to an earlier state")
+        self.state.start_at(None)
 
-    def _complete_ms(self, shard: int) -> int:
-        """Return the time up to which the host has a shard's changes."""
-        members = self._control.map.shard_members(shard)
-        time_ms = int(_of_half(self._log(member).cursor.time_ms for member in members))
-        if not time_ms and shard != CONTROL_SHARD:  # a new shard
-            return self._complete_ms(CONTROL_SHARD)
-        return time_ms
+    async def _apply_page(self, poll: Poll, page: Page) -> bool:
+        changes = self.state.receive(poll, page)
+        if changes is None:
+            return False
+        if self.state.position is None:
+            await self._filter_drives()
+        if changes or self.state.is_before(page.position):
+            for change in changes:
+                if change.action is Action.DISCARD:
+                    _LOG.warning("discarding a namespace, as its log requires: %s/%s", *change.name)
+            self.on_changes()
+            await self._driver.apply(ApplyHostChanges(changes, page.position))
+        if not page.more and not self._has_restored:
+            await self._driver.apply(BeginRestore())
+            self._has_restored = True
+        self.state.advance(poll, page)
+        if not page.more:
+            self._driver.post(SetLease(self.state.confirmed_s + lease_s()))
+        return not page.more
 
-    def _renew(self) -> None:
-        cluster_map = self._control.map
-        until_s = min(
-            _of_half(self._log(member).until_s for member in cluster_map.shard_members(shard))
-            for shard in {CONTROL_SHARD, *cluster_map.slots.counts()}
-        )
-        if until_s <= max(self._until_s, time.monotonic()):
+    async def _filter_drives(self) -> None:
+        """Keep a host without a position from restoring blocks that it cannot check."""
+        if not self._legacy_cursors:
+            await self._driver.apply(DiscardMissed(None))
             return
-        for name in [name for name in self._logs if not cluster_map.has_member(name)]:
-            if not self.lease_s:
-                self._discard(None, f"{name} was retired while the host was away")
-            del self._logs[name]
-            self._driver.post(SetCursor(name, 0))
-        self._until_s = until_s
-        self._driver.post(SetLease(until_s))
-        if not self._has_served:
-            self._has_served = True
-            self._driver.post(BeginRestore())
+        context = request_context(self._node.lifecycle.identity.map_digest)
+        caller = host_pb2.PollChangesRequest(context=context, report=await self._report())
+        cluster_map, cursors = self._control.map, self._legacy_cursors
+        await legacy.catch_up(self._driver, self._channels, cluster_map, caller, cursors)
 
 
-def _of_half(values: Iterable[float]) -> float:
-    """Return the greatest value that at least half of a shard's members reach."""
-    return statistics.median_high(list(values) or [0])
+def _describe(member: Member, error: KvorumError | TimeoutError) -> str:
+    if isinstance(error, ProtocolVersionError):
+        return f"{member.name} must be upgraded first"
+    return str(error) or "the control state is behind"

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.edge.follower import ControlFollower, EdgeContext
+from kvorum.node.edge.follower import ControlFollower
 from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.host.link import MemberLinks
 from kvorum.placement import Member
 from kvorum.placement.directory import location_ids, location_slot, pack_ids
 from kvorum.v1 import host_pb2
 
 _HEDGE_S: Final = 0.05
 _CALL_S: Final = 2.0
-CALLS_MAX: Final = 2
-"""Requests in flight to one member. The others wait here, so that an overloaded member's queue
-stays short enough for the polls that renew the hosts' leases."""
 _AVOID_S: Final = 5.0
 """How long a member that was slow, failed or had a partial answer is asked last."""
 
@@ -29,22 +25,10 @@ _AVOID_S: Final = 5.0
 class Locator:
     """Finds hosts that probably have blocks. It finds none if no member responds."""
 
-    def __init__(
-        self,
-        node: EdgeContext,
-        host: host_pb2.Host,
-        control: ControlFollower,
-        channels: PeerChannels,
-        is_reachable: Callable[[Member], bool],
-    ) -> None:
-        self._host = host
+    def __init__(self, control: ControlFollower, links: MemberLinks) -> None:
         self._control = control
-        self._channels = channels
-        self._is_reachable = is_reachable
-        self._context = request_context(node.lifecycle.identity.map_digest)
+        self._links = links
         self._avoided_until_s: dict[str, float] = {}
-        self._permits = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(CALLS_MAX))
-        self._sent: set[asyncio.Task[host_pb2.LocateResponse | None]] = set()
 
     async def furthest(
         self, record: NamespaceRecord, keys: Sequence[bytes], excluded: Collection[str]
@@ -96,8 +80,6 @@ class Locator:
         self, record: NamespaceRecord, ids: Sequence[int], excluded: Collection[str]
     ) -> host_pb2.LocateRequest:
         return host_pb2.LocateRequest(
-            context=self._context,
-            host=self._host,
             ids=pack_ids(ids),
             excluded=excluded,
             any_zone=record.policy.prefer_latency,
@@ -134,36 +116,18 @@ class Locator:
         return holders
 
     def _ranked(self, shard: int) -> list[Member]:
-        members = self._control.map.shard_members(shard)
-        reachable = list(filter(self._is_reachable, members)) or list(members)
-        random.shuffle(reachable)  # all hosts may be in one zone, so the nearest would get all
+        reachable = self._links.ranked(self._control.map.shard_members(shard))
         now_s = time.monotonic()
         return sorted(reachable, key=lambda one: self._avoided_until_s.get(one.name, 0) > now_s)
 
     async def _call(
         self, member: Member, request: host_pb2.LocateRequest
     ) -> host_pb2.LocateResponse | None:
-        permits = self._permits[member.name]
         try:
-            async with asyncio.timeout(_CALL_S):
-                await permits.acquire()
-        except TimeoutError:
-            return None
-        task = asyncio.create_task(self._send(member, request))
-        self._sent.add(task)
-        task.add_done_callback(self._sent.remove)
-        task.add_done_callback(lambda _: permits.release())
-        # A cancelled request would stay in the member's queue, so it keeps its permit.
-        return await asyncio.shield(task)
-
-    async def _send(
-        self, member: Member, request: host_pb2.LocateRequest
-    ) -> host_pb2.LocateResponse | None:
-        peer = self._channels.peer(member)
-        try:
-            return await peer.call(peer.directory.Locate, request, _CALL_S)
+            result = await self._links.call(member, host_pb2.HostCall(locate=request), _CALL_S)
         except KvorumError:  # the polls report an unreachable member
             return None
+        return result.locate
 
 
 def _holders(response: host_pb2.LocateResponse) -> dict[int, host_pb2.Host]:

@@ -11,9 +11,9 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.edge.follower import ControlFollower, EdgeContext
 from kvorum.node.engine.events import Replicate
+from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.host_messages import ListLocations, LocationChanges, TakeLocations
 from kvorum.placement import Member, SlotMap
 from kvorum.placement.directory import IDS_MAX, location_slot, pack_ids
@@ -55,18 +55,10 @@ class _Outbox:
 class Publisher:
     """Keeps each member's listing equal to the host's blocks in that member's slots."""
 
-    def __init__(
-        self,
-        node: EdgeContext,
-        host: host_pb2.Host,
-        control: ControlFollower,
-        channels: PeerChannels,
-    ) -> None:
+    def __init__(self, node: EdgeContext, control: ControlFollower, links: MemberLinks) -> None:
         self._driver = node.driver
-        self._host = host
         self._control = control
-        self._channels = channels
-        self._context = request_context(node.lifecycle.identity.map_digest)
+        self._links = links
         self._listings = itertools.count(1)
         self._outboxes: dict[Member, _Outbox] = {}
         self._slots = control.map.slots
@@ -143,8 +135,6 @@ class Publisher:
             ids, next_page = await self._driver.apply(ListLocations(next_page))
             added += [x for x in ids if self._slots.owners[location_slot(x)] == member.shard]
         request = host_pb2.PublishRequest(
-            context=self._context,
-            host=self._host,
             listing=listing,
             is_first=not outbox.is_started,
             is_complete=next_page is None,
@@ -152,8 +142,8 @@ class Publisher:
             added=pack_ids(added),
             overwrites=map(_overwrite_message, overwrites),
         )
-        peer = self._channels.peer(member)
-        response = await peer.call(peer.directory.Publish, request, _CALL_S)
+        result = await self._links.call(member, host_pb2.HostCall(publish=request), _CALL_S)
+        response = result.publish
         for overwrite in overwrites:
             if outbox.overwrites[0] is overwrite:  # unless the queue has overflowed meanwhile
                 outbox.overwrites.popleft()

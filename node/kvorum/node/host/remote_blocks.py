@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from itertools import groupby, takewhile
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
@@ -21,6 +21,8 @@ from kvorum.node.host.holder_health import RecentCopies
 from kvorum.node.host.locator import Locator
 from kvorum.node.host.peers import CopyProgress, HostPeers, blocks_message
 from kvorum.node.rpc.proto_conversion import block_stat
+from kvorum.node.runtime import ignore_exception
+from kvorum.placement.host_changes import Follower
 from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
 
 SOURCES_MAX: Final = 65_536
@@ -52,7 +54,12 @@ class RemoteBlocks:
     """Lookups and copies between hosts."""
 
     def __init__(
-        self, own: host_pb2.Host, driver: EngineClient, locator: Locator, peers: HostPeers
+        self,
+        own: host_pb2.Host,
+        driver: EngineClient,
+        locator: Locator,
+        peers: HostPeers,
+        changes: Follower,
     ) -> None:
         self._counters = Counter(received_bytes=0, copies=0, failed_copies=0, stale_locations=0)
         self._recent = RecentCopies()
@@ -60,6 +67,8 @@ class RemoteBlocks:
         self._driver = driver
         self._locator = locator
         self._peers = peers
+        self._changes = changes
+        self._fills: dict[asyncio.Task[bool], edge_pb2.EdgeBlocks] = {}
         self._sources: OrderedDict[tuple[NamespaceId, bytes], _Source] = OrderedDict()
         self._copying: dict[tuple[NamespaceId, bytes], asyncio.Event] = {}
 
@@ -95,6 +104,40 @@ class RemoteBlocks:
         moved = {key for _, some in better for key in some}
         kept = [(host, [key for key in some if key not in moved]) for host, some in holders]
         return better + [(host, some) for host, some in kept if some]
+
+    # Changes. A copy must not bring back a block whose delete this host has applied.
+
+    def _request(self, record: NamespaceRecord, keys: Sequence[bytes]) -> edge_pb2.EdgeBlocks:
+        blocks = blocks_message(record, keys)
+        blocks.after_change = self._changes.last_change(record.id, keys)
+        return blocks
+
+    def may_send(self, blocks: edge_pb2.EdgeBlocks) -> bool:
+        """Return whether this host has applied the changes that another one's request needs."""
+        if blocks.HasField("after_change"):
+            return self._changes.has_applied(blocks.after_change)
+        return not self._changes.has_lapsed(time.monotonic())  # as a host of 0.5.0 assumes
+
+    async def _unless_outdated(
+        self, fill: Coroutine[Any, Any, bool], blocks: edge_pb2.EdgeBlocks
+    ) -> bool:
+        """Return the result of a fill; False if `cancel_outdated` has ended it."""
+        task = asyncio.create_task(fill)
+        task.add_done_callback(ignore_exception)
+        self._fills[task] = blocks
+        try:
+            await asyncio.wait([task])
+        finally:
+            del self._fills[task]
+            task.cancel()
+        return not task.cancelled() and task.result()
+
+    def cancel_outdated(self) -> None:
+        """Cancel the copies of blocks that a change has named since their request."""
+        for task, blocks in self._fills.items():
+            name, keys = (blocks.tenant, blocks.namespace), (one.key for one in blocks.blocks)
+            if self._changes.last_change(name, keys) > blocks.after_change:
+                task.cancel()
 
     # Lookups
 
@@ -174,7 +217,7 @@ class RemoteBlocks:
             with self._peers.read_from(host) as peer:
                 request = host_pb2.DescribeRequest(
                     context=peer.context,
-                    blocks=blocks_message(record, keys),
+                    blocks=self._request(record, keys),
                     created=record.created,
                     lease_ms=lease_ms,
                 )
@@ -271,10 +314,10 @@ class RemoteBlocks:
 
         try:
             with contextlib.suppress(KvorumError), self._peers.read_from(host, progress) as peer:
-                request = edge_pb2.FillRequest(
-                    context=peer.context, blocks=blocks_message(record, keys)
-                )
-                progress.is_accepted = await peer.filler.fill(request, on_block)
+                blocks = self._request(record, keys)
+                request = edge_pb2.FillRequest(context=peer.context, blocks=blocks)
+                fill = peer.filler.fill(request, on_block)
+                progress.is_accepted = await self._unless_outdated(fill, blocks)
         finally:  # the client's deadline cancels it
             has_failed = not progress.is_accepted or not absent.keys().isdisjoint(keys)
             self._counters.update(copies=1, failed_copies=int(has_failed))

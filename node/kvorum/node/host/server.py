@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, NoReturn
@@ -11,24 +12,31 @@ from typing import Final, NoReturn
 import grpc
 
 from kvorum.core.errors import KvorumError
+from kvorum.node.cluster.channels import request_context
+from kvorum.node.cluster.host_changes import OutboxSender, change_messages
 from kvorum.node.edge.base import NonVotingNode, Services, unary
 from kvorum.node.edge.status import StatusSources
+from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.host.changes import ChangeFollower
+from kvorum.node.host.link import MemberLinks
 from kvorum.node.host.locator import Locator
 from kvorum.node.host.peers import HostPeers
 from kvorum.node.host.pins import PinCopies
 from kvorum.node.host.publisher import Publisher
 from kvorum.node.host.remote_blocks import RemoteBlocks
-from kvorum.node.host.service import HostBlocks
+from kvorum.node.host.service import HostBlocks, HostFills
 from kvorum.node.host.state import claim_state
 from kvorum.node.host.status import HostStatus
+from kvorum.node.host.usage import UsageRelay
 from kvorum.node.ipc.data_settings import DataSettings
-from kvorum.node.ipc.messages import FlushCold, SetDraining
-from kvorum.node.service.edge import FillSource
+from kvorum.node.ipc.messages import EndWrites, FlushCold, SetDraining
 from kvorum.placement import ClusterMap, Member
-from kvorum.v1 import cache_pb2, edge_pb2, frames, host_pb2
+from kvorum.placement.host_changes import HostChange
+from kvorum.v1 import cache_pb2, edge_pb2, frames, host_pb2, usage_pb2
 
 _LOG: Final = logging.getLogger(__name__)
+
+_LOG_S: Final = 5.0
 
 
 class HostNode(NonVotingNode):
@@ -49,28 +57,33 @@ class HostNode(NonVotingNode):
     async def _assemble(self, sources: StatusSources) -> tuple[HostStatus, Services]:
         node, control, channels = self._node, self._control, self._channels
         own, incarnation = node.lifecycle.identity.member, node.lifecycle.identity.incarnation
-        self._host = host = host_pb2.Host(
+        host = host_pb2.Host(
             name=own.name, zone=own.zone, address=own.address, incarnation=incarnation
         )
-        self._changes = ChangeFollower(node, control, channels, self._report)
+        context = request_context(node.lifecycle.identity.map_digest)
+        self._links = links = MemberLinks(host, context, channels)
+        self._changes = ChangeFollower(node, control, channels, links, self._report)
         self._changes.on_response = self._on_response
-        self._changes.on_missed = partial(self._restart, "it has missed changes")
-        self._publisher = Publisher(node, host, control, channels)
-        locator = Locator(node, host, control, channels, self._changes.is_reachable)
+        self._changes.on_diverged = partial(self._restart, "the members have lost changes")
+        self._publisher = Publisher(node, control, links)
+        self._outbox = OutboxSender(self._driver, self._log_changes)
+        locator = Locator(control, links)
         peers = HostPeers(node, channels)
-        self._remote = RemoteBlocks(host, self._driver, locator, peers)
+        self._remote = RemoteBlocks(host, self._driver, locator, peers, self._changes.state)
+        self._changes.on_changes = self._remote.cancel_outdated
         self._pins = PinCopies(host, self._driver, locator, peers)
-        self._fills = FillSource(node)
+        self._fills = HostFills(node, self._remote)
         self._status = HostStatus(sources, host, self._changes, self._counters)
         self._hosts_versions: dict[str, int] = {}
         self._map_changed = asyncio.Event()
         control.on_map = self._on_map
-        self._workers += [self._publisher.collect, peers.run, self._pins.run]
+        self._workers += [self._publisher.collect, self._outbox.run, peers.run, self._pins.run]
         return self._status, self._services()
 
     def _services(self) -> Services:
         policies, part_bytes_max = self._control.view.policies, self._config.part_bytes_max
         blocks = HostBlocks(self._node, policies, part_bytes_max, self._remote, self._pins)
+        usage = UsageRelay(self._node.authorizer, self._call_control)
         return {
             "CacheService": {
                 "Put": grpc.stream_unary_rpc_method_handler(
@@ -90,10 +103,24 @@ class HostNode(NonVotingNode):
                 "Describe": unary(blocks.Describe, host_pb2.DescribeRequest),
                 "HoldPins": unary(blocks.HoldPins, host_pb2.HoldPinsRequest),
             },
+            "UsageService": {
+                "ReportUsage": unary(usage.ReportUsage, usage_pb2.ReportUsageRequest),
+                "GetHotKeys": unary(usage.GetHotKeys, usage_pb2.GetHotKeysRequest),
+            },
         }
 
     async def _report(self) -> host_pb2.HostReport:
-        return await self._status.report()
+        report = await self._status.report()
+        report.has_drives = bool(self._config.cold_dir)
+        return report
+
+    async def _call_control(self, call: host_pb2.HostCall, timeout_s: float) -> host_pb2.HostResult:
+        member, *_ = self._links.ranked(self._control.map.shard_members(CONTROL_SHARD))
+        return await self._links.call(member, call, timeout_s)
+
+    async def _log_changes(self, changes: Sequence[HostChange]) -> None:
+        request = host_pb2.LogChangesRequest(changes=change_messages(changes))
+        await self._call_control(host_pb2.HostCall(log=request), _LOG_S)
 
     def _counters(self) -> dict[str, int]:
         return {
@@ -106,7 +133,7 @@ class HostNode(NonVotingNode):
         self._control.check_incarnation(self._state.incarnation)  # the one in `state_dir`
         self._map_changed.set()
 
-    def _on_response(self, member: Member, response: host_pb2.PollChangesResponse) -> None:
+    def _on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
         self._publisher.check_listing(member, response.listing)
         if self._hosts_versions.get(member.name) != response.hosts_version:
             self._hosts_versions[member.name] = response.hosts_version
@@ -122,6 +149,7 @@ class HostNode(NonVotingNode):
                 for member in tasks.keys() - members:
                     for task in tasks.pop(member):
                         task.cancel()
+                    self._links.reset(member)
                     self._channels.reopen(member.name)  # closes its connections
                 for member in members - tasks.keys():
                     work = self._publisher.publish(member), self._changes.follow(member)
@@ -129,9 +157,13 @@ class HostNode(NonVotingNode):
                 await self._map_changed.wait()
 
     async def _leave(self) -> None:
-        await self._changes.leave(self._host)
         try:
             await self._driver.apply(SetDraining(draining=True))
+            await self._driver.apply(EndWrites())
+            await self._changes.leave()
+            await self._outbox.flush(_LOG_S)
             await self._driver.apply(FlushCold(self._config.drain_s))
         except KvorumError as error:
             _LOG.warning("failed to write the remaining blocks to disk: %s", error)
+        finally:
+            self._links.close()

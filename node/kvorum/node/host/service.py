@@ -1,4 +1,4 @@
-"""A host node's handlers of `CacheService` and `HostService`."""
+"""A host node's handlers of `CacheService`, `HostService` and `EdgeService.Fill`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.rpc.proto_conversion import check_lease
 from kvorum.node.service.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
-from kvorum.v1 import cache_pb2, common_pb2, host_pb2
+from kvorum.node.service.edge import FillSource
+from kvorum.v1 import cache_pb2, common_pb2, edge_pb2, host_pb2
 
 _TIMER_SLACK_S: Final = 0.005
 """An event loop rounds its timers, so one may fire this early."""
@@ -101,6 +102,8 @@ class HostBlocks(EventualBlocks):
         """Describe and lease blocks for another host."""
         record = self._peer_record(request, context)
         check_lease(request.lease_ms)
+        if not self._remote.may_send(request.blocks):
+            return host_pb2.DescribeResponse()
         keys = [block.key for block in request.blocks.blocks]
         stats = await self._remote.describe_own(record, keys, request.lease_ms)
         return host_pb2.DescribeResponse(stats=stats)
@@ -149,6 +152,20 @@ class HostBlocks(EventualBlocks):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(COPY_SHARE * remaining_s()):
                 await self._remote.copy(record, [block.key for block in blocks])
+
+
+class HostFills(FillSource):
+    """Sends this host's blocks to the others."""
+
+    def __init__(self, node: ReadContext, remote: RemoteBlocks) -> None:
+        super().__init__(node)
+        self._remote = remote
+
+    async def Fill(self, request: edge_pb2.FillRequest, context: Context) -> None:
+        """Stream the requested blocks, unless the caller knows of a later change."""
+        self._node.authorizer.host(request.context, context)
+        if self._remote.may_send(request.blocks):
+            await super().Fill(request, context)
 
 
 async def _in_time(search: AsyncIterator[FoundRun], context: Context) -> list[FoundRun]:

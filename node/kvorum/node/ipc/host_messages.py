@@ -6,38 +6,30 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvorum.node.engine.events import Event, Replicate
+from kvorum.placement.host_changes import HostChange, Position
 
-HOST_LEASE_S: Final = 10.0
-"""How long a host serves after it last confirmed that it has all changes."""
 HOST_POLL_S: Final = 2.0
 """How long a member holds a poll that finds no change."""
 
 
-class HostChanges(NamedTuple):
-    """See `kvorum.v1.PollChangesResponse`. `log_ms` is the time on the logs' clock."""
+class SavedProgress(NamedTuple):
+    """What a host's drives reflect: a position, the cursors of 0.5.0 by member, or neither."""
 
-    records: tuple[bytes, ...]
-    positions: tuple[int, ...]
-    more: bool
-    missed: bytes
-    log_ms: int
-    cluster_ms: int
+    position: Position | None
+    cursors: dict[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class ReadHostChanges(Event[HostChanges]):
-    """Member: read the logs from `positions`, or without any from the time `since_ms`."""
-
-    positions: tuple[int, ...]
-    since_ms: int
-    complete_ms: int
+class LoadProgress(Event[SavedProgress]):
+    """Host: read the saved state. It comes before any change."""
 
 
 @dataclass(frozen=True, slots=True)
-class ApplyUnpins(Event[None]):
-    """Host: apply a page of a member's unpins."""
+class ApplyHostChanges(Event[None]):
+    """Host: apply changes, and save the position after them once the drives reflect it."""
 
-    records: bytes
+    changes: list[HostChange]
+    position: Position
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +37,18 @@ class DiscardMissed(Event[None]):
     """Host: restore no block that is older than these watermarks; with None, no block at all."""
 
     watermarks: bytes | None
+
+
+@dataclass(frozen=True, slots=True)
+class ReadUnlogged(Event[list[HostChange]]):
+    """Return this node's oldest changes that are not in the hosts' logs yet.
+
+    They have numbers of this node, and those up to `logged` are dropped first. With `may_wait`, it
+    waits up to `HOST_POLL_S` for one.
+    """
+
+    logged: int
+    may_wait: bool
 
 
 class LocationChanges(NamedTuple):
@@ -70,6 +74,36 @@ class LocationPage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ListLocations(Event[LocationPage]):
-    """Host: return a page of all blocks. One that is present throughout is never skipped."""
+    """Host: list its blocks. One that changes meanwhile is in `TakeLocations` too."""
 
     start: int
+
+
+# For the protocol of 0.5.0
+
+
+class OwnChanges(NamedTuple):
+    """See `kvorum.v1.PollChangesResponse`. `log_ms` is the time on the logs' clock."""
+
+    records: tuple[bytes, ...]
+    positions: tuple[int, ...]
+    more: bool
+    missed: bytes
+    log_ms: int
+    cluster_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOwnChanges(Event[OwnChanges]):
+    """Member: read its own logs from `positions`, or without any from the time `since_ms`."""
+
+    positions: tuple[int, ...]
+    since_ms: int
+    complete_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyUnpins(Event[None]):
+    """Host: apply a page of a member's unpins."""
+
+    records: bytes

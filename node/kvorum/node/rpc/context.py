@@ -14,6 +14,7 @@ from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
+from kvorum.node.groups.host_log import HostLog
 from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.rpc.interceptor import Admission, Context
@@ -152,6 +153,7 @@ class ServiceContext:
     groups: Groups
     control: ControlClient
     prices: ClusterPrices
+    host_log: HostLog
 
     def salt(self, tenant: str) -> bytes:
         """Return a tenant's key salt."""

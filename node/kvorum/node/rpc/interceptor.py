@@ -70,6 +70,7 @@ _LONG_LIVED: Final = frozenset(
         "/kvorum.v1.AuditService/WatchAudit",
         "/kvorum.v1.BatchService/Batch",
         "/kvorum.v1.ClusterService/WatchTopology",
+        "/kvorum.v1.DirectoryService/Attach",
         "/kvorum.v1.DirectoryService/PollChanges",
         "/kvorum.v1.GroupService/Follow",
         "/kvorum.v1.NamedService/WatchNamed",

@@ -9,6 +9,7 @@ from kvorum.consensus.machines import Kind, MalformedError, Result
 from kvorum.consensus.machines.control.commands import decode_join_node
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_view import ControlUpdate
 from kvorum.node.groups.group import CONTROL, require_control
@@ -22,8 +23,13 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
     """Handlers of `GroupService`."""
 
     def __init__(
-        self, authorizer: Authorizer, groups: Groups, salt: Callable[[str], bytes]
+        self,
+        authorizer: Authorizer,
+        groups: Groups,
+        salt: Callable[[str], bytes],
+        hosts: HostRegistry,
     ) -> None:
+        self._hosts = hosts
         self._salt = salt
         self._authorizer = authorizer
         self._groups = groups
@@ -81,6 +87,8 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
         view = self._groups.view
         async with asyncio.timeout(remaining_s()):
             await view.wait_applied(request.revision)
+        if self._groups.control is not None:  # the caller waits for the hosts, which get it here
+            self._hosts.notify()
         return group_pb2.SettleResponse(revision=view.revision)
 
     async def Follow(  # type: ignore[override]  # uses context.write

@@ -46,6 +46,7 @@ from kvorum.node.rpc.proto_conversion import (
     namespace_message,
     policy_of,
 )
+from kvorum.placement.host_changes import Action, HostChange
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)
@@ -154,8 +155,14 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         lease_ms = await self._host_lease_ms(policy, request.policy, known)
         if policy.on_hosts and lease_ms != known.policy.host_lease_ms:
             kind, body = Kind.CHANGE_WITH_HOST_LEASE, with_host_lease(body, lease_ms)
+        # Deletes under another locality are not logged, so hosts must not keep its blocks.
+        discard = [HostChange(*identity, Action.DISCARD)]
+        if policy.on_hosts and not known.policy.on_hosts:
+            await self._node.host_log.append(discard, remaining_s())
         result = await self._submit(kind, body)
         self._check_outcome(result, identity)
+        if known.policy.on_hosts and not policy.on_hosts:
+            await self._node.host_log.append(discard, remaining_s())
         return namespace_pb2.UpdateNamespaceResponse(
             namespace=self._message(self._node.driver.namespace(identity), context)
         )

@@ -48,11 +48,14 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
         self, request: usage_pb2.ReportUsageRequest, context: Context
     ) -> usage_pb2.ReportUsageResponse:
         """Record a worker's report."""
-        tenant = self._node.authorizer.tenant(request.context, context)
-        request.DiscardUnknownFields()  # it waits in a queue
-        _check_report(request)
-        await self._recorder.record(tenant, request)
+        await self.record(self._node.authorizer.tenant(request.context, context), request)
         return usage_pb2.ReportUsageResponse()
+
+    async def record(self, tenant: str, request: usage_pb2.ReportUsageRequest) -> None:
+        """Record an authenticated tenant's report."""
+        request.DiscardUnknownFields()  # it waits in a queue
+        check_report(request)
+        await self._recorder.record(tenant, request)
 
     async def GetUsage(
         self, request: usage_pb2.GetUsageRequest, context: Context
@@ -134,12 +137,7 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
     ) -> usage_pb2.GetHotKeysResponse:
         """Return the free blocks of a namespace, unless the caller has them."""
         tenant = self._node.authorizer.tenant(request.context, context)
-        named = (await self._billing()).hot.get((tenant, request.namespace), {})
-        # A prefix's last key depends on all earlier ones.
-        last_keys = b"".join(one.keys[-limits.HOT_KEY_BYTES :] for one in named.values())
-        version = int.from_bytes(hashlib.sha256(last_keys).digest()[:8]) | 1
-        keys = () if version == request.known_version else (one.keys for one in named.values())
-        return usage_pb2.GetHotKeysResponse(version=version, keys=b"".join(keys))
+        return hot_keys(await self._billing(), tenant, request)
 
     async def _billing(self) -> BillingState:
         return (await self._node.groups.read_control(remaining_s())).billing
@@ -183,7 +181,20 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
         return bool(result.body[0])
 
 
-def _check_report(request: usage_pb2.ReportUsageRequest) -> None:
+def hot_keys(
+    billing: BillingState, tenant: str, request: usage_pb2.GetHotKeysRequest
+) -> usage_pb2.GetHotKeysResponse:
+    """Answer an authenticated tenant's `GetHotKeys`."""
+    named = billing.hot.get((tenant, request.namespace), {})
+    # A prefix's last key depends on all earlier ones.
+    last_keys = b"".join(one.keys[-limits.HOT_KEY_BYTES :] for one in named.values())
+    version = int.from_bytes(hashlib.sha256(last_keys).digest()[:8]) | 1
+    keys = () if version == request.known_version else (one.keys for one in named.values())
+    return usage_pb2.GetHotKeysResponse(version=version, keys=b"".join(keys))
+
+
+def check_report(request: usage_pb2.ReportUsageRequest) -> None:
+    """Raise a `KvorumError` unless a report is valid."""
     check_name(request.namespace, "namespace")
     size = limits.USAGE_REPORTER_BYTES
     check_range(len(request.reporter), size, size, "the length of reporter")

@@ -33,12 +33,13 @@ async def test_a_change_waits_until_each_serving_host_has_it_or_is_down(registry
     await asyncio.wait([settling], timeout=0.01)
     assert not settling.done()
     registry.confirm(first, registry.serial)
-    assert await settling == []
+    assert await settling == ["second", "starting"]
 
 
 async def test_a_change_reports_the_hosts_that_lack_it_at_the_deadline(registry):
     registry.register(report("slow"))
-    assert await registry.settle(0.01) == ["slow"]
+    registry.roster = lambda: ["slow", "stopped"]
+    assert await registry.settle(0.01) == ["slow", "stopped"]
 
 
 def test_a_restarted_host_replaces_its_earlier_run_and_its_listing(registry):

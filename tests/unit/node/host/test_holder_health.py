@@ -129,5 +129,5 @@ async def test_an_avoided_holder_keeps_only_the_blocks_that_no_other_has():
     locator.each.side_effect = lambda _, some, excluded: [
         (good, [b"both"]) if "slow" in excluded else (slow, some)
     ]
-    remote = RemoteBlocks(host_pb2.Host(), mock.Mock(), locator, peers)
+    remote = RemoteBlocks(host_pb2.Host(), mock.Mock(), locator, peers, mock.Mock())
     assert await remote._holders(mock.Mock(), keys, set()) == {b"both": good, b"single": slow}

@@ -20,6 +20,7 @@ from kvorum.consensus.machines.control.commands import (
     read_moves,
     read_slots,
 )
+from kvorum.consensus.machines.control.host_logs import HostLogs
 from kvorum.consensus.machines.control.migrations import (
     Moves,
     PlanMoves,
@@ -66,6 +67,7 @@ _MAP: Final = SECTION_FIRST + 1
 _TABLES: Final = SECTION_FIRST + 2  # plus each table's change kind
 _BILLING: Final = SECTION_FIRST + 48
 _AUDIT: Final = SECTION_FIRST + 49
+_HOST_LOGS: Final = SECTION_FIRST + 50
 _NAME_MAX: Final = limits.NAME_CHARS_MAX
 
 
@@ -154,6 +156,7 @@ class ControlMachine(Machine):
         moves: the batches of the latest migration plan.
         billing: usage, price lists and the hot pool.
         audit: the namespaces' audit ledgers and engines.
+        host_logs: the changes that host nodes apply, and the roster of hosts.
     """
 
     name: ClassVar[str] = "control"
@@ -170,6 +173,7 @@ class ControlMachine(Machine):
         self.moves = Moves(MOVE)
         self.billing = BillingState()
         self.audit = AuditState(self.namespaces)
+        self.host_logs = HostLogs(self.namespaces.find)
         super().__init__()
 
     def handlers(self) -> Mapping[int, Handler]:
@@ -200,6 +204,7 @@ class ControlMachine(Machine):
             Kind.RECORD_USAGE: self.billing.record_usage,
             Kind.SET_BILLING: self.billing.set_billing,
             Kind.RECORD_AUDIT: self.audit.record_audit,
+            Kind.RECORD_HOSTS: self.host_logs.record_hosts,
         }
 
     # Reads
@@ -243,6 +248,7 @@ class ControlMachine(Machine):
         result = self._namespace(self.namespaces.delete(tenant, name, if_revision))
         if result.outcome is Outcome.OK:
             self.audit.remove(tenant, name)
+            self.host_logs.remove(tenant, name)
         surplus = self.namespaces.excess_tombstone()
         if surplus is not None:
             self.namespaces.purge(surplus)
@@ -497,7 +503,7 @@ class ControlMachine(Machine):
         ]
 
     def sections(self, views: Views, *, frozen: bool) -> Sections:  # noqa: ARG002  # small
-        """Return the counter, map, table, billing and audit sections."""
+        """Return the counter, map, table, billing, audit and host sections."""
         counters = Writer().u32(self.namespaces.numbers).u64(self.namespaces.forgotten).finish()
         bootstrap = [] if self.slots is None else [self._encoded_map(self.slots)]
         tables = [(_TABLES + table.kind, table.encoded(PIECE_BYTES)) for table in self._tables()]
@@ -507,6 +513,7 @@ class ControlMachine(Machine):
             *tables,
             (_BILLING, self.billing.encoded(PIECE_BYTES)),
             (_AUDIT, self.audit.encoded(PIECE_BYTES)),
+            (_HOST_LOGS, self.host_logs.encoded(PIECE_BYTES)),
         ]
 
     def _encoded_map(self, slots: SlotMap) -> bytes:
@@ -526,6 +533,8 @@ class ControlMachine(Machine):
             self.billing.load(data)
         elif section == _AUDIT:
             self.audit.load(data)
+        elif section == _HOST_LOGS:
+            self.host_logs.load(data)
         else:
             for table in self._tables():
                 if section == _TABLES + table.kind:
@@ -534,5 +543,5 @@ class ControlMachine(Machine):
             raise MalformedError(f"unknown section {section}")
 
     def discarded(self) -> list[object]:
-        """Return the days of usage and the tenants' audit state; the rest is small."""
-        return [*self.billing.days.values(), *self.audit.tenants.values()]
+        """Return the days of usage, the audit state and the hosts' logs; the rest is small."""
+        return [*self.billing.days.values(), *self.audit.tenants.values(), self.host_logs]

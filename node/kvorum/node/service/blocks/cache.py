@@ -20,6 +20,7 @@ from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.service.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
 from kvorum.node.service.blocks.strong import Frames, StrongBlocks
+from kvorum.placement.host_changes import Action
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2
 from kvorum.v1.frames import Frame
 
@@ -37,7 +38,7 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         super().__init__(node, node.groups.view.policies, part_bytes_max)
         self._zone_copies = zone_copies
         self._strong = strong
-        self._control = node.control
+        self._host_log = node.host_log
 
     async def _lookup(
         self,
@@ -118,9 +119,11 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
             tuple(block.slot for block in request.blocks),
         )
         deleted = await self._driver.apply(event)
-        await self._settle_hosts(namespace)
+        unconfirmed = await self._log_for_hosts(namespace, Action.DELETE, request)
         return cache_pb2.DeleteResponse(
-            answerer=self._node.lifecycle.answerer(), deleted_blocks=deleted
+            answerer=self._node.lifecycle.answerer(),
+            deleted_blocks=deleted,
+            unconfirmed_hosts=unconfirmed,
         )
 
     async def ResolveWrite(
@@ -150,7 +153,7 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
     ) -> cache_pb2.UnpinResponse:
         """Make pinned blocks evictable again."""
         misses = await self._pin(request, context, pinned=False)
-        await self._settle_hosts(self._namespace(request, context))
+        await self._log_for_hosts(self._namespace(request, context), Action.UNPIN, request)
         return cache_pb2.UnpinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
 
     async def Stat(
@@ -177,10 +180,19 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
             return await super()._pin(request, context, pinned=pinned, ttl_ms=ttl_ms)
         return await self._strong_misses(request, record, context)
 
-    async def _settle_hosts(self, namespace: NamespaceId) -> None:
+    async def _log_for_hosts(
+        self,
+        namespace: NamespaceId,
+        action: Action,
+        request: cache_pb2.DeleteRequest | cache_pb2.UnpinRequest,
+    ) -> Sequence[str]:
+        """Pass a change of a host namespace on; return the hosts that have not applied it."""
         record = self._driver.record(namespace)
-        if record is not None and record.policy.on_hosts:
-            await self._control.hosts.settle(remaining_s())
+        if record is None or not record.policy.on_hosts:
+            return ()
+        if request.namespace.fingerprint_digest != record.fingerprint.digest():
+            return ()
+        return await self._host_log.append_blocks(namespace, action, request.blocks, remaining_s())
 
     async def _copy_absent(
         self, namespace: NamespaceId, blocks: Sequence[common_pb2.BlockRef], *, to_pin: bool

@@ -1,0 +1,267 @@
+"""The logs of changes that host nodes follow, and the roster of hosts; see docs/design/hosts.md.
+
+None of this is in the change feed, and it has no snapshot chunk until the first host has enrolled.
+The limits decide what a command does, so all replicas must have the same ones.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+from typing import Annotated, Final, NamedTuple, TypeAlias, TypeVar
+
+import msgspec
+
+from kvorum.consensus.machines.command import Header, Outcome, Result
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
+from kvorum.core import limits
+from kvorum.placement.host_changes import Action, HostChange, Name, Page, Poll, Position
+
+LOG_BYTES_MAX: Final = 16 << 20
+ALL_LOGS_BYTES_MAX: Final = 64 << 20
+PAGE_BYTES: Final = 128 << 10
+"""A page ends once it has this size. A host applies it in a few milliseconds."""
+ROSTER_MAX: Final = 16_384
+EPOCHS_MAX: Final = 1_024
+_CHANGE_BYTES: Final = 256
+"""What a change counts besides its keys. Its encoding takes at most 1.25 times as much."""
+_SLOT_END: Final = limits.SLOTS + 2
+_NUMBER: Final = attrgetter("number")
+
+_Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
+T = TypeVar("T")
+
+
+class RosterEntry(NamedTuple):
+    """The last run of a host that may hold blocks."""
+
+    name: Annotated[str, msgspec.Meta(max_length=limits.NAME_CHARS_MAX)]
+    incarnation: _Count
+    has_drives: bool
+
+
+class Append(msgspec.Struct, frozen=True, array_like=True, tag="append"):
+    """Adds a change to its namespace's log."""
+
+    change: HostChange
+
+
+class Enroll(msgspec.Struct, frozen=True, array_like=True, tag="enroll"):
+    """Adds a host to the roster, or replaces its earlier run."""
+
+    host: RosterEntry
+
+
+class Forget(msgspec.Struct, frozen=True, array_like=True, tag="forget"):
+    """Removes a host from the roster, unless it has started again."""
+
+    host: RosterEntry
+
+
+class _History(msgspec.Struct, frozen=True, array_like=True, tag="history"):
+    ends: list[Position]
+
+
+Operation: TypeAlias = Append | Enroll | Forget
+_Row: TypeAlias = Append | Enroll | _History
+_COMMAND: Final = msgspec.msgpack.Decoder(tuple[_Count, list[Operation]])
+_ROW: Final[msgspec.msgpack.Decoder[_Row]] = msgspec.msgpack.Decoder(_Row)
+
+
+def encode_body(run: int, operations: Sequence[Operation]) -> bytes:
+    """Return the body of a `RECORD_HOSTS`. `run` is random, and new at each start of a member."""
+    return msgspec.msgpack.encode((run, operations))
+
+
+def size_bytes(change: HostChange) -> int:
+    """Return what a change counts toward the limits."""
+    return _CHANGE_BYTES + len(change.keys)
+
+
+def is_valid(change: HostChange) -> bool:
+    """Return whether a change's fields are in range."""
+    count, rest = divmod(len(change.keys), limits.KEY_BYTES)
+    slots = (
+        range(limits.SLOTS, _SLOT_END) if change.action is Action.EXPIRE else range(limits.SLOTS)
+    )
+    are_keys_valid = not rest and count <= limits.BATCH_ITEMS_MAX
+    is_name_valid = all(len(part.encode()) <= limits.NAME_CHARS_MAX for part in change.name)
+    return is_name_valid and are_keys_valid and change.slot in slots and change.clock >= 0
+
+
+def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
+    try:
+        return decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise MalformedError(f"invalid host record: {error}") from error
+
+
+class _Log:
+    """One namespace's changes, in the order of their numbers.
+
+    Invariant: they have the effect of all that were ever added, on a host at any position.
+    """
+
+    def __init__(self) -> None:
+        self.changes: list[HostChange] = []
+        self.size_bytes = 0
+        self._deletes: dict[bytes, int] = {}  # numbers by keys
+
+    def add(self, change: HostChange) -> None:
+        """Append a change, and drop those that it makes redundant."""
+        if change.action is Action.DISCARD:
+            self._drop(0, len(self.changes))
+        elif change.action is Action.DELETE:
+            # A client sends its delete to several members, and each logs it.
+            if (number := self._deletes.get(change.keys)) is not None:
+                at = bisect_left(self.changes, number, key=_NUMBER)
+                self._drop(at, at + 1)
+            self._deletes[change.keys] = change.number
+        self.changes.append(change)
+        self.size_bytes += size_bytes(change)
+
+    def trim(self) -> None:
+        """Replace the oldest 64th of the changes with a discard, where the log then begins."""
+        count = min(len(self.changes) // 64 + 2, len(self.changes))
+        last = self.changes[count - 1]
+        self._drop(0, count)
+        self.changes.insert(0, HostChange(*last.name, Action.DISCARD, number=last.number))
+        self.size_bytes += _CHANGE_BYTES
+
+    def after(self, number: int) -> Iterator[HostChange]:
+        """Yield the changes after a number."""
+        for at in range(bisect_right(self.changes, number, key=_NUMBER), len(self.changes)):
+            yield self.changes[at]
+
+    def _drop(self, start: int, end: int) -> None:
+        for change in self.changes[start:end]:
+            self.size_bytes -= size_bytes(change)
+            if change.action is Action.DELETE:
+                del self._deletes[change.keys]
+        del self.changes[start:end]
+
+
+class HostLogs:
+    """The logs of all namespaces. `exists` tells whether a tenant has a namespace.
+
+    Attributes:
+        end: the position after the last change.
+        roster: by name, least recently started first.
+    """
+
+    def __init__(self, exists: Callable[[str, str], object]) -> None:
+        self.end = Position(0, 0)
+        self.roster: dict[str, RosterEntry] = {}
+        self._exists = exists
+        self._logs: dict[Name, _Log] = {}
+        self._epochs: dict[int, int] = {}  # the last number of each, oldest first
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a host has ever enrolled."""
+        return bool(self._epochs)
+
+    def needs_barrier(self, poll: Poll) -> bool:
+        """Return whether a poll needs a read barrier that starts after its arrival.
+
+        A replica that is behind may lack the host's position. And a host without a lease may have
+        confirmed a later change before it restarted, or may have been forgotten.
+        """
+        return poll.has_lapsed or not self._has(poll.position)
+
+    def _has(self, position: Position | None) -> bool:
+        return position is None or position.number <= self._epochs.get(position.epoch, -1)
+
+    def read(self, position: Position | None, barrier_s: float = 0.0) -> Page | None:
+        """Return the next changes after a position; None if that is not in this history."""
+        if not self._has(position):
+            return None
+        if position is None or position.number == self.end.number:
+            return Page((), self.end, more=False, barrier_s=barrier_s)
+        changes: list[HostChange] = []
+        page_bytes = 0
+        logs = [log for log in self._logs.values() if log.changes[-1].number > position.number]
+        for change in heapq.merge(*(log.after(position.number) for log in logs), key=_NUMBER):
+            if page_bytes >= PAGE_BYTES:
+                return Page(changes, Position(self.end.epoch, changes[-1].number), more=True)
+            changes.append(change)
+            page_bytes += size_bytes(change)
+        return Page(changes, self.end, more=False, barrier_s=barrier_s)
+
+    def remove(self, tenant: str, namespace: str) -> None:
+        """Remove the log of a deleted namespace."""
+        self._logs.pop((tenant, namespace), None)
+
+    def record_hosts(self, _header: Header, body: bytes) -> Result:
+        """Apply a `RECORD_HOSTS`. The result is the number of the last change."""
+        run, operations = _decode(_COMMAND, body)
+        if not all(is_valid(one.change) for one in operations if isinstance(one, Append)):
+            raise MalformedError("a change is out of range")
+        if run not in self._epochs:
+            self.end = Position(run, self.end.number)
+        for operation in operations:
+            self._apply(operation)
+        self._epochs[self.end.epoch] = self.end.number
+        self._enforce_limits()
+        return Result(Outcome.OK, Writer().u64(self.end.number).finish())
+
+    def _apply(self, operation: Operation) -> None:
+        if isinstance(operation, Enroll):
+            self.roster.pop(operation.host.name, None)
+            self.roster[operation.host.name] = operation.host
+        elif isinstance(operation, Forget):
+            if self.roster.get(operation.host.name) == operation.host:
+                del self.roster[operation.host.name]
+        elif self._exists(*operation.change.name):
+            self.end = Position(self.end.epoch, self.end.number + 1)
+            self._add(operation.change._replace(number=self.end.number))
+
+    def _add(self, change: HostChange) -> None:
+        if change.name not in self._logs:
+            self._logs[change.name] = _Log()
+        self._logs[change.name].add(change)
+
+    def _enforce_limits(self) -> None:
+        while len(self._epochs) > EPOCHS_MAX:
+            del self._epochs[next(iter(self._epochs))]
+        while len(self.roster) > ROSTER_MAX:
+            del self.roster[next(iter(self.roster))]
+        while self._logs:
+            largest_bytes, name = max((log.size_bytes, name) for name, log in self._logs.items())
+            total_bytes = sum(log.size_bytes for log in self._logs.values())
+            if largest_bytes <= LOG_BYTES_MAX and total_bytes <= ALL_LOGS_BYTES_MAX:
+                return
+            self._logs[name].trim()
+
+    def encoded(self, chunk_bytes: int) -> Iterator[bytes]:
+        """Return the current state as snapshot chunks, which are encoded as they are read."""
+        if not self.is_in_use:
+            return iter(())
+        history = _History([Position(*end) for end in self._epochs.items()])
+        hosts = list(self.roster.values())
+        logs = [self._logs[name].changes.copy() for name in sorted(self._logs)]
+
+        def rows() -> Iterator[_Row]:
+            yield history
+            yield from map(Enroll, hosts)
+            for changes in logs:
+                yield from map(Append, changes)
+
+        records = (Writer().data(msgspec.msgpack.encode(row)).finish() for row in rows())
+        return pack_chunks(records, chunk_bytes)
+
+    def load(self, data: bytes) -> None:
+        """Load a chunk that `encoded` produced, or raise `MalformedError`."""
+        reader = Reader(data)
+        while reader.left:
+            row = _decode(_ROW, reader.data(len(data)))
+            if isinstance(row, _History):
+                for end in row.ends:
+                    self._epochs[end.epoch] = end.number
+                    self.end = end
+            elif isinstance(row, Append):
+                self._add(row.change)
+            else:
+                self._apply(row)

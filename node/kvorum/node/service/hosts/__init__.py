@@ -1,0 +1,1 @@
+"""What a member does for host nodes; see docs/design/hosts.md."""

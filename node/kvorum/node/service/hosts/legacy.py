@@ -1,0 +1,187 @@
+"""What an upgrade needs of the protocol of 0.5.0, in which hosts polled each member's own logs.
+
+`LegacyCalls` serves the hosts that still run that release. `catch_up` lets an upgraded host keep
+its drives: the replicated logs begin only with the first such host, so they lack what it has missed
+while it was stopped. `data/host_feed.py` reads the members' files for both.
+"""
+
+# gRPC names the methods of its services
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import statistics
+from collections.abc import Mapping
+from typing import Final
+
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.host_changes import changes_of
+from kvorum.node.cluster.hosts import HostEntry
+from kvorum.node.cluster.peer import Peer
+from kvorum.node.driver import EngineClient
+from kvorum.node.groups.group import CONTROL_SHARD
+from kvorum.node.ipc.change_messages import ApplyChanges, ChangeKind
+from kvorum.node.ipc.host_messages import ApplyUnpins, DiscardMissed, ReadOwnChanges
+from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s
+from kvorum.node.service.hosts.directory import HostDirectory
+from kvorum.placement import ClusterMap, Member
+from kvorum.v1 import host_pb2
+
+_LOG: Final = logging.getLogger(__name__)
+
+_CALL_S: Final = 5.0
+
+
+class LegacyCalls:
+    """The handlers of `DirectoryService` that hosts of 0.5.0 call."""
+
+    def __init__(
+        self, node: ServiceContext, directory: HostDirectory, streams: WatchStreams
+    ) -> None:
+        self._node = node
+        self._registry = node.control.hosts
+        self._directory = directory
+        self._streams = streams
+
+    async def PollChanges(
+        self, request: host_pb2.PollChangesRequest, context: Context
+    ) -> host_pb2.PollChangesResponse:
+        """Register a host and return its next changes."""
+        self._node.authorizer.host(request.context, context)
+        entry = self._directory.register(request.report)
+        if request.leave:
+            self._directory.deregister(entry)
+            return host_pb2.PollChangesResponse()
+        cursor = request.cursor
+        is_resumed = cursor.incarnation == self._node.lifecycle.identity.incarnation
+        if is_resumed:
+            self._registry.confirm(entry, cursor.serial)
+        else:
+            cursor = host_pb2.ChangeCursor(time_ms=cursor.time_ms)
+        async with self._streams.register():
+            try:
+                if is_resumed and request.may_wait:
+                    await self._registry.wait_changed(cursor.serial)
+                return await self._changes(request, entry, cursor)
+            except asyncio.CancelledError:  # its connection has ended
+                self._registry.mark_down(entry)
+                raise
+
+    async def _changes(
+        self, request: host_pb2.PollChangesRequest, entry: HostEntry, cursor: host_pb2.ChangeCursor
+    ) -> host_pb2.PollChangesResponse:
+        node, serial = self._node, self._registry.serial
+        control, view = node.groups.control, node.groups.view
+        await view.wait_applied(1)  # `missed` depends on the namespaces
+        if request.is_starting and control is not None:
+            await control.barrier(remaining_s())
+            await view.wait_applied(control.machine.revision)
+        event = ReadOwnChanges(tuple(cursor.positions), cursor.time_ms, request.complete_ms)
+        changes = await node.driver.apply(event)
+        return host_pb2.PollChangesResponse(
+            answerer=node.lifecycle.answerer(),
+            cursor=host_pb2.ChangeCursor(
+                incarnation=node.lifecycle.identity.incarnation,
+                time_ms=cursor.time_ms if changes.more else changes.log_ms,
+                positions=changes.positions,
+                serial=cursor.serial if changes.more else serial,
+            ),
+            revision=view.revision,
+            records=changes.records,
+            more=changes.more,
+            missed=changes.missed,
+            cluster_ms=changes.cluster_ms,
+            listing=entry.listing,
+            hosts_version=self._registry.version,
+        )
+
+    async def Publish(
+        self, request: host_pb2.PublishRequest, context: Context
+    ) -> host_pb2.PublishResponse:
+        """Update a host's listing, and log its overwrites for the upgraded hosts."""
+        self._node.authorizer.host(request.context, context)
+        response = await self._directory.publish(request)
+        if request.overwrites:
+            self._registry.notify()
+            changes = changes_of(map(_overwrite_change, request.overwrites))
+            await self._node.host_log.append(changes, remaining_s())
+        return response
+
+    async def Locate(
+        self, request: host_pb2.LocateRequest, context: Context
+    ) -> host_pb2.LocateResponse:
+        """Return holders of blocks."""
+        self._node.authorizer.host(request.context, context)
+        return self._directory.locate(request)
+
+
+def _overwrite_change(overwrite: host_pb2.Overwrite) -> host_pb2.HostChange:
+    return host_pb2.HostChange(
+        tenant=overwrite.tenant,
+        namespace=overwrite.namespace,
+        action=host_pb2.HOST_ACTION_OVERWRITE,
+        slot=overwrite.block.slot,
+        clock=overwrite.clock,
+        keys=overwrite.block.key,
+    )
+
+
+async def catch_up(
+    driver: EngineClient,
+    channels: PeerChannels,
+    cluster_map: ClusterMap,
+    caller: host_pb2.PollChangesRequest,
+    cursors: Mapping[str, int],
+) -> None:
+    """Apply the changes since the cursors that 0.5.0 saved. Call it once the host has enrolled.
+
+    Raises:
+        KvorumError: fewer than half of some shard's members have responded.
+    """
+    if retired := [name for name in cursors if not cluster_map.has_member(name)]:
+        _LOG.warning("discarding all blocks: %s was retired before the upgrade", retired[0])
+        await driver.apply(DiscardMissed(None))
+        return
+
+    def complete_ms(shard: int) -> int:
+        members = cluster_map.shard_members(shard)
+        return statistics.median_high(cursors.get(member.name, 0) for member in members)
+
+    async def read(member: Member) -> bool:
+        request = host_pb2.PollChangesRequest(
+            cursor=host_pb2.ChangeCursor(time_ms=cursors.get(member.name, 0)),
+            complete_ms=complete_ms(member.shard) or complete_ms(CONTROL_SHARD),  # a new shard
+        )
+        request.MergeFrom(caller)
+        try:
+            await _read_member(driver, channels.peer(member), request)
+        except KvorumError as error:
+            _LOG.info("cannot read the missed changes: node=%s: %s", member.name, error)
+            return False
+        return True
+
+    needed = {CONTROL_SHARD, *cluster_map.slots.counts()}
+    for shard in sorted({member.shard for member in cluster_map.members}):
+        are_read = await asyncio.gather(*map(read, cluster_map.shard_members(shard)))
+        if shard in needed and 2 * sum(are_read) < len(are_read):
+            raise UnavailableError(f"too few members of shard {shard} have responded")
+
+
+async def _read_member(
+    driver: EngineClient, peer: Peer, request: host_pb2.PollChangesRequest
+) -> None:
+    while True:
+        response = await peer.call(peer.directory.PollChanges, request, _CALL_S)
+        deletes, overwrites, unpins, *_ = response.records
+        await driver.apply(ApplyChanges(ChangeKind.DELETE, deletes))
+        await driver.apply(ApplyChanges(ChangeKind.OVERWRITE, overwrites))
+        await driver.apply(ApplyUnpins(unpins))
+        if response.missed:
+            _LOG.info("older blocks will not be restored: %s lacks changes", peer.name)
+            await driver.apply(DiscardMissed(response.missed))
+        if not response.more:
+            return
+        request.cursor.CopyFrom(response.cursor)

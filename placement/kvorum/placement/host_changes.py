@@ -1,0 +1,173 @@
+"""The changes that host nodes apply, and a host's position and lease; see docs/design/hosts.md.
+
+A host calls `Follower.poll`, and sends the result to a member of the control group. It passes the
+member's page to `receive`, applies the changes that this returns, and then calls `advance`.
+Several polls may be in flight, but their pages are handled one at a time.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+from kvorum.core import limits
+
+CLOCK_RATE_MIN: Final = 0.99
+"""A lease is shortened to this share, in case the host's monotonic clock is slow."""
+NAMED_MAX: Final = 65_536
+"""Recently changed blocks that a host remembers by key."""
+
+Name: TypeAlias = tuple[str, str]
+"""A tenant and a namespace."""
+
+
+class Action(enum.IntEnum):
+    """What a change does; see `kvorum.v1.HostAction`. The numbers are stored."""
+
+    DELETE = 1
+    OVERWRITE = 2
+    UNPIN = 3
+    EXPIRE = 4
+    DISCARD = 5
+
+
+class HostChange(NamedTuple):
+    """An entry of a namespace's log; see `kvorum.v1.HostChange`."""
+
+    tenant: str
+    namespace: str
+    action: Action
+    slot: int = 0
+    clock: int = 0
+    keys: bytes = b""
+    number: int = 0
+
+    @property
+    def name(self) -> Name:
+        """Its namespace."""
+        return self.tenant, self.namespace
+
+    def split_keys(self) -> list[bytes]:
+        """Return the keys of the blocks that it names."""
+        size = limits.KEY_BYTES
+        return [self.keys[at : at + size] for at in range(0, len(self.keys), size)]
+
+    def removes(self, clock: int, *, is_overwrite: bool) -> bool:
+        """Return whether it removes a version of a block that it names."""
+        if self.action is Action.OVERWRITE:
+            return not is_overwrite or clock < self.clock
+        return self.action is Action.DELETE
+
+
+class Position(NamedTuple):
+    """A place in the logs: after the change `number`, in the history that has `epoch`."""
+
+    epoch: int
+    number: int
+
+
+class Poll(NamedTuple):
+    """A request for the changes after `position`. `sent_s` is on the host's monotonic clock."""
+
+    position: Position | None
+    has_lapsed: bool
+    sent_s: float = 0.0
+
+
+class Page(NamedTuple):
+    """The response to a poll; see `kvorum.v1.LogPage`."""
+
+    changes: Sequence[HostChange]
+    position: Position
+    more: bool
+    barrier_s: float = 0.0
+
+
+def lease_s(policy_ms: int = 0) -> float:
+    """Return how long a namespace's lease lasts on a host's clock. 0 selects the default."""
+    return CLOCK_RATE_MIN * (policy_ms / 1000 or limits.HOST_LEASE_S_DEFAULT)
+
+
+class Follower:
+    """One run of a host.
+
+    Invariant: the host has applied every change up to `position`, and that includes all that were
+    committed before `confirmed_s`.
+
+    Attributes:
+        position: None if the host has no blocks, and may start at the end of the logs.
+        confirmed_s: the time from which its leases run.
+    """
+
+    def __init__(self) -> None:
+        self.position: Position | None = None
+        self.confirmed_s = -math.inf
+        self._named: OrderedDict[tuple[Name, bytes], int] = OrderedDict()
+        self._unknown = 0  # a change up to this one may have named any block
+
+    def start_at(self, position: Position | None) -> None:
+        """Set the position that the drives reflect, before any page is applied."""
+        self.position = position
+        self._unknown = 0 if position is None else position.number
+
+    def has_lapsed(self, now_s: float) -> bool:
+        """Return whether the default lease has ended, or not begun."""
+        return now_s >= self.confirmed_s + lease_s()
+
+    def poll(self, now_s: float) -> Poll:
+        """Return the next request."""
+        return Poll(self.position, self.has_lapsed(now_s), now_s)
+
+    def receive(self, poll: Poll, page: Page) -> list[HostChange] | None:
+        """Return the changes to apply; None if the page is useless, and must be requested again."""
+        if self.position is None:
+            if poll.position is not None:
+                return None
+            self._unknown = page.position.number
+            return []
+        if poll.position is None:  # it skips the changes since another poll's start
+            return None
+        # The member has checked only the poll's position against its history.
+        if poll.position != self.position and page.position.epoch != self.position.epoch:
+            return None
+        changes = [change for change in page.changes if change.number > self.position.number]
+        for change in changes:
+            self._remember(change)
+        return changes
+
+    def is_before(self, position: Position) -> bool:
+        """Return whether the position of a page that it has received is new."""
+        if self.position is None:
+            return True
+        return position != self.position and position.number >= self.position.number
+
+    def advance(self, poll: Poll, page: Page) -> None:
+        """Record that the changes of a page are applied."""
+        if self.is_before(page.position):
+            self.position = page.position
+        if not page.more:
+            self.confirmed_s = max(self.confirmed_s, poll.sent_s + page.barrier_s)
+
+    # Copies between hosts
+
+    def last_change(self, name: Name, keys: Iterable[bytes]) -> int:
+        """Return the change that a holder must have applied before this host copies its blocks."""
+        return max([self._unknown, *(self._named.get((name, key), 0) for key in keys)])
+
+    def has_applied(self, number: int) -> bool:
+        """Return whether this host may send blocks to one whose `last_change` is `number`."""
+        return self.position is not None and self.position.number >= number
+
+    def _remember(self, change: HostChange) -> None:
+        if change.action is Action.DISCARD:
+            self._unknown = max(self._unknown, change.number)
+        elif change.action in (Action.DELETE, Action.OVERWRITE):
+            for key in change.split_keys():
+                self._named[change.name, key] = change.number
+                self._named.move_to_end((change.name, key))
+        while len(self._named) > NAMED_MAX:
+            _, number = self._named.popitem(last=False)
+            self._unknown = max(self._unknown, number)
