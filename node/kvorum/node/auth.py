@@ -22,6 +22,7 @@ from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
     ANONYMOUS,
+    DIGEST_SCHEME,
     HOST,
     PEER,
     Credential,
@@ -143,6 +144,16 @@ class Authenticator:
         if caller.is_revoked:
             raise UnauthenticatedError("the peer token has expired", field=_HEADER)
         return caller
+
+    def observer(self, metadata: Metadata) -> Caller:
+        """Like `current_caller`, but also accept `concealed` metadata, which any node can forge."""
+        for key, value in metadata or ():
+            if key == _HEADER and isinstance(value, str) and value.startswith(DIGEST_SCHEME):
+                for caller in map(self._find, value.split()[1:3]):
+                    if caller is not None and not caller.is_revoked:
+                        return caller
+                raise UnauthenticatedError("invalid bearer token", field=_HEADER)
+        return self.current_caller(metadata)
 
     def tenant(self, metadata: Metadata) -> str:
         """Return the calling tenant's name."""

@@ -30,6 +30,8 @@ ANONYMOUS: Final = ""
 TOKENS_MAX: Final = 8
 """Tokens of one principal that can be valid at the same time."""
 
+DIGEST_SCHEME: Final = "Digest "
+
 _SHA256_HEX: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
@@ -121,6 +123,18 @@ def initial_host_token(file: ClusterFile) -> str:
 def token_digest(token: str) -> str:
     """Return the SHA-256 of a bearer token in hex."""
     return hashlib.sha256(token.encode()).hexdigest()
+
+
+def concealed(metadata: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
+    """Return gRPC metadata with digests in place of its bearer token.
+
+    A host or an edge knows the digests anyway, and accepts them for reading its status.
+    """
+    headers = dict(metadata)
+    if token := headers.get("authorization", "").removeprefix("Bearer "):
+        tokens = filter(None, (token, token.partition("@")[2]))  # it may be TENANT@ADMIN_TOKEN
+        headers["authorization"] = DIGEST_SCHEME + " ".join(map(token_digest, tokens))
+    return tuple(headers.items())
 
 
 def effective(

@@ -27,12 +27,16 @@ _STRIDE: Final = 10_125
 
 @dataclass(frozen=True, slots=True)
 class Edge:
-    """A registered edge node. `incarnation` increases with every restart."""
+    """A registered edge node. `incarnation` increases with every restart.
+
+    One that `has_host_token` must be sent no admin or peer token; see `credentials.concealed`.
+    """
 
     name: str
     zone: str
     address: str
     incarnation: int = 0
+    has_host_token: bool = False
 
     def as_member(self) -> Member:
         """Return the edge as a node to connect to. It reports all its blocks as those of shard 0.

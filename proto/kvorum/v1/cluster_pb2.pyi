@@ -278,6 +278,7 @@ class Member(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
+    HAS_HOST_TOKEN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name, unique in the cluster, for example "kvorum-a-0"."""
     zone: _builtins.str
@@ -290,6 +291,10 @@ class Member(_message.Message):
     """Its health as seen by the responding node."""
     incarnation: _builtins.int
     """Its last known incarnation; 0 if never seen."""
+    has_host_token: _builtins.bool
+    """Whether this edge registered with the host token. Then send it only the digest of an admin or
+    peer token. Members set it.
+    """
     def __init__(
         self,
         *,
@@ -299,10 +304,11 @@ class Member(_message.Message):
         address: _builtins.str = ...,
         state: Global___MemberState.ValueType = ...,
         incarnation: _builtins.int = ...,
+        has_host_token: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "incarnation", b"incarnation", "name", b"name", "shard", b"shard", "state", b"state", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "has_host_token", b"has_host_token", "incarnation", b"incarnation", "name", b"name", "shard", b"shard", "state", b"state", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

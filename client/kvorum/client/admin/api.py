@@ -16,7 +16,7 @@ from kvorum.client.admin.billing import Billing
 from kvorum.client.admin.credentials import Credentials
 from kvorum.client.admin.edges import Edges
 from kvorum.client.admin.failover import FailoverCaller, RequestT, ResponseT
-from kvorum.client.admin.hosts import HostInfo, list_hosts
+from kvorum.client.admin.hosts import HostInfo, host_health, list_hosts
 from kvorum.client.admin.policies import Policies
 from kvorum.client.admin.shards import Shards
 from kvorum.client.admin.tuning import ClusterTuning
@@ -272,10 +272,17 @@ class AsyncAdmin:
         """
         cluster_map, digest = await self._discovery.current(None)
         known = list(cluster_map.members)
+        hosts: dict[Member, HostInfo] = {}
         if not set(nodes) <= {member.name for member in known}:
-            known += [Member(one.name, one.zone, 0, one.address) for one in await self.hosts()]
+            hosts = {Member(one.name, one.zone, 0, one.address): one for one in await self.hosts()}
+            known += hosts
         selected = [_member(known, name) for name in nodes] or known
-        checks = (node_health(self._rpc, one, digest, self._timeout_s) for one in selected)
+        checks = (
+            host_health(self._rpc, hosts[one], digest, self._timeout_s)
+            if one in hosts
+            else node_health(self._rpc, one, digest, self._timeout_s)
+            for one in selected
+        )
         return await asyncio.gather(*checks)
 
     async def drain(self, node: str, *, timeout_s: float = 0.0) -> int:

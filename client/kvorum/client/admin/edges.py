@@ -39,7 +39,10 @@ class Edges:
         """Return the registered edges by name. Any valid token is accepted."""
         topology = await self._discovery.fetch_topology(None)
         edges = self._discovery.validated_edges(topology.offload)
-        found = await member_statuses(self._rpc, edges, topology.map_digest, self._timeout_s)
+        untrusted = {one.name for one in topology.offload.edges if one.has_host_token}
+        found = await member_statuses(
+            self._rpc, edges, topology.map_digest, self._timeout_s, untrusted
+        )
         return [
             EdgeInfo(edge.name, edge.address, edge.zone, bool(status.counters.get("ready")), status)
             for edge, status in zip(edges, found, strict=True)

@@ -8,9 +8,10 @@ from functools import partial
 from typing import Final
 
 from kvorum.client.cluster.attempts import successes
+from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.rpc import RpcClient, request_context
-from kvorum.core.errors import ProtocolVersionError
+from kvorum.core.errors import ProtocolVersionError, UnauthenticatedError
 from kvorum.core.host_status import NO_RESPONSE
 from kvorum.placement import Member
 from kvorum.v1 import host_pb2
@@ -61,6 +62,17 @@ async def list_hosts(rpc: RpcClient, discovery: MapDiscovery, timeout_s: float) 
     states.sort(key=lambda state: (state.is_up, -state.silent_ms))
     latest = {state.report.host.name: state for state in states}
     return [_info(latest[name]) for name in sorted(latest)]
+
+
+async def host_health(
+    rpc: RpcClient, host: HostInfo, digest: bytes, timeout_s: float
+) -> NodeHealth:
+    """Return a host node's checks without sending it the token."""
+    node = Member(host.name, host.zone, 0, host.address)
+    try:
+        return await node_health(rpc.without_token(), node, digest, timeout_s)
+    except UnauthenticatedError:  # release 0.5.0 needs the token itself, so use its latest report
+        return NodeHealth(host.name, (), (host.problem,) if host.problem else (), ())
 
 
 def _info(state: host_pb2.HostState) -> HostInfo:

@@ -50,16 +50,19 @@ class LoadReports:
             raise DeadlineError("timed out fetching the cluster map") from None
         cluster_map = self._discovery.validated_map(topology)
         edges = self._discovery.validated_edges(topology.offload)
+        untrusted = {one.address for one in topology.offload.edges if one.has_host_token}
         request = load_pb2.GetLoadRequest(context=request_context(topology.map_digest))
         deadline_s, calls = time.monotonic() + timeout_s, asyncio.Semaphore(CALLS_MAX)
 
         async def read(member: Member) -> tuple[str, Report]:
+            is_trusted = member not in edges or member.address not in untrusted
+            rpc = self._rpc if is_trusted else self._rpc.without_token()
             async with calls:
                 try:
-                    method = self._rpc.link(member).load.GetLoad
+                    method = rpc.link(member).load.GetLoad
                     left_s = deadline_s - time.monotonic()
-                    report = await self._rpc.unary_untracked(member.name, method, request, left_s)
-                    await self._rpc.check_answerer(member, report.answerer)
+                    report = await rpc.unary_untracked(member.name, method, request, left_s)
+                    await rpc.check_answerer(member, report.answerer)
                 except KvorumError as error:
                     return member.name, error
                 return member.name, report

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import fields
 from typing import Final
 
@@ -39,12 +39,22 @@ async def node_statuses(
 
 
 async def member_statuses(
-    rpc: RpcClient, members: Iterable[Member], map_digest: bytes, timeout_s: float
+    rpc: RpcClient,
+    members: Iterable[Member],
+    map_digest: bytes,
+    timeout_s: float,
+    untrusted: Container[str] = (),
 ) -> list[NodeStatus]:
-    """Return the status of some members or edge nodes, including unreachable ones."""
+    """Return the status of some members or edge nodes, including unreachable ones.
+
+    Those whose names are `untrusted` get only the digest of the token.
+    """
     request = cluster_pb2.GetNodeStatusRequest(context=request_context(map_digest))
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(_status(rpc, m, request, timeout_s)) for m in members]
+        tasks = []
+        for member in members:
+            client = rpc.without_token() if member.name in untrusted else rpc
+            tasks.append(group.create_task(_status(client, member, request, timeout_s)))
     return [task.result() for task in tasks]
 
 

@@ -28,6 +28,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.placement import Member
+from kvorum.placement.credentials import concealed
 from kvorum.system.channels import open_channel
 from kvorum.v1 import (
     audit_pb2_grpc,
@@ -255,6 +256,10 @@ class RpcClient:
             zone = [entry for entry in previous if entry[0] == ZONE_HEADER]
             self.metadata = (*call_metadata(path), *zone)
         return self.metadata != previous
+
+    def without_token(self) -> RpcClient:
+        """Return a client for reading the status of a host or an edge; see `concealed`."""
+        return RpcClient(self.pool, self.health, concealed(self.metadata), self.on_error)
 
     def link(self, member: Member) -> NodeStubs:
         """Return the stubs of a node.

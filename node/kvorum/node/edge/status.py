@@ -154,7 +154,7 @@ class BaseStatus(abc.ABC):
         self, request: node_health_pb2.GetHealthRequest, context: Context
     ) -> node_health_pb2.GetHealthResponse:
         """Return the checks."""
-        self._node.authorizer.caller(request.context, context)
+        self._node.authorizer.observer(request.context, context)
         checks = self.checks()
         return node_health_pb2.GetHealthResponse(
             answerer=self._node.lifecycle.answerer(),
@@ -167,7 +167,7 @@ class BaseStatus(abc.ABC):
         self, request: cluster_pb2.GetNodeStatusRequest, context: Context
     ) -> cluster_pb2.GetNodeStatusResponse:
         """Return the node's state, without its namespaces."""
-        self._node.authorizer.caller(request.context, context)
+        self._node.authorizer.observer(request.context, context)
         return await self._status()
 
     async def _status(self) -> cluster_pb2.GetNodeStatusResponse:
@@ -221,7 +221,7 @@ class EdgeStatus(BaseStatus):
         self, request: load_pb2.GetLoadRequest, context: Context
     ) -> load_pb2.GetLoadResponse:
         """Return the load report."""
-        self._node.authorizer.admin(request.context, context)
+        self._node.authorizer.observer(request.context, context, admin=True)
         report = await self._meter.report()
         report.not_ready = "; ".join(self.checks().not_ready)
         report.counters.fill_bytes = self._mirror.counters["edge_filled_bytes"]

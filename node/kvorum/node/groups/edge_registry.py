@@ -135,5 +135,9 @@ class OffloadFeed:
 def edge_message(edge: Edge) -> cluster_pb2.Member:
     """Convert an edge to its protobuf message."""
     return cluster_pb2.Member(
-        name=edge.name, zone=edge.zone, address=edge.address, incarnation=edge.incarnation
+        name=edge.name,
+        zone=edge.zone,
+        address=edge.address,
+        incarnation=edge.incarnation,
+        has_host_token=edge.has_host_token,
     )

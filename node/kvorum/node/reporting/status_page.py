@@ -7,7 +7,7 @@ import contextlib
 import math
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from functools import partial
 from importlib import resources
 from typing import Any, Final, TypeAlias
@@ -17,10 +17,12 @@ from kvorum.core.disk_status import disk_status, drive_faults
 from kvorum.core.errors import KvorumError
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.http.routes import Access, Request, Response, Route
 from kvorum.node.reporting.monitor import SAMPLE_S, SAMPLES_MAX, Monitor
 from kvorum.placement import ClusterMap, Member
+from kvorum.placement.credentials import concealed
 from kvorum.placement.edges import EDGES_POLICY, SHARE_POLICY, decode_edges, decode_share
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.audit_status import describe_audit
@@ -77,9 +79,11 @@ class StatusPage:
         async with self._lock:
             if self._cached is None or time.monotonic() >= self._cached[0]:
                 cluster_map = self._map_store.map
-                edges = [one.as_member() for one in decode_edges(self._policy(EDGES_POLICY))]
+                listed = decode_edges(self._policy(EDGES_POLICY))
+                edges = [one.as_member() for one in listed]
+                untrusted = {one.name for one in listed if one.has_host_token}
                 of_members, of_edges = await asyncio.gather(
-                    self._gather(cluster_map.members), self._gather(edges)
+                    self._gather(cluster_map.members), self._gather(edges, untrusted)
                 )
                 value = summary(cluster_map, of_members, self._monitor.host_samples)
                 value |= self._monitor.hosts.summary()
@@ -93,18 +97,21 @@ class StatusPage:
     def _policy(self, name: str) -> bytes:
         return self._policies.get(name, b"")
 
-    async def _gather(self, members: Iterable[Member]) -> dict[str, _Status]:
-        """Return the status of the members that respond in time."""
+    async def _gather(
+        self, members: Iterable[Member], untrusted: Container[str] = ()
+    ) -> dict[str, _Status]:
+        """Return the status of the members that respond in time. The `untrusted` get no token."""
         request = cluster_pb2.GetNodeStatusRequest(context=request_context(b""), with_activity=True)
         found: dict[str, _Status] = {}
         slots = asyncio.Semaphore(STATUS_CALLS_MAX)
 
         async def fetch(member: Member) -> None:
             peer = self._channels.peer(member)
+            metadata = concealed(peer.metadata) if peer.name in untrusted else tuple(peer.metadata)
             async with slots:
-                with contextlib.suppress(KvorumError):
-                    found[peer.name] = await peer.call(
-                        peer.cluster.GetNodeStatus, request, _STATUS_S
+                with contextlib.suppress(KvorumError), rpc_errors(peer.name):
+                    found[peer.name] = await peer.cluster.GetNodeStatus(
+                        request, timeout=_STATUS_S, metadata=metadata
                     )
 
         with contextlib.suppress(TimeoutError):

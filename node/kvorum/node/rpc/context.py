@@ -106,6 +106,15 @@ class Authorizer:
         self.check_context(request)
         return caller
 
+    def observer(
+        self, request: common_pb2.RequestContext, context: Context, *, admin: bool = False
+    ) -> None:
+        """Authorize reading the status of a host or an edge, by a token or by its digest."""
+        caller = self.authenticator.observer(context.invocation_metadata())
+        if caller.is_host or (admin and not caller.is_admin):
+            raise wrong_token("the admin token")
+        self.check_context(request)
+
     def admin(self, request: common_pb2.RequestContext, context: Context) -> None:
         """Authorize an operator."""
         self.authenticator.require_admin(context.invocation_metadata())

@@ -86,7 +86,8 @@ class EdgeService(FillSource, edge_pb2_grpc.EdgeServiceServicer):  # type: ignor
         """Register an edge, renew its lease or remove it."""
         self._node.authorizer.host(request.context, context)
         sent = request.edge
-        edge = Edge(sent.name, sent.zone, sent.address, sent.incarnation)
+        caller = self._node.authorizer.authenticator.caller(context.invocation_metadata())
+        edge = Edge(sent.name, sent.zone, sent.address, sent.incarnation, caller.is_host)
         edge.as_member().check_exposure(tls=self._tls)
         revision = await self._registry.renew(edge, remaining_s(), leave=request.leave)
         return edge_pb2.RenewEdgeResponse(
