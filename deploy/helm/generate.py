@@ -265,7 +265,12 @@ def schema() -> Schema:
                 issuerRef=_object(name=_text(dns_name), kind=_text(), group=_text()),
                 duration=_text("[1-9][0-9]*h"),
             ),
-            existing=_record(nodeSecret=_text(f"|{dns_name}"), clientSecret=_text(f"|{dns_name}")),
+            existing=_object(
+                *("nodeSecret", "clientSecret"),
+                nodeSecret=_text(f"|{dns_name}"),
+                hostSecret=_text(f"|{dns_name}"),
+                clientSecret=_text(f"|{dns_name}"),
+            ),
         ),
         admissionPolicy=_record(enabled=flag),
         podDisruptionBudget=_record(enabled=flag),

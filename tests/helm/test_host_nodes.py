@@ -8,10 +8,12 @@ import pytest
 import yaml
 
 from deploy.helm.generate import CHART, DEPLOY
+from kvorum.autoscaler.kubernetes.objects import KNOWS_HOST_TOKEN
 from kvorum.cli.commands.host import host_config
 from kvorum.client.cluster.home import SOCKET_DIRECTORY
 from kvorum.node.config import load_config
 from kvorum.node.memory_budget import RESIDENT_BYTES, bound_bytes, chart_arena_bytes, chart_cold_max
+from kvorum.placement.edges import EDGES_MAX
 from tests.helm.support import NEEDS_HELM, NODE_NAME, HelmError, environment, notes, pods, render
 from tests.k8s.kubelet.spec import expand
 
@@ -162,6 +164,33 @@ def test_the_notes_name_the_security_level_and_what_an_own_certificate_needs(tmp
     text = notes(tmp_path, SITE | tls, FILE)
     for expected in ("enforce=privileged", f"*.{POD_DOMAIN}", SOCKET_DIRECTORY, "no drives"):
         assert expected in text
+    assert "have the members' TLS key" in text
+
+
+@pytest.mark.parametrize("mode", ["generated", "certManager", "existing"])
+def test_hosts_and_edges_mount_no_secret_of_the_members(mode):
+    values = SITE | {"edge.enabled": True, "tls.mode": mode}
+    certificate = "own" if mode == "existing" else "kv-kvorum-host-tls"
+    if mode == "existing":
+        values["tls.existing"] = {"nodeSecret": "n", "clientSecret": "c", "hostSecret": "own"}
+    objects = render(values, FILE)
+    for name in (HOSTS, "StatefulSet/kv-kvorum-edge"):
+        pod, variables = pods(objects)[name], environment(objects[name])
+        mounted = {one["secret"]["secretName"] for one in pod["spec"]["volumes"] if "secret" in one}
+        assert mounted == {"kv-kvorum-host", "kv-kvorum-metrics", certificate}
+        assert "KVORUM_CLUSTER" not in variables
+        config = host_config({}, variables, "")
+        assert (len(config.seeds), config.host_token_file) == (3, "/etc/kvorum/host/token")
+        assert KNOWS_HOST_TOKEN in pod["metadata"]["annotations"]
+    assert KNOWS_HOST_TOKEN in pods(objects)[MEMBERS]["metadata"]["annotations"]
+    if mode == "certManager":
+        edges = [
+            f"kv-kvorum-edge-{n}.kv-kvorum-nodes.ml.svc.cluster.local" for n in range(EDGES_MAX)
+        ]
+        assert objects[f"Certificate/{certificate}"]["spec"]["dnsNames"] == [
+            *edges,
+            f"*.{POD_DOMAIN}",
+        ]
 
 
 def test_the_vllm_example_mounts_the_socket_and_requests_memory():

@@ -158,7 +158,7 @@ autoscaler:
 tls:
   # generated: the controller creates a CA and renews the certificates.
   # certManager: cert-manager issues them.
-  # existing: you supply two Secrets with ca.crt, tls.crt and tls.key.
+  # existing: you supply Secrets with ca.crt, tls.crt and tls.key.
   mode: generated
   certManager:
     # {name: ..., kind: ClusterIssuer}. It must fill ca.crt. Empty creates a CA for this release.
@@ -167,6 +167,8 @@ tls:
   existing:
     nodeSecret: ""
     clientSecret: ""
+    # For host nodes and edges. Without it they get nodeSecret, and could act as members.
+    hostSecret: ""
 
 # Refuses lowering the replicas of a zone's StatefulSet by hand. The policy is cluster-scoped.
 admissionPolicy:

@@ -9,6 +9,9 @@ from msgspec import Struct, field
 GROUP: Final = "kvorum.io"
 VERSION: Final = "v1alpha1"
 KIND: Final = "KvorumCluster"
+KNOWS_HOST_TOKEN: Final = "kvorum.io/knows-host-token"  # noqa: S105  # a name
+"""An annotation of the pods of members, hosts and edges, which charts up to 0.5.0 do not set."""
+COMPONENT_LABEL: Final = "app.kubernetes.io/component"
 CLUSTER_LABEL: Final = f"{GROUP}/cluster"
 ZONE_LABEL: Final = f"{GROUP}/zone"
 APPLIED_SHARDS: Final = f"{GROUP}/applied-chart-shards"
@@ -123,4 +126,4 @@ class Lease(NamedTuple):
 
 def node_labels(cluster: str) -> dict[str, str]:
     """Return the labels of a cluster's cache pods."""
-    return {CLUSTER_LABEL: cluster, "app.kubernetes.io/component": "node"}
+    return {CLUSTER_LABEL: cluster, COMPONENT_LABEL: "node"}

@@ -46,6 +46,12 @@ from an older chart have no `lowPriority`.
 {{- ternary .Values.tls.existing.nodeSecret (printf "%s-node-tls" (include "kvorum.name" .)) (eq .Values.tls.mode "existing") -}}
 {{- end -}}
 
+{{/* The certificate of host nodes and edges. Values for an older chart have no `hostSecret`. */}}
+{{- define "kvorum.hostSecret" -}}
+{{- $existing := .Values.tls.existing.hostSecret | default .Values.tls.existing.nodeSecret -}}
+{{- ternary $existing (printf "%s-host-tls" (include "kvorum.name" .)) (eq .Values.tls.mode "existing") -}}
+{{- end -}}
+
 {{- define "kvorum.clientSecret" -}}
 {{- ternary .Values.tls.existing.clientSecret (printf "%s-client" (include "kvorum.name" .)) (eq .Values.tls.mode "existing") -}}
 {{- end -}}

@@ -152,6 +152,10 @@ echo 1000 >/proc/self/oom_score_adj || echo "cannot raise the OOM score: the ker
 {{- $_ := set $settings "drain_s" .drain -}}
 {{- range $storage.drives }}{{ $directories = append $directories (printf "%s/blocks" .) }}{{ end -}}
 {{- end -}}
+{{- if not $isMember -}}
+{{- $_ := set $settings "join" (include "kvorum.endpoints" .root) -}}
+{{- $_ := set $settings "host_token_file" "/etc/kvorum/host/token" -}}
+{{- end -}}
 {{- if $directories -}}
 {{- $_ := set $settings "cold_dir" (join "," $directories) -}}
 {{- $_ := set $settings "cold_max" (include "kvorum.coldBytes" .) -}}
@@ -194,8 +198,10 @@ env:
   {{- end }}
   - name: KVORUM_LOG_LEVEL
     value: {{ $values.logLevel }}
+  {{- if $isMember }}
   - name: KVORUM_CLUSTER
     value: /etc/kvorum/cluster/cluster.toml
+  {{- end }}
   {{- /* For the preStop hook and `kubectl exec`. */}}
   - name: KVORUM_ENDPOINTS
     value: {{ include "kvorum.endpoints" .root }}
@@ -269,9 +275,15 @@ lifecycle:
 {{- $mounts = append $mounts (dict "name" . "mountPath" (printf "/var/lib/kvorum/%s" .)) -}}
 {{- end -}}
 {{- end -}}
-{{- $secrets := dict "cluster" (printf "%s-cluster" $name) "metrics" (printf "%s-metrics" $name) "tls" (include "kvorum.nodeSecret" .root) -}}
+{{- $secrets := dict "host" (printf "%s-host" $name) "tls" (include "kvorum.hostSecret" .root) -}}
+{{- if eq .component "node" -}}
+{{- $secrets = dict "cluster" (printf "%s-cluster" $name) "tls" (include "kvorum.nodeSecret" .root) -}}
+{{- end -}}
+{{- $_ := set $secrets "metrics" (printf "%s-metrics" $name) -}}
+{{- /* From this, the controller knows when an upgrade from 0.5.0 or earlier has ended. */ -}}
+{{- $annotations := dict "kvorum.io/knows-host-token" "true" -}}
 metadata:
-  {{- include "kvorum.podMetadata" (merge (dict "labels" $labels) .) | nindent 2 }}
+  {{- include "kvorum.podMetadata" (merge (dict "labels" $labels "annotations" $annotations) .) | nindent 2 }}
 spec:
   {{- /* The hook drains, and SIGTERM drains what is left. Freeing the arena takes up to 0.5 s per GiB. */}}
   terminationGracePeriodSeconds: {{ add $hook $drain 40 (div $arenaGib 2) }}

@@ -57,7 +57,10 @@
 {{- end -}}
 
 {{- define "kvorum.validateTls" -}}
-{{- range $key, $secret := .existing -}}
+{{- if and .existing.hostSecret (ne .mode "existing") -}}
+{{- fail "tls.existing.hostSecret needs tls.mode \"existing\"" -}}
+{{- end -}}
+{{- range $key, $secret := omit .existing "hostSecret" -}}
 {{- if ne (eq $.mode "existing") (not (empty $secret)) -}}
 {{- fail (printf "tls.existing.%s must be set if and only if tls.mode is \"existing\"" $key) -}}
 {{- end -}}

@@ -6,7 +6,14 @@
 {{- if include "kvorum.resp" (dict "root" . "component" "node") -}}
 {{- $dnsNames = append $dnsNames (printf "%s-resp.%s.svc.%s" $name .Release.Namespace .Values.clusterDomain) -}}
 {{- end -}}
+{{- $hostNames := list -}}
+{{- if .Values.edge.enabled -}}
+{{- /* A wildcard would also match the members' addresses. */ -}}
+{{- range until 64 }}{{ $hostNames = append $hostNames (printf "%s-edge-%d.%s" $name . (include "kvorum.domain" $)) }}{{ end -}}
+{{- end -}}
 {{- if include "kvorum.hasHosts" . -}}
+{{- $hostNames = append $hostNames (printf "*.%s" (include "kvorum.podDomain" .)) -}}
+{{- /* Host nodes of 0.5.0 use the members' certificate. */ -}}
 {{- $dnsNames = append $dnsNames (printf "*.%s" (include "kvorum.podDomain" .)) -}}
 {{- end -}}
 {{- range $set := include "kvorum.statefulSets" . | fromJsonArray -}}
@@ -40,6 +47,23 @@ spec:
   duration: {{ .Values.tls.certManager.duration }}
   privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}
   issuerRef: {{ toJson $issuer }}
+{{- if $hostNames }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  {{- include "kvorum.metadata" (dict "root" . "component" "host" "suffix" "host-tls") | nindent 2 }}
+spec:
+  secretTemplate: {{ $secret }}
+  secretName: {{ include "kvorum.hostSecret" . }}
+  commonName: kvorum host
+  dnsNames:
+    {{- toYaml $hostNames | nindent 4 }}
+  usages: [digital signature, server auth, client auth]
+  duration: {{ .Values.tls.certManager.duration }}
+  privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}
+  issuerRef: {{ toJson $issuer }}
+{{- end }}
 {{- if not .Values.tls.certManager.issuerRef }}
 {{- $metadata := include "kvorum.metadata" (dict "root" . "component" "ca" "suffix" "ca") }}
 ---

@@ -10,6 +10,7 @@ from kvorum.cli.kubernetes.certificates import issue, new_ca
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.tls.checks import problems
 from kvorum.placement import ClusterFile
+from kvorum.placement.credentials import initial_host_token
 from kvorum.system.tls_files import TlsMaterial
 from tests.unit.autoscaler.kubernetes.fake_api import FakeKubernetes
 
@@ -31,18 +32,50 @@ def rejections(api, shard):
 
 
 @pytest.mark.parametrize("namespace", ["ml", "svc"])
-async def test_the_node_certificate_covers_the_address_of_a_host_node(namespace):
+async def test_the_host_certificate_covers_hosts_and_edges_but_no_member(namespace):
     api = FakeKubernetes()
     api.edit(domain=f"kvorum-nodes.{namespace}.svc.cluster.local")
     await changed(api)
-    data = api.secrets["kvorum-node-tls"].data
+    data = api.secrets["kvorum-host-tls"].data
     material = TlsMaterial(data["ca.crt"], data["tls.crt"], data["tls.key"])
     assert not problems(material, [f"10-1-2-3.{namespace}.pod.cluster.local"])
+    assert not problems(material, [f"kvorum-edge-63.{api.current.spec.domain}"])
+    of_member = ["kvorum-a-0", f"kvorum-a-0.{api.current.spec.domain}"]
+    assert list(problems(material, of_member)) == of_member
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [("", "host")],
+        [("node", "host")],
+        [("node host", "peer"), ("node", "peer"), ("", "host"), ("host", "host")],
+        [("node edge", "peer"), ("edge", "peer"), ("", "host")],
+    ],
+)
+async def test_hosts_keep_the_peer_token_only_while_they_replace_old_ones(steps):
+    api = FakeKubernetes()
+    for outdated, expected in steps:
+        api.unannotated = {"controller", *outdated.split()}
+        await changed(api)
+        file = ClusterFile.parse(api.secrets["kvorum-cluster"].data["cluster.toml"].decode())
+        tokens = {"peer": file.peer_token, "host": initial_host_token(file)}
+        assert api.secrets["kvorum-host"].data["token"].decode() == tokens[expected]
+    api.secrets["kvorum-host"].data["token"] = b"rotated"
+    assert await changed(api) == set()
 
 
 async def test_secrets_are_created_once_and_follow_max_shards():
     api = FakeKubernetes()
-    assert await changed(api) == {"cluster", "metrics", "ca", "node-tls", "client"}
+    assert await changed(api) == {
+        "cluster",
+        "metrics",
+        "ca",
+        "node-tls",
+        "host",
+        "host-tls",
+        "client",
+    }
     file = ClusterFile.parse(api.secrets["kvorum-cluster"].data["cluster.toml"].decode())
     assert file.map.member("kvorum-b-0").address == api.current.address("b", 0)
     assert await changed(api) == set()
@@ -58,7 +91,7 @@ async def test_old_certificates_are_renewed(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(certificates, "CERTIFICATE_S", 60.0)  # and backdated by five minutes
         await changed(api)
-    assert await changed(api) == {"node-tls", "client"}
+    assert await changed(api) == {"node-tls", "host-tls", "client"}
     assert await changed(api) == set()
 
 
@@ -77,4 +110,4 @@ async def test_external_certificates_are_only_read():
     api = FakeKubernetes(tls={"generate": False, "clientSecret": "own"})
     with pytest.raises(InvalidArgumentError, match="own does not exist"):
         await changed(api)
-    assert set(api.secrets) == {"kvorum-cluster", "kvorum-metrics"}
+    assert set(api.secrets) == {"kvorum-cluster", "kvorum-host", "kvorum-metrics"}
