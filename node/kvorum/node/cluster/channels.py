@@ -117,6 +117,11 @@ class PeerChannels:
             raise UnavailableError("the node is stopping", field="node")
         return open_channel(address, self._tls, _OPTIONS)
 
+    def forget_sessions(self) -> None:
+        """Open new sessions on the bulk plane for later calls."""
+        for bulk in self._bulk.values():
+            bulk.forget()
+
     def set_address(self, name: str, address: str) -> None:
         """Dial the peer `name` at `address` from now on."""
         if self.addresses.get(name) != address:

@@ -103,6 +103,8 @@ class TokenReloader:
             return f"the new one is not registered; run `kvorum token rotate {self._role}`"
         self._authenticator.own_peer_token = token if owner.is_peer else ""
         self._channels.metadata[:1] = credentials(token)
+        if owner.is_host:  # its sessions end with the previous token
+            self._channels.forget_sessions()
         _LOG.info("%s token reloaded", self._role)
         return ""
 
