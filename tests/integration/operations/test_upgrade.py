@@ -6,9 +6,11 @@ import subprocess
 import sys
 from contextlib import closing, contextmanager
 
+import grpc
 import pytest
 
 from kvorum.cli.local.ports import free_ports
+from kvorum.node.auth import credentials
 from tests.integration.operations import host_client
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.support.prompts import TIMEOUT_S
@@ -62,6 +64,29 @@ class Hosts:
             on_new.delete(tokens)
             eventually(lambda: not on_old.lookup(tokens, budget_s=TIMEOUT_S).tokens, "the delete")
 
+    def use_host_token(self):
+        """The old host still copies from the new one, and does not take it for a tenant."""
+        shell = self._shell
+        assert "has the peer token" in shell.run("cat gpu-0.log")
+        shell.run("kvorum token rotate host --output prod/host.token; stop gpu-0")
+        self._start(
+            "gpu-0", flags=f"--join {shell.address(7411)} --host-token-file prod/host.token"
+        )
+        self._request("load 1 gpu-0")
+        with self._new_client("gpu-0") as on_new, self._new_client("gpu-1") as on_old:
+            assert host_client.store(on_new, 4) == "gpu-0"
+            host_client.load(on_old, 4)
+        shell.run("kvorum health gpu-0 gpu-1 --ready --wait 1m")
+        prod = shell.directory / "prod"
+        pems = (
+            (prod / one).read_bytes() for one in ("ca.pem", "nodes/gpu-0.key", "nodes/gpu-0.pem")
+        )
+        address, token = f"127.0.0.1:{self._ports['gpu-1']}", (prod / "host.token").read_text()
+        with grpc.secure_channel(address, grpc.ssl_channel_credentials(*pems)) as channel:
+            hello = channel.unary_unary("/kvorum.v1.BulkService/Hello")
+            with pytest.raises(grpc.RpcError, match="invalid bearer token"):
+                hello(b"", TIMEOUT_S, credentials(token.strip()))
+
     def add_first(self):
         """A client from before host nodes keeps the blocks of their namespace on the members."""
         self._start("gpu-0")
@@ -69,13 +94,13 @@ class Hosts:
             assert host_client.store(client, 1) == "gpu-0"
         assert self._request("store 2").startswith("kvorum-")
 
-    def _start(self, *names, python_path=""):
+    def _start(self, *names, python_path="", flags=""):
         for name in names:
             self._shell.run(f"""
                 test -e prod/nodes/{name}.pem ||
                   kvorum certs issue prod --node {name} --host 127.0.0.1
                 : >{name}.out
-                PYTHONPATH={python_path} kvorum host --name {name} --zone a \\
+                PYTHONPATH={python_path} kvorum host --name {name} --zone a {flags} \\
                   --address 127.0.0.1:{self._ports[name]} --state-dir state/{name} \\
                   --cold-dir cold/{name} --cold-max 64MiB --share-arena-across-tenants true \\
                   --tls-ca prod/ca.pem --tls-cert prod/nodes/{name}.pem \\
@@ -146,6 +171,8 @@ def test_rolling_upgrade_loses_nothing_and_keeps_the_old_client(tmp_path, releas
                 shell.section("Add shards")
             if release in WITH_HOSTS:
                 hosts.upgrade_one()
+                if release == "0.5.0":
+                    hosts.use_host_token()
             else:
                 hosts.add_first()
             result = json.loads(client.communicate()[0])

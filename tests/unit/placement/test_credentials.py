@@ -1,8 +1,12 @@
 """Token rotation and the rules for a valid credential."""
 
+import json
+
 import pytest
 
+from kvorum.consensus.machines.control.credentials import PREFIX, policy_name
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.node.cluster.state import ClusterState
 from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
@@ -13,6 +17,7 @@ from kvorum.placement.credentials import (
     Credential,
     Token,
     effective,
+    initial_host_token,
     token_digest,
 )
 
@@ -32,6 +37,22 @@ def test_changes_replace_the_tokens_of_the_file():
     assert effective(FILE)["default"].tokens == (Token(ANONYMOUS),)
     changed = [Credential("default"), Credential("red", (Token(ONE),))]
     assert list(effective(FILE, changed)) == [ADMIN, HOST, PEER, "red"]
+
+
+def test_the_initial_host_token_ends_with_the_peer_token_that_it_is_derived_from():
+    peer, digest = effective(FILE)[PEER], token_digest(initial_host_token(FILE))
+    assert effective(FILE)[HOST].tokens == (Token(digest),)
+    assert effective(FILE, [peer.rotated(ONE, 10, 100)])[HOST].tokens == (Token(digest, 110),)
+    assert HOST not in effective(FILE, [peer.rotated(ONE, 0, 100)])
+    stored = Credential(HOST, (Token(digest),))
+    assert effective(FILE, [peer.rotated(ONE, 0, 100), stored])[HOST] == stored
+
+
+def test_the_host_credential_is_not_stored_among_those_that_old_releases_read():
+    state = ClusterState(FILE, FILE.map, (Credential(HOST, (Token(ONE),)),))
+    assert json.loads(state.encode())["credentials"] == []
+    assert ClusterState.decode(state.encode()) == state
+    assert not policy_name(HOST).startswith(PREFIX)
 
 
 @pytest.mark.parametrize(
