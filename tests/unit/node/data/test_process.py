@@ -42,11 +42,12 @@ def process_of(
     *,
     has_peers: bool = True,
     is_edge: bool = False,
+    is_host: bool = False,
     time: Time | None = None,
 ) -> DataProcess:
     settings = DataSettings(
         name="a", zone="z", shard=0, has_peers=has_peers, incarnation=1, is_edge=is_edge,
-        map_digest=bytes(32), slots=((16_384, 0),),
+        is_host=is_host, map_digest=bytes(32), slots=((16_384, 0),),
         capacity_bytes=4 * MIB, part_bytes_max=MIB, index_bytes_max=0,
         pinned_bytes_max=0, eviction="learned", bulk=False,
         bulk_host="127.0.0.1", bulk_port=0, unix_dir="", staging_bytes_max=MIB, tls_cert="",

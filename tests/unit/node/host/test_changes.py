@@ -1,0 +1,224 @@
+"""A host's lease, from the polls of `ChangeFollower` through a member's stream to its `HostLog`.
+
+Method: the real components run in virtual time, around a control machine without Raft.
+"""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from kvorum.consensus.machines import ControlMachine, Kind
+from kvorum.consensus.machines.control import commands, host_logs
+from kvorum.core.errors import UnavailableError
+from kvorum.node.clock import Clock
+from kvorum.node.cluster import hosts
+from kvorum.node.engine.events import NamespaceId
+from kvorum.node.groups import host_log
+from kvorum.node.host import changes
+from kvorum.node.ipc.change_messages import BeginRestore
+from kvorum.node.ipc.host_messages import ApplyHostChanges, DiscardMissed, SavedProgress
+from kvorum.node.ipc.mirror_messages import SetLease
+from kvorum.node.service.hosts import stream
+from kvorum.node.service.hosts.directory import HostDirectory
+from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.host_changes import Action, Position
+from kvorum.v1 import common_pb2, host_pb2
+from tests.unit.client.virtual import timed
+from tests.unit.consensus.machines.controlling import CANONICAL, POLICY, Control
+
+MEMBERS = (Member("a0", "a", 0, "127.0.0.1:1"), Member("a1", "a", 1, "127.0.0.1:2"))
+MAP = ClusterMap("test", 1, MEMBERS, SlotMap.even(2))
+
+
+def now_s():
+    return asyncio.get_running_loop().time()
+
+
+@pytest.fixture(autouse=True)
+def _virtual_clocks(monkeypatch):
+    for module in (changes, host_log, hosts, stream):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=now_s))
+
+
+class FakeMember:
+    def __init__(self):
+        self.has_quorum = True
+        self.old_members = set()
+        self.clock = Clock(lambda: round((now_s() + 1e6) * 1e9))
+        self._control = Control(ControlMachine())
+        for name in "nm":
+            body = commands.create_namespace("t", name, CANONICAL, POLICY)
+            self._control.run(Kind.CREATE_NAMESPACE, body)
+        self.machine = self._control.machine
+        self.node = node = mock.Mock()
+        node.map_store.map = node.groups.map_store.map = MAP
+        node.groups.read_control = self._read_control
+        node.groups.control = mock.Mock(machine=self.machine, submit=self._submit)
+        node.control.hosts = registry = hosts.HostRegistry(1 << 16, self.clock)
+        node.authorizer.authenticator.tenants = ()
+        node.lifecycle.answerer = lambda: common_pb2.Answerer(node="a0")
+        membership = mock.Mock(
+            has_audit=lambda name: name not in self.old_members, awaits_release=lambda _: False
+        )
+        driver = mock.Mock(clock=self.clock, records=tuple)
+        self.log = node.host_log = host_log.HostLog(
+            node.groups, registry, membership, None, driver,
+            map_digest=b"", cluster_ms=self.clock.now_ms,
+        )  # fmt: skip
+
+    async def _read_control(self, _deadline_s):
+        if not self.has_quorum:
+            raise UnavailableError("no leader")
+        return self.machine
+
+    async def _submit(self, kind, body, deadline_s):
+        await self._read_control(deadline_s)
+        return self._control.run(kind, body)
+
+    async def delete(self, number, namespace="n"):
+        blocks = [common_pb2.BlockRef(key=bytes([number]) * 64)]
+        return await self.log.append_blocks(NamespaceId("t", namespace), Action.DELETE, blocks, 10)
+
+
+class FakeHost:
+    """Records what its follower sends to the data process."""
+
+    def __init__(self, member, saved=None, name="gpu", *, has_drives=True):
+        self.events = []
+        self.response_delay_s = 0.001
+        self._saved = saved
+        host = host_pb2.Host(name=name, zone="a", address="127.0.0.1:9", incarnation=1)
+        directory = HostDirectory(member.node, tls=False)
+        self._stream = stream.HostStream(member.node, directory, None, host, None)
+        driver = mock.Mock(clock=member.clock, apply=self._apply, post=self.events.append)
+        driver.records = tuple
+        self._view = SimpleNamespace(revision=0)
+        control = mock.Mock(view=self._view, catch_up=self._catch_up)
+        control.map.members = MEMBERS[:1]
+        report = mock.AsyncMock(return_value=host_pb2.HostReport(has_drives=has_drives))
+        node, links = mock.Mock(driver=driver), mock.Mock(call=self._call)
+        self.follower = changes.ChangeFollower(node, control, None, links, report)
+
+    async def _apply(self, event):
+        self.events.append(event)
+        return SavedProgress(self._saved, {})
+
+    async def _catch_up(self, _member, _recent, revision):
+        self._view.revision = revision
+
+    async def _call(self, _member, call, _timeout_s):
+        result = await self._stream._execute(call)
+        await asyncio.sleep(self.response_delay_s)
+        return result
+
+    @contextlib.asynccontextmanager
+    async def running(self):
+        await self.follower.start()
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(self.follower.follow(MEMBERS[0]))
+            await asyncio.sleep(1)
+            yield self
+            task.cancel()
+
+    def sent(self, *kinds):
+        return [event for event in self.events if isinstance(event, kinds)]
+
+    @property
+    def until_s(self):
+        return self.sent(SetLease)[-1].until_s
+
+    @property
+    def applied(self):
+        events = self.sent(ApplyHostChanges)
+        return [(one.namespace, one.action) for event in events for one in event.changes]
+
+
+@timed
+async def test_a_member_without_a_quorum_neither_renews_the_lease_nor_accepts_a_delete():
+    member = FakeMember()
+    async with FakeHost(member).running() as host:
+        await asyncio.sleep(30)
+        member.has_quorum, lost_s = False, now_s()
+        await asyncio.sleep(30)
+        assert lost_s + 7 < host.until_s < lost_s + 10
+        assert host.follower.problem == "a0: no leader"
+        with pytest.raises(UnavailableError):
+            await member.delete(1)
+        member.has_quorum = True
+        await asyncio.sleep(1)
+        assert host.until_s > now_s()
+
+
+@timed
+async def test_a_late_response_does_not_extend_the_lease():
+    member = FakeMember()
+    async with FakeHost(member).running() as host:
+        host.response_delay_s = 6
+        await asyncio.sleep(2)
+        deleted_s = now_s()
+        assert await member.delete(1) == ["gpu"]
+        member.has_quorum = False
+        await asyncio.sleep(30)
+        assert host.applied == []
+        assert deleted_s + 8 < host.until_s < deleted_s + 10
+
+
+@timed
+async def test_a_returning_host_discards_only_what_the_logs_lack_before_it_serves(monkeypatch):
+    monkeypatch.setattr(host_logs, "LOG_BYTES_MAX", 1_000)
+    monkeypatch.setattr(host_logs, "PAGE_BYTES", 1)
+    member = FakeMember()
+    async with FakeHost(member).running() as first:
+        assert await member.delete(1) == []
+    await member.delete(2)
+    for number in range(5):
+        await member.delete(number, "m")
+    async with FakeHost(member, first.follower.state.position).running() as host:
+        kept = [("m", Action.DELETE)] * 2
+        assert host.applied == [("n", Action.DELETE), ("m", Action.DISCARD), *kept]
+        order = map(type, host.sent(ApplyHostChanges, BeginRestore, SetLease, DiscardMissed))
+        assert list(order) == [ApplyHostChanges] * 4 + [BeginRestore, SetLease]
+
+
+@pytest.mark.parametrize("saved", [None, Position(epoch=5, number=0)])
+@timed
+async def test_a_host_without_a_position_of_this_history_restores_nothing(saved):
+    async with FakeHost(FakeMember(), saved).running() as host:
+        assert host.sent(DiscardMissed, BeginRestore) == [DiscardMissed(None), BeginRestore()]
+
+
+@timed
+async def test_nothing_is_logged_or_leased_while_any_shard_has_an_old_member():
+    member = FakeMember()
+    member.old_members = {"a1"}
+    async with FakeHost(member).running() as host:
+        await member.delete(1)
+        assert not member.machine.host_logs.is_in_use
+        assert "a1 must be upgraded first" in host.follower.problem
+        assert not host.sent(SetLease)
+        member.old_members = set()
+        await asyncio.sleep(1)
+        assert host.until_s > now_s()
+
+
+@timed
+async def test_departed_hosts_are_unconfirmed_until_they_are_forgotten(monkeypatch):
+    monkeypatch.setattr(host_log, "_CHECK_S", 100)
+    member = FakeMember()
+    for name in ("drives", "stopped", "lost"):
+        host = FakeHost(member, name=name, has_drives=name == "drives")
+        async with host.running():
+            pass
+        if name != "lost":
+            await host.follower.leave()
+            assert host.until_s < now_s() - 3_600
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(member.log.run())
+        for wait_s, names in ((500, ["drives", "lost"]), (300, ["drives"]), (86_000, [])):
+            await asyncio.sleep(wait_s)
+            member.node.control.hosts.expire(member.clock.running_ms() / 1000)
+            assert await member.delete(1) == names
+        task.cancel()
