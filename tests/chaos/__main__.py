@@ -22,12 +22,16 @@ def main() -> int:
     parser.add_argument("--duration-s", type=float, default=3_600.0, metavar="N")
     parser.add_argument("--seed", type=int, default=1, metavar="S")
     parser.add_argument("--shards", type=int, default=1, help="nodes of each zone")
+    parser.add_argument("--hosts", type=int, default=0, help="host nodes with drives; 2 or more")
     parser.add_argument("--faults", default="", metavar="KIND,...", help="all kinds by default")
     parser.add_argument("--folder", type=Path, help="where logs and histories go")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
+    if options.hosts and options.hosts < 2:
+        parser.error("remote hits need at least 2 hosts")
     machine_lock.acquire()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="kvorum-chaos-"))
+    folder.mkdir(parents=True, exist_ok=True)
     logging.basicConfig(filename=folder / "clients.log", format="%(asctime)s %(message)s")
     outcome = uvloop.run(
         run(
@@ -35,6 +39,7 @@ def main() -> int:
             duration_s=options.duration_s,
             seed=options.seed,
             shards=options.shards,
+            hosts=options.hosts,
             kinds=[kind for kind in options.faults.split(",") if kind],
         )
     )
@@ -54,6 +59,10 @@ def described(outcome: Outcome) -> str:
         lines.append(f"recovery: median {median:.0f} ms, longest {max(times):.0f} ms")
     lines += [f"trouble: {one}" for one in (*found["silent"], *found["defects"])]
     lines += [f"violation: {one['key']}: {one['kind']}" for one in found["violations"]]
+    if hosts := found["hosts"]:
+        lines += [f"{name}: {count}" for name, count in (hosts["counts"] | hosts["errors"]).items()]
+        lines += [f"trouble: too few {name}" for name in hosts["lacking"]]
+        lines += [f"violation: {one}" for one in hosts["returned"]]
     lines.append(f"histories: {Path(found['histories'][0]).parent}")
     lines.append("all of it holds" if outcome.ok else "IT DOES NOT HOLD")
     return "\n".join(lines)

@@ -64,9 +64,9 @@ class Nemesis:
             "one_way_partition": self._one_way,
             "clients_cut_off": self._clients_cut_off,
             "cluster_kill": self._cluster_kill,
-            "disk_full": self._disk_full,
-            "sync_error": self._sync_error,
-            "clock_skew": self._clock_skew,
+            "disk_full": lambda: self._disk_full(self._any_member()),
+            "sync_error": lambda: self._sync_error(self._any_member()),
+            "clock_skew": lambda: self._clock_skew(self._any_member()),
         }
 
     async def run(self, until: float, kinds: Sequence[str]) -> None:
@@ -153,19 +153,20 @@ class Nemesis:
         zone = self._draw.choice(ZONES)
         await self._cut([(CLIENTS, zone), (zone, CLIENTS)][self._draw.randrange(2) :])
 
-    async def _cut(self, cuts: Sequence[tuple[str, str]]) -> None:
+    async def _cut(
+        self, cuts: Sequence[tuple[str, str]], span_s: tuple[float, float] = (1.0, 8.0)
+    ) -> None:
         for source, target in cuts:
             self._network.cut(source, target)
         try:
-            await self._for(1.0, 8.0)
+            await self._for(*span_s)
         finally:
             self._network.heal()
 
     # ------------------------------------------------------------ disks and clocks
 
-    async def _disk_full(self) -> None:
+    async def _disk_full(self, host: Host) -> None:
         """Fill a disk, and restart a node that halts, as an operator would."""
-        host = self._draw.choice(list(self._cluster.hosts.values()))
         filler = host.disk / "filler"
         try:
             await asyncio.to_thread(fill, filler)
@@ -174,8 +175,7 @@ class Nemesis:
             filler.unlink(missing_ok=True)
         await self._restarted(host)
 
-    async def _sync_error(self) -> None:
-        host = self._draw.choice(list(self._cluster.hosts.values()))
+    async def _sync_error(self, host: Host) -> None:
         before = host.shim.refused
         host.shim.fail_syncs(errno.EIO)
         try:
@@ -187,8 +187,7 @@ class Nemesis:
             host.shim.fail_syncs(0)
         await self._restarted(host)
 
-    async def _clock_skew(self) -> None:
-        host = self._draw.choice(list(self._cluster.hosts.values()))
+    async def _clock_skew(self, host: Host) -> None:
         host.shim.skew(self._draw.choice(_SKEWS_S))
         try:
             await self._for(1.0, 6.0)
@@ -203,6 +202,9 @@ class Nemesis:
 
     async def _for(self, low_s: float, high_s: float) -> None:
         await asyncio.sleep(self._draw.uniform(low_s, high_s))
+
+    def _any_member(self) -> Host:
+        return self._draw.choice(list(self._cluster.hosts.values()))
 
     async def _leader(self) -> Host:
         return self._cluster.hosts[await leader_of(self._watcher, "shard-0")]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from kvorum.cli.chaos.workloads.clients import ClientFactory
 from kvorum.cli.chaos.workloads.strong import NAMESPACE, StrongCounters, StrongWorkload
 from kvorum.client import NamespacePolicy
 from kvorum.client.history import Report
+from tests.chaos.hosts import HostLoad, HostNemesis
 from tests.chaos.nemesis import SERVES_AGAIN_S, Nemesis
 from tests.chaos.network import Network
 from tests.chaos.probes import Probes
@@ -31,6 +33,7 @@ class Outcome:
         lost: the report on writes and final reads only: keys that lost acknowledged writes.
         histories: the history files.
         took_s: seconds that the load ran.
+        hosts: the load on the host nodes, if there were any.
     """
 
     nemesis: Nemesis
@@ -39,17 +42,19 @@ class Outcome:
     lost: Report
     histories: list[Path]
     took_s: float
+    hosts: HostLoad | None
 
     @property
     def ok(self) -> bool:
         """Whether all checks passed and the cluster always recovered."""
-        held = self.report.ok and self.lost.ok
+        held = self.report.ok and self.lost.ok and (self.hosts is None or self.hosts.ok)
         return held and not (self.wrong_bytes or self.nemesis.silent or self.tally.defects)
 
     @property
     def wrong_bytes(self) -> int:
         """Values that were never written, and payloads that failed their checksum at a client."""
-        return invented(self.report) + self.tally.wrong
+        on_hosts = self.hosts.timeline.wrong if self.hosts else 0
+        return invented(self.report) + self.tally.wrong + on_hosts
 
     def as_json(self) -> dict[str, Any]:
         """Return it as JSON values."""
@@ -70,11 +75,18 @@ class Outcome:
             "violations": [one.as_json() for one in self.report.violations[:10]],
             "histories": [str(path) for path in self.histories],
             "took_s": round(self.took_s, 1),
+            "hosts": self.hosts and self.hosts.as_json(),
         }
 
 
 async def run(
-    folder: Path, *, duration_s: float, seed: int, shards: int = 1, kinds: Sequence[str] = ()
+    folder: Path,
+    *,
+    duration_s: float,
+    seed: int,
+    shards: int = 1,
+    kinds: Sequence[str] = (),
+    hosts: int = 0,
 ) -> Outcome:
     """Run chaos for some seconds, and until each kind of fault was done once.
 
@@ -84,8 +96,13 @@ async def run(
         seed: seeds the clients and the nemesis. Real processes do not repeat a run exactly.
         shards: nodes of each zone.
         kinds: of faults; none for all.
+        hosts: host nodes with drives, which add their own load and kinds of faults.
     """
-    with Network(ZONES) as network, ChaosCluster(folder, network, shards) as cluster:
+    names = [f"host-{number}" for number in range(hosts)]
+    with (
+        Network([*ZONES, *names]) as network,
+        ChaosCluster(folder, network, shards, names) as cluster,
+    ):
         reach = ClientFactory(endpoints=cluster.endpoints, zones=ZONES, tls=cluster.tls)
         load = StrongWorkload(reach, folder, seed)
         probes = Probes(reach, folder, load.tally)
@@ -93,11 +110,16 @@ async def run(
         await watcher.connect(SERVES_AGAIN_S)
         await load.start(SERVES_AGAIN_S)
         await probes.start(SERVES_AGAIN_S)
-        nemesis = Nemesis(cluster, network, probes, watcher, seed)
+        on_hosts = HostLoad(cluster, reach, seed) if hosts else None
+        if on_hosts:
+            nemesis = HostNemesis(cluster, network, probes, watcher, seed, load=on_hosts)
+        else:
+            nemesis = Nemesis(cluster, network, probes, watcher, seed)
         over, begun = asyncio.Event(), time.monotonic()
         working = asyncio.create_task(load.run(over))
         try:
-            await nemesis.run(begun + duration_s, kinds or tuple(nemesis.kinds))
+            async with on_hosts.running(duration_s) if on_hosts else nullcontext():
+                await nemesis.run(begun + duration_s, kinds or tuple(nemesis.kinds))
         finally:
             over.set()
             await working
@@ -107,4 +129,4 @@ async def run(
             await watcher.close()
     histories = [*load.histories, *probes.histories]
     report, lost = check_histories(histories, load.auditor.history)
-    return Outcome(nemesis, load.tally, report, lost, histories, took_s)
+    return Outcome(nemesis, load.tally, report, lost, histories, took_s, on_hosts)

@@ -42,3 +42,17 @@ async def test_no_acknowledged_write_is_lost_under_any_fault(tmp_path: Path) -> 
     logs = [path.read_text(encoding="utf-8") for path in tmp_path.glob("kvorum-*.log")]
     assert len(logs) == 3
     assert not any("Traceback" in log for log in logs)
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.timeout(1_200)
+@pytest.mark.release
+async def test_no_host_serves_a_removed_block_under_any_fault(tmp_path: Path) -> None:
+    outcome = await run(tmp_path, duration_s=60.0, seed=20_261_201, hosts=3)
+    assert outcome.ok, outcome.as_json()
+    assert set(outcome.nemesis.faults) == set(outcome.nemesis.kinds)
+    logs = [path.read_text(encoding="utf-8") for path in tmp_path.glob("host-*.log")]
+    assert len(logs) == 3
+    assert not any("Traceback" in log for log in logs)

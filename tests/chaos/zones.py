@@ -18,6 +18,7 @@ import trustme
 from kvorum.cli.local.node_process import NodeProcess
 from kvorum.client import Tls
 from kvorum.placement import SECRET_BYTES, ClusterFile, Member
+from kvorum.placement.credentials import initial_host_token
 from tests.chaos.network import Network
 from tests.chaos.shim import Shim, compile_shim
 
@@ -26,6 +27,9 @@ START_S: Final = 60.0
 _MIB: Final = 1 << 20
 _DISK_BYTES: Final = 512 * _MIB
 _PAYLOAD_BYTES: Final = 256 * _MIB
+_COLD_BYTES: Final = 384 * _MIB
+_HOST_ARENA_BYTES: Final = 4 * _MIB
+"""Less than the prompts that are in use, so that hits also come from the drive."""
 _LOG_BYTES: Final = 4 * _MIB
 _PORT: Final = 7_411
 
@@ -47,9 +51,12 @@ class ChaosCluster:
         folder: the directory for all files.
         network: the hosts.
         shards: nodes of each zone.
+        host_nodes: names of host nodes, each of which has its own host in `network`.
     """
 
-    def __init__(self, folder: Path, network: Network, shards: int = 1) -> None:
+    def __init__(
+        self, folder: Path, network: Network, shards: int = 1, host_nodes: Sequence[str] = ()
+    ) -> None:
         self._folder = folder
         self._network = network
         self._file = self._cluster_file(shards)
@@ -60,6 +67,10 @@ class ChaosCluster:
         self.hosts = {
             member.name: self._host(member, authority, library) for member in self._file.map.members
         }
+        seats = [
+            Member(name, ZONES[0], 0, f"{network.address(name)}:{_PORT}") for name in host_nodes
+        ]
+        self.host_nodes = [self._host(seat, authority, library) for seat in seats]
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -72,12 +83,11 @@ class ChaosCluster:
 
     def __enter__(self) -> Self:
         try:
-            for host in self.hosts.values():
+            for host in (*self.hosts.values(), *self.host_nodes):
                 host.disk.mkdir(parents=True)
                 _mount(host.disk)
-                host.process.start()
-            for host in self.hosts.values():
-                host.process.wait_ready(time.monotonic() + START_S)
+            restart(list(self.hosts.values()))
+            restart(self.host_nodes)
         except BaseException:
             self._end()
             raise
@@ -92,7 +102,7 @@ class ChaosCluster:
         self._end()
 
     def _end(self) -> None:
-        for host in self.hosts.values():
+        for host in (*self.hosts.values(), *self.host_nodes):
             host.process.kill()
             if host.disk.is_mount():
                 subprocess.run(["umount", str(host.disk)], check=True, timeout=START_S)
@@ -110,24 +120,41 @@ class ChaosCluster:
         return replace(file, map=replace(file.map, members=members))
 
     def _host(self, member: Member, authority: trustme.CA, library: Path) -> Host:
-        path = self._folder / "cluster.toml"
-        path.write_text(self._file.render(), encoding="utf-8")
         disk = self._folder / "disks" / member.name
         shim = Shim(library, self._folder / f"{member.name}.faults")
         self._certify(authority, member.name, member.address.split(":")[0], member.name)
         flags = {
-            "cluster": path, "name": member.name, "state-dir": disk,
-            "memory": 64 * _MIB, "payload-max": _PAYLOAD_BYTES, "drain-s": 2,
+            "name": member.name, "state-dir": disk, "drain-s": 2,
             "parent-pid": os.getpid(), "log-bytes-max": _LOG_BYTES,
             "tls-ca": self._folder / "ca.pem",
             "tls-cert": self._folder / f"{member.name}.pem",
             "tls-key": self._folder / f"{member.name}.key",
         }  # fmt: skip
-        command = [*self._network.command(member.zone), "env", *shim.environment, sys.executable]
-        command += ["-m", "kvorum.cli.main", "node"]
+        if self._file.map.has_member(member.name):
+            kind, machine = "node", member.zone
+            flags |= self._member_flags()
+        else:
+            kind, machine = "host", member.name
+            flags |= self._host_node_flags(member, disk)
+        command = [*self._network.command(machine), "env", *shim.environment, sys.executable]
+        command += ["-m", "kvorum.cli.main", kind]
         command += [f"--{name}={value}" for name, value in flags.items()]
         log = self._folder / f"{member.name}.log"
         return Host(member, NodeProcess(member.name, command, log), disk, shim)
+
+    def _member_flags(self) -> dict[str, object]:
+        path = self._folder / "cluster.toml"
+        path.write_text(self._file.render(), encoding="utf-8")
+        return {"cluster": path, "memory": 64 * _MIB, "payload-max": _PAYLOAD_BYTES}
+
+    def _host_node_flags(self, seat: Member, disk: Path) -> dict[str, object]:
+        path = self._folder / "host.token"
+        path.write_text(initial_host_token(self._file), encoding="utf-8")
+        return {
+            "join": ",".join(self.endpoints), "host-token-file": path,
+            "zone": seat.zone, "address": seat.address, "memory": _HOST_ARENA_BYTES,
+            "cold-dir": disk / "cold", "cold-max": _COLD_BYTES,
+        }  # fmt: skip
 
     def _certify(self, authority: trustme.CA, name: str, *identities: str) -> Tls:
         leaf = authority.issue_cert(*identities)

@@ -144,7 +144,12 @@ class ScenarioRun:
         self._conflicts = ConflictWorkload(self._writers, self._prompts.marker)
         self._burst = BurstWorkload(self._writers, plan.blocks)
         hosts = [host.name for host in target.hosts]
-        self._hosts = HostWorkload(factory, hosts, self._timeline, self._now_s, plan.seed)
+        has_drives = (
+            isinstance(target, LocalTargetCluster) and target.cluster.settings.disk_bytes > 0
+        )
+        self._hosts = HostWorkload(
+            factory, hosts, self._timeline, self._now_s, plan.seed, has_drives=has_drives
+        )
         policy = NamespacePolicy(tier="strong")
         self._watcher = factory.client(STRONG, policy, "", None, CONNECT_S)
         self._monitor = StatusMonitor(self._watcher, self._now_s)

@@ -23,7 +23,7 @@ from kvorum.cli.commands.health import passes, wait_for
 from kvorum.cli.errors import UnsupportedError
 from kvorum.client import AsyncAdmin, AsyncClient, NodeStatus
 from kvorum.core.errors import DeadlineError, KvorumError, OutcomeUnknownError
-from kvorum.node.ipc.host_messages import HOST_LEASE_S
+from kvorum.core.limits import HOST_LEASE_S_DEFAULT
 
 SLOW_SHARE: Final = 0.1
 """The share of time that a slow node runs."""
@@ -37,7 +37,7 @@ _MIGRATION_S: Final = 600.0
 _MIGRATION_POLL_S: Final = 1.0
 _HUNG_NOTICE_S: Final = 90.0
 _NOTICE_S: Final = 30.0
-_BEYOND_LEASE_S: Final = HOST_LEASE_S + 5.0
+_BEYOND_LEASE_S: Final = HOST_LEASE_S_DEFAULT + 5.0
 _POLL_S: Final = 0.1
 
 _HITS: Final = {"hit_ratio_dip": 0.02}
