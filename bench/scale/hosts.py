@@ -1,14 +1,13 @@
 """Measures what host nodes and their engines cost a member.
 
 One real member, over mutual TLS, receives the requests that it would get as one of a cluster's.
-The hosts are simulated: each has its own connections, and sends the messages of a host node.
+The hosts are simulated: each has a host node's stream, and sends its own and its engines' calls.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import random
 import tempfile
 import time
@@ -24,16 +23,19 @@ from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.bench.certificates import Certificates
 from kvorum.client import AsyncClient
+from kvorum.client.cluster.usage_meter import REPORT_INTERVAL_S
+from kvorum.core import limits
 from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
 from kvorum.node import runtime
 from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.config import NodeConfig
+from kvorum.node.host.link import MemberLinks
 from kvorum.node.host.publisher import PAUSE_S_MIN
 from kvorum.placement import ClusterFile
+from kvorum.placement.credentials import initial_host_token
 from kvorum.placement.directory import ENTRY_BYTES
 from kvorum.system.tls_files import TlsFiles
-from kvorum.v1 import group_pb2, group_pb2_grpc, host_pb2
+from kvorum.v1 import host_pb2, usage_pb2
 
 ZONES: Final = 3
 LOOKUPS_PER_S: Final = 10
@@ -63,7 +65,7 @@ class MemberLoad:
 
     Attributes:
         cores: CPU time per second of both its processes. Its requests can use about one core.
-        engine_cores: what the engines' usage reports add on shard 0, scaled from 100 engines.
+        engine_cores: what the engines add on shard 0 by following the map, scaled from 100.
         served: share of the offered lookups that it answered.
         found: share of the lookups for listed blocks that named their host.
         directory_mib: computed for `HOST_BLOCKS` on every host.
@@ -95,11 +97,10 @@ class _Host:
             name=f"host-{number}", zone="a", address=f"127.0.0.1:{number + 1}", incarnation=1
         )
         self._member = file.map.members[0]
-        self._channels = channels
-        self._peer = channels.peer(self._member)
-        self._context = request_context(file.digest())
+        self.links = MemberLinks(self.host, request_context(file.digest()), channels)
         self.ids = b""  # the listed blocks, oldest first
-        self._cursor = host_pb2.ChangeCursor()
+        counters = {f"reported_counter_{at}": 1 << 40 for at in range(_REPORTED_COUNTERS)}
+        self._sync = host_pb2.SyncRequest(report=host_pb2.HostReport(counters=counters))
         self.lookups = _Lookups()
         self.interval_s = 0.0  # between publications, when it joined
 
@@ -114,13 +115,20 @@ class _Host:
             with contextlib.suppress(*_OVERLOAD):
                 await self._poll()
 
-    async def follow(self) -> None:
-        """Follow the control state."""
-        stub = group_pb2_grpc.GroupServiceStub(self._channels.open(self._member))
-        request = group_pb2.FollowRequest(context=self._context)
-        with contextlib.suppress(*_OVERLOAD), rpc_errors(self._member.name):
-            async for _ in stub.Follow(request, metadata=self._channels.metadata):
-                pass
+    async def report_usage(self) -> NoReturn:
+        """Send this member's share of the engines' reports."""
+        reporter = self._random.randbytes(limits.USAGE_REPORTER_BYTES)
+        hot_keys = usage_pb2.GetHotKeysRequest(namespace=NAMESPACE)
+        report = usage_pb2.ReportUsageRequest(namespace=NAMESPACE, reporter=reporter)
+        interval_s = 0.75 * REPORT_INTERVAL_S  # a client's mean
+        for hit in range(round(interval_s * LOOKUPS_PER_S / ENGINES_PER_HOST)):
+            report.spans.add(tokens=(hit + 1) * FINGERPRINT.block_tokens)
+        while True:
+            await asyncio.sleep(self._random.expovariate(ENGINES_PER_HOST / ZONES / interval_s))
+            report.sequence += 1
+            with contextlib.suppress(*_OVERLOAD):
+                await self._call(host_pb2.HostCall(hot_keys=hot_keys))
+                await self._call(host_pb2.HostCall(usage=report))
 
     async def publish(self, blocks_per_s: float, interval_s: float) -> NoReturn:
         """Replace the oldest blocks, as often as the member allows."""
@@ -141,40 +149,38 @@ class _Host:
             await asyncio.sleep(due_s - time.monotonic())
             is_remote, size = self._random.random() < REMOTE_SHARE, blocks * _ID_BYTES
             ids = holder.ids[-size:] if is_remote else self._random.randbytes(size)
-            request = host_pb2.LocateRequest(context=self._context, host=self.host, ids=ids)
+            request = host_pb2.LocateRequest(ids=ids)
             sent_s = time.monotonic()
             try:
-                response = await self._peer.call(self._peer.directory.Locate, request, _CALL_S)
+                response = (await self._call(host_pb2.HostCall(locate=request))).locate
             except _OVERLOAD:
                 continue
             self.lookups.latencies_s.append(time.monotonic() - sent_s)
             if is_remote:
                 self.lookups.found.append(holder.host in response.hosts)
 
+    async def _call(self, call: host_pb2.HostCall) -> host_pb2.HostResult:
+        return await self.links.call(self._member, call, _CALL_S)
+
     async def _poll(self) -> None:
-        counters = {f"reported_counter_{at}": 1 << 40 for at in range(_REPORTED_COUNTERS)}
-        request = host_pb2.PollChangesRequest(
-            context=self._context,
-            report=host_pb2.HostReport(host=self.host, counters=counters),
-            cursor=self._cursor,
-            complete_ms=self._cursor.time_ms,
-            may_wait=True,
-        )
-        response = await self._peer.call(self._peer.directory.PollChanges, request, _CALL_S)
-        self._cursor = response.cursor
+        response = (await self._call(host_pb2.HostCall(sync=self._sync))).sync
+        if response.problem:
+            raise UnavailableError(response.problem)
+        self._sync.may_wait = True
+        self._sync.serial = response.serial
+        self._sync.revision = response.revision
+        self._sync.position.CopyFrom(response.page.position)
 
     async def _replace(self, count: int) -> float:
         added = self._random.randbytes(count * _ID_BYTES)
         request = host_pb2.PublishRequest(
-            context=self._context,
-            host=self.host,
             listing=1,
             is_first=not self.ids,
             is_complete=True,
             added=added,
             removed=self.ids[: len(added)],
         )
-        response = await self._peer.call(self._peer.directory.Publish, request, _CALL_S)
+        response = (await self._call(host_pb2.HostCall(publish=request))).publish
         self.ids = self.ids[len(added) :] + added
         return response.pause_ms / 1000
 
@@ -197,14 +203,16 @@ class _Rig:
         async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as group:
             tasks: list[asyncio.Task[Any]] = []
             for number in range(count):
-                channels = PeerChannels(NodeConfig(name="bench"), self._file.peer_token, tls)
+                channels = PeerChannels(
+                    NodeConfig(name="bench"), initial_host_token(self._file), tls
+                )
                 stack.push_async_callback(channels.close)
                 host = _Host(number, self._file, channels, seed)
+                stack.callback(host.links.close)
                 hosts.append(host)
                 await host.join()
                 tasks.append(group.create_task(host.poll()))
-                if number % ZONES == 0:  # a host follows one member of shard 0
-                    tasks.append(group.create_task(host.follow()))
+            runtime.freeze_gc()  # a collection here would delay the lookups of all hosts
             rows = [await self._load(hosts, one, engine_cores) for one in shards]
             for task in tasks:
                 task.cancel()
@@ -215,6 +223,7 @@ class _Rig:
         per_s = LOOKUPS_PER_S / (ZONES * shards)
         for number, host in enumerate(hosts):
             host.lookups = lookups
+            work.append(host.report_usage())
             work.append(host.publish(BLOCKS_PER_S / shards, hosts[-1].interval_s))
             work.append(host.look_up(hosts[number - 1], per_s, max(LOOKUP_BLOCKS // shards, 1)))
         cores = await self._cores(work)
@@ -232,13 +241,7 @@ class _Rig:
         )
 
     async def _engine_cores(self, engines: int) -> float:
-        """Return the load of real clients that follow the cluster and report their hits."""
-
-        async def report_hits(client: AsyncClient) -> None:
-            for tokens in itertools.count(1):
-                client.operations.usage.record((), 0, tokens * FINGERPRINT.block_tokens)
-                await asyncio.sleep(ENGINES_PER_HOST / LOOKUPS_PER_S)
-
+        """Return the load of real clients that follow the cluster."""
         idle_cores, clients = await self._cores([]), []
         async with contextlib.AsyncExitStack() as stack:
             for _ in range(min(engines, _ENGINES_MAX)):
@@ -250,7 +253,7 @@ class _Rig:
                 )
                 clients.append(await stack.enter_async_context(client))
                 await client.connect(timeout_s=_CALL_S)
-            cores = await self._cores(map(report_hits, clients))
+            cores = await self._cores([])
         return max(cores - idle_cores, 0.0) * engines / len(clients)
 
     async def _cores(self, work: Iterable[Coroutine[Any, Any, Any]]) -> float:

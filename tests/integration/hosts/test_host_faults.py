@@ -2,7 +2,6 @@
 
 import shutil
 import time
-from pathlib import Path
 
 import pytest
 
@@ -143,30 +142,28 @@ def test_a_holder_that_hangs_during_a_copy_is_a_timeout_and_not_blamed_on_the_ho
 
 
 def test_a_host_that_missed_more_deletes_than_the_logs_hold_discards_that_namespace(tmp_path):
-    prompt = prompt_of(4, 1)
+    prompt, other = prompt_of(4, 1), prompt_of(4, 2)
     with (
-        new_fleet(tmp_path, zones=1, hosts=1, disk_bytes=64 * MIB) as fleet,
+        new_fleet(tmp_path, zones=1, hosts=1) as fleet,
         fleet.engines(0) as (client,),
         fleet.engines(0) as (unaffected,),
     ):
         store(client, prompt)
+        store(client, other)
         store(unaffected, prompt)
-        fleet.wait_for_disk(0)
         fleet.cluster.pause("host-0")
         wait_for_home(client, prompt, None)
         client.delete(prompt.tokens)
-        for batch in range(130):
+        for batch in range(256):
             keys = tuple((batch << 10 | n).to_bytes(64, "little") for n in range(1_024))
             client.run(client.core.operations.delete(KnownKeys(keys, 128), None))
         fleet.cluster.resume("host-0")
         log = fleet.cluster.process("host-0").log
-        eventually(lambda: "because it has missed changes" in log.read_text(), deadline_s=60)
+        eventually(lambda: "discarding a namespace" in log.read_text(), deadline_s=60)
         eventually(lambda: fleet.counter(0, "ready"), deadline_s=120)
         wait_for_home(client, prompt, "host-0")
-        assert holders(client, prompt) == []
+        assert holders(client, prompt) == holders(client, other) == []
         eventually(lambda: is_restored(unaffected, prompt))
-        maps = Path(f"/proc/{fleet.cluster.process('host-0').pid}/maps").read_text()
-        assert maps.count("kvorum-arena") == 1, "the first run's arena is still allocated"
 
 
 def test_a_pinned_prefix_survives_the_loss_of_one_host_after_another(tmp_path):

@@ -6,6 +6,7 @@ import secrets
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -232,12 +233,16 @@ def test_a_pin_has_two_holders_and_any_host_can_end_it(fleet):
         assert not any(fleet.status(number).pinned_bytes for number in range(3))
 
 
-def test_remote_hits_are_billed_once(fleet):
+def test_remote_hits_are_billed_once_through_the_host(fleet):
     prompt = prompt_of(5, 11)
     with fleet.engines(0, 1) as (writer, reader):
         store(writer, prompt)
         eventually(lambda: is_restored(reader, prompt))
-        flush(reader)
+        rpc = reader.core.operations.rpc
+        with mock.patch.object(rpc, "unary_untracked", wraps=rpc.unary_untracked) as calls:
+            flush(reader)
+    requests = [(call.args[0], type(call.args[2]).__name__) for call in calls.call_args_list]
+    assert [node for node, kind in requests if kind == "GetHotKeysRequest"][-1] == "host-1"
     rows = fleet.admin(lambda admin: admin.billing.usage(namespace=reader.namespace), "alpha")
     assert sum(row.cached_tokens for row in rows) == 5 * 128
 
