@@ -90,6 +90,7 @@ def test_a_members_arena_leaves_room_for_the_directory(setting, directory_mib):
     )
     config = load_config({}, environment(objects[MEMBERS]))
     assert config.directory_max == directory_mib * MIB
+    assert config.auto_host_lease_s == 3_600
     assert config.memory == chart_arena_bytes(4 * GIB - config.directory_max)
 
 

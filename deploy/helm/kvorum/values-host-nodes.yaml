@@ -16,6 +16,9 @@ node:
   settings:
     # Members hold no KV. A small arena leaves room for the directory, the clients and all buffers.
     memory: 512MiB
+    # Hosts serve new namespaces for this long without the members, and so may miss a delete or a
+    # revoked token for as long; see docs/guides/hosts.md#while-the-members-are-down.
+    auto_host_lease_s: 1h
 
 # Also set `nodeSelector`, `resources.limits.memory` and `drives`.
 host:

@@ -69,7 +69,7 @@ def test_a_prompt_hits_on_the_second_host_and_survives_the_first(tmp_path):
         status = terminals.run("kvorum status --endpoints 127.0.0.1:7412")
         return re.search(rf"(?m)^{name} .*", status)[0]
 
-    up = "kvorum up --hosts 2 --port 7411"
+    up = "KVORUM_NODE_AUTO_HOST_LEASE_S=1h kvorum up --hosts 2 --port 7411"
     with terminals.running(up, "Ctrl-C stops", tmp_path / "up.log") as output:
         with serve("host-0"):
             empty = host_row("host-0")

@@ -13,7 +13,7 @@ _CORE_ONLY: Final = (
     *("auto_readmit", "consensus", "etcd_", "payload_max", "rejoin", "shard"),
     *("down_after_s", "drain_s", "heal_after_s", "heartbeat_s", "pipe_", "repair_", "spread_max"),
     *("window", "cold_", "compact_raw", "concurrent_puts_max", "discard_retired_state"),
-    "directory_max",
+    *("auto_host_lease_s", "directory_max"),
 )
 """Prefixes of the settings that an edge does not use."""
 

@@ -22,7 +22,10 @@ def helm_values(workload: Workload, site: Site, option: Option) -> dict[str, Any
         return values | {"node": _own_node(site, option)}
     members = members_for(workload, site, max(option.arena_bytes, option.disk_bytes))
     member = _pod(members.cpus, members.memory_bytes)
-    member["settings"] = {"directory_max": quantity(members.directory_bytes)}
+    member["settings"] = {
+        "directory_max": quantity(members.directory_bytes),
+        "auto_host_lease_s": "1h",
+    }
     host = _pod(site.host_pods.cpus, option.pod_memory_bytes)
     if disk_bytes := option.disk_bytes // site.hosts:
         host["drives"] = {"size": quantity(disk_bytes)}
