@@ -34,7 +34,7 @@ _POLLS_PER_S_MAX: Final = 1_000
 """Likewise, while there are changes."""
 _PAUSE_S_MAX: Final = 5.0
 _CHECK_S: Final = 1.0
-_SWEEP_ENTRIES: Final = 8_192
+_SWEEP_ENTRIES: Final = 131_072
 _SWEEP_PAUSE_S: Final = 0.005
 
 

@@ -60,7 +60,7 @@ class HostProgress:
 
     async def _load(self, _: LoadProgress) -> SavedProgress:
         cursors = await self._history.begin_catch_up()
-        if not cursors.keys() >= {_EPOCH, _NUMBER}:
+        if not cursors.get(_EPOCH):  # release 0.5.0 sets unknown cursors to 0
             return SavedProgress(None, {name: ms for name, ms in cursors.items() if ms})
         self._logged = cursors.get(_LOGGED)
         self._position = Position(cursors[_EPOCH], cursors[_NUMBER])
