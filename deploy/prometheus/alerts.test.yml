@@ -624,13 +624,17 @@ tests:
         values: 9x10 0 stale
       - series: kvorum_host_lease_seconds{host="started"}
         values: 0 9x70
+      - series: kvorum_host_lease_seconds{host="cut-off-with-long-lease"}
+        values: 3560x10 3500-60x55
+      - series: kvorum_host_lease_seconds{host="shortened"}
+        values: 3560x10 9x60
     promql_expr_test:
       - expr: count(ALERTS{alertname="KvorumHostWithoutLease"})
         eval_time: 9m
         exp_samples: []
       - expr: count(last_over_time(ALERTS{alertname="KvorumHostWithoutLease", alertstate="firing"}[1h]))
         eval_time: 1h
-        exp_samples: [{value: 1}]
+        exp_samples: [{value: 2}]
 
   - name: KvorumHostNotReady
     interval: 1m

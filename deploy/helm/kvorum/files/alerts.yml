@@ -315,11 +315,12 @@ groups:
 
       # A host that leaves is normal. It is no longer scraped, so it fires none of these.
       - alert: KvorumHostWithoutLease
-        expr: kvorum_host_lease_seconds == 0
+        # A long lease that is not renewed falls by a second per second.
+        expr: kvorum_host_lease_seconds == 0 or deriv(kvorum_host_lease_seconds[2m]) < -0.5 > -1.5
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The host node {{ $labels.host }} has no lease, and serves nothing."
+          summary: "The host node {{ $labels.host }} cannot renew its lease."
           runbook_url: docs/guides/runbooks.md#kvorumhostwithoutlease
 
       - alert: KvorumHostNotReady
