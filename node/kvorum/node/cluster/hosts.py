@@ -28,8 +28,8 @@ DOWN_AFTER_S: Final = HOST_POLL_S + 3.0
 FORGET_AFTER_S: Final = 600.0
 SETTLE_S_MAX: Final = 2.0
 """How long a change waits for the hosts. One that is slower has it before its lease ends."""
-PUBLICATIONS_PER_S_MAX: Final = 250
-"""Of all hosts together. A message costs a member up to half a millisecond."""
+PUBLICATIONS_PER_S_MAX: Final = 100
+"""Of all hosts together. Each costs a member about a millisecond."""
 _POLLS_PER_S_MAX: Final = 1_000
 """Likewise, while there are changes."""
 _PAUSE_S_MAX: Final = 5.0

@@ -36,7 +36,7 @@ class _Stream:
         self.unanswered: dict[int, _Reply] = {}
         self.is_open = True
         self._name = peer.name
-        self._rpc = peer.directory.Attach(metadata=peer.metadata)  # type: ignore[call-arg]  # uses write
+        self._rpc = peer.directory.Attach(metadata=peer.metadata)
         self._ids = itertools.count(1)
         self._next = first
         self._is_due = asyncio.Event()
