@@ -208,7 +208,9 @@ class Bootstrap:
             target.endpoints, rpc, timeout_s, loopback_only=target.loopback_only
         )
         self.should_create = target.create
-        self.homes = HomeFinder(rpc, target.host, target.zone, loopback_only=target.loopback_only)
+        self.homes = HomeFinder(
+            rpc, target.host, target.zone, target.namespace, loopback_only=target.loopback_only
+        )
         self._target = target
         self._rpc = rpc
         self._timeout_s = timeout_s

@@ -12,10 +12,11 @@ from typing import Final
 
 from kvorum.client.cluster.attempts import successes
 from kvorum.client.transport.bulk.endpoints import boot_id
-from kvorum.client.transport.rpc import RpcClient, request_context
-from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
+from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.core.limits import KEY_BYTES
 from kvorum.placement import Member
-from kvorum.v1 import cluster_pb2, host_pb2
+from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -24,6 +25,8 @@ SOCKET_DIRECTORY: Final = "/run/kvorum"
 _CALL_S: Final = 2.0
 _GRACE_S: Final = 0.1
 _PROBES_MAX: Final = 3
+_NO_DIGEST: Final = bytes(64)
+"""Matches no fingerprint, so a host answers without searching other hosts."""
 
 
 class HomeFinder:
@@ -33,11 +36,14 @@ class HomeFinder:
         is_waiting: whether the client lacks a node that it expects, and should soon look again.
     """
 
-    def __init__(self, rpc: RpcClient, name: str, zone: str | None, *, loopback_only: bool) -> None:
+    def __init__(
+        self, rpc: RpcClient, name: str, zone: str | None, namespace: str, *, loopback_only: bool
+    ) -> None:
         self.is_waiting = False
         self._rpc = rpc
         self._name = name
         self._zone = zone or ""
+        self._namespace = namespace
         self._loopback_only = loopback_only
         self._own: Member | None = None
         self._logged = ""
@@ -69,10 +75,23 @@ class HomeFinder:
         self._log(home, own)
         return home
 
+    async def find_own(self, map_digest: bytes, current: Member | None) -> Member | None:
+        """Return the client's own node if it has left that, and can return. Needs no member."""
+        own = self._own
+        if own is None or own == current or not self.is_waiting:
+            return None
+        if not await self._probe(own, map_digest):
+            return None
+        self.is_waiting = False
+        self._logged = f"using host node {own.name}"
+        _LOG.warning("%s", self._logged)
+        return own
+
     async def _is_usable(self, home: Member, map_digest: bytes) -> bool:
         health = self._rpc.health.of(home.name)
-        is_healthy = health.breaker.healthy and health.draining_until <= time.monotonic()
-        return is_healthy or await self._probe(home, map_digest)
+        if health.breaker.healthy and health.draining_until <= time.monotonic():
+            return not await self._lacks_lease(home, map_digest)
+        return await self._probe(home, map_digest)
 
     async def _probe(self, host: Member, map_digest: bytes) -> bool:
         request = cluster_pb2.GetTopologyRequest(context=request_context(map_digest))
@@ -82,7 +101,21 @@ class HomeFinder:
         except KvorumError as error:
             _LOG.debug("host node does not serve: name=%s: %s", host.name, error)
             return False
-        return response.answerer.node == host.name
+        return response.answerer.node == host.name and not await self._lacks_lease(host, map_digest)
+
+    async def _lacks_lease(self, host: Member, map_digest: bytes) -> bool:
+        """Return whether a host refuses this namespace. It passes probes while it serves any."""
+        request = cache_pb2.StatRequest(
+            context=request_context(map_digest),
+            namespace=namespace_ref(self._namespace, _NO_DIGEST),
+            blocks=[common_pb2.BlockRef(key=bytes(KEY_BYTES))],
+        )
+        try:
+            method = self._rpc.pool.link(host.address).cache.Stat
+            await self._rpc.unary_untracked(host.name, method, request, _CALL_S)
+        except KvorumError as error:
+            return isinstance(error, UnavailableError) and error.field == "node"
+        return False
 
     async def _candidates(
         self, members: Sequence[Member], map_digest: bytes

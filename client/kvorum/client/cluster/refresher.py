@@ -553,6 +553,7 @@ class MetadataRefresher:
                     self._watch_task = group.create_task(self._watcher.run(lambda: self.meta))
             except KvorumError as error:
                 self._record_error(error)
+                await self._return_home()
             self._may_interrupt = True
             async with self._attempted:
                 self._attempted.notify_all()
@@ -575,6 +576,14 @@ class MetadataRefresher:
                 continue
             finally:
                 self._find_timeout = None
+
+    async def _return_home(self) -> None:
+        """Go back to the client's own host node, which may serve although no member does."""
+        if self.meta is None:
+            return
+        home = await self._bootstrap.homes.find_own(self.meta.map_digest, self.meta.home)
+        if home is not None:
+            await self._install(replace(self.meta, home=home, hot=frozenset(), mirrors={}))
 
     def _is_rebuilt(self, found: ClusterMetadata) -> bool:
         """Return whether a refresh's result replaces the known map, whatever their epochs."""

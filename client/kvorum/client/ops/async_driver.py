@@ -133,8 +133,14 @@ class AsyncDriver:
 
     @property
     def meta(self) -> ClusterMetadata | None:
-        """The cluster metadata; None before bootstrap or while refreshes fail."""
-        return self._refresher.meta if self._refresher.error is None else None
+        """The cluster metadata; None before bootstrap or while refreshes fail.
+
+        A client with a home keeps it, and so its fast paths: that node serves without the members.
+        """
+        meta = self._refresher.meta
+        if self._refresher.error is None or (meta is not None and meta.home is not None):
+            return meta
+        return None
 
     async def start(self) -> None:
         """Start connecting, and wait up to `connect_wait_s` for the first attempt; never raises."""
