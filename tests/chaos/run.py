@@ -120,6 +120,7 @@ async def run(
         try:
             async with on_hosts.running(duration_s) if on_hosts else nullcontext():
                 await nemesis.run(begun + duration_s, kinds or tuple(nemesis.kinds))
+                over.set()  # leaves the CPU to the hosts' final reads
         finally:
             over.set()
             await working

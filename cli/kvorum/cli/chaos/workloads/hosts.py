@@ -318,10 +318,15 @@ class HostWorkload:
 
     async def audit(self, retry_window: RetryWindow) -> Counter[str]:
         """Read all prompts on every host, once its client is back there; return the counts."""
-        for host in self._clients:
-            # A host that came back empty could not have returned a deleted block.
-            self._counts["hosts_with_old_blocks"] += await self.has_untouched(host, retry_window)
-            for prompt in (*self._removed.values(), *self._live.values()):
-                await self._read(host, prompt)
-            self._counts["hosts_audited"] += self._home(host) == host
+        async with asyncio.TaskGroup() as group:
+            for host in self._clients:
+                group.create_task(self._audit_host(host, retry_window))
         return self._counts
+
+    async def _audit_host(self, host: str, retry_window: RetryWindow) -> None:
+        # A host that came back empty could not have returned a deleted block.
+        has_old_blocks = await self.has_untouched(host, retry_window)
+        self._counts["hosts_with_old_blocks"] += has_old_blocks
+        for prompt in (*self._removed.values(), *self._live.values()):
+            await self._read(host, prompt)
+        self._counts["hosts_audited"] += self._home(host) == host
