@@ -29,6 +29,7 @@ pytestmark = pytest.mark.slow
 ALLOWED = {
     "BulkService.Hello": "member host edge",
     "ClusterService.GetTopology": "member host edge",
+    "DirectoryService.Attach": "member",
     "DirectoryService.Locate": "member",
     "DirectoryService.PollChanges": "member",
     "DirectoryService.Publish": "member",
@@ -42,7 +43,7 @@ ALLOWED = {
     "MembershipService.Join": "member",
 }
 """The nodes on which a host may call each RPC. Every other call must be denied."""
-DENIED = 84
+DENIED = 85
 """The number of other RPCs, so that adding one takes a decision here."""
 
 METHODS = {

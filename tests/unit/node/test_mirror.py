@@ -55,7 +55,7 @@ class Core(DirectDriver):
         self.identity = SimpleNamespace(incarnation=1)
         node: Any = SimpleNamespace(
             driver=self,
-            authorizer=SimpleNamespace(peer=lambda *_: None),
+            authorizer=SimpleNamespace(host=lambda *_: None),
             lifecycle=SimpleNamespace(identity=self.identity),
         )
         self.service: Any = EdgeService(node, node, tls=False)

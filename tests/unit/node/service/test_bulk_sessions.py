@@ -36,7 +36,7 @@ class Rig:
 
         node: Any = SimpleNamespace(
             authorizer=SimpleNamespace(
-                tenant_or_peer=lambda *_: self.tenant,
+                tenant_or_node=lambda *_: self.tenant,
                 authenticator=SimpleNamespace(
                     expires_ms=lambda _digest, _tenant, ms: ms, digest=lambda _: ""
                 ),
