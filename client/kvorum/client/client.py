@@ -17,7 +17,7 @@ from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import CallValidator, FetchCall, LookupCall, StoreCall, ViewCall
 from kvorum.client.ops.view import view_of_copy, view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy, check_consistency
-from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
+from kvorum.client.results import BlockStat, Deletion, Fetched, Hit, KvView, StoreResult
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls, call_metadata
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
@@ -313,20 +313,25 @@ class AsyncClient:
         """Internal: run or continue a validated store."""
         return await self.use().store(call)
 
-    async def delete(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
+    async def delete(
+        self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None
+    ) -> Deletion:
         """Delete the full blocks of `tokens` and their descendants in the same segments.
 
         Other prompts lose the blocks that they share with this one.
 
         Returns:
             The number of blocks deleted. A block stored just before may not be counted, if
-                replication delivers the deletion to a zone first.
+                replication delivers the deletion to a zone first. Its `unconfirmed` names the
+                replicas and host nodes that may still serve the blocks.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.
             KvorumError: some block has no reachable replica; others may have been deleted.
         """
-        return await self.use().delete(token_array(tokens), check_extras(extras))
+        unconfirmed: set[str] = set()
+        count = await self.use().delete(token_array(tokens), check_extras(extras), 0, unconfirmed)
+        return Deletion(count, 0, unconfirmed)
 
     async def touch(self, hit: Hit, *, lease_s: float = limits.LEASE_S_DEFAULT) -> int:
         """Mark the blocks of a hit as used and renew their lease on every replica.

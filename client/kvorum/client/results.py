@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cached_property
 from types import TracebackType
@@ -506,3 +506,28 @@ class KvView:
                 self.check()
         finally:
             self.close()
+
+
+class Deletion(int):
+    """The result of a deletion. As an integer, it is the number of KV blocks deleted.
+
+    Attributes:
+        values: the tool results, semantic entries and image features deleted.
+        unconfirmed: nodes that did not confirm and may still hold data. Repeat the call until
+            this has no members. Host nodes apply the deletion by themselves.
+    """
+
+    values: int
+    unconfirmed: tuple[str, ...]
+
+    def __new__(cls, blocks: int, values: int = 0, unconfirmed: Iterable[str] = ()) -> Self:
+        """Return `blocks` with the other two as attributes."""
+        deletion = super().__new__(cls, blocks)
+        deletion.values, deletion.unconfirmed = values, tuple(sorted(unconfirmed))
+        return deletion
+
+    def __repr__(self) -> str:
+        return f"Deletion({self}, values={self.values}, unconfirmed={self.unconfirmed})"
+
+    def __str__(self) -> str:
+        return str(int(self))

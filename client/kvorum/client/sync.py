@@ -26,7 +26,7 @@ from kvorum.client.ops.calls import LookupCall, StoreCall
 from kvorum.client.ops.remote_hits import may_extend
 from kvorum.client.ops.view import view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
-from kvorum.client.results import BlockStat, Fetched, Hit, KvView, StoreResult
+from kvorum.client.results import BlockStat, Deletion, Fetched, Hit, KvView, StoreResult
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
@@ -288,8 +288,8 @@ class Client:
             return self.run(self.core.finish_store(call))
         return self.core.operations.record_store(call, blocks)
 
-    def delete(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """Delete the blocks of `tokens`; return how many were deleted."""
+    def delete(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> Deletion:
+        """Delete the blocks of `tokens`; return how many, with the nodes that did not confirm."""
         return self.run(self.core.delete(tokens, extras=extras))
 
     def touch(self, hit: Hit, *, lease_s: float = limits.LEASE_S_DEFAULT) -> int:

@@ -22,6 +22,7 @@ from kvorum.client import (
 )
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, same_kv
+from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
 TRANSPORTS = ("grpc", "tcp", "unix", "shm")
@@ -121,7 +122,7 @@ def test_miss_reasons_are_the_same_on_every_transport(nodes: LocalCluster, way: 
         hit = client.lookup(prompt.tokens)
         half = client.lookup(prompt.tokens[: len(prompt.tokens) // 2] + [7] * 64)
         assert (half.tokens, half.reason) == (hit.tokens // 2, MissReason.NEVER_STORED)
-        client.delete(prompt.tokens)
+        eventually(lambda: not client.delete(prompt.tokens).unconfirmed)  # a replica may stall
         fetched = client.fetch(hit)
         assert (fetched.tokens, fetched.reason) == (0, MissReason.INVALIDATED)
         assert client.lookup(prompt.tokens).reason is MissReason.INVALIDATED

@@ -10,7 +10,7 @@ from kvorum.client.prompts.semantic import Embedder, SemanticCache, SemanticResu
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.template import Dynamic, PromptTemplate, RenderedPrompt, Static
 from kvorum.client.prompts.tools import ToolCache
-from kvorum.client.prompts.users import Deletion
+from kvorum.client.results import Deletion
 
 __all__ = [
     "ContextMatch",

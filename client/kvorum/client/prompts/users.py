@@ -8,8 +8,8 @@ starts with its user.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
-from typing import Final, Self
+from collections.abc import Collection
+from typing import Final
 
 from kvorum.client.prompts import tools
 from kvorum.client.prompts.records import hashed_name
@@ -19,31 +19,6 @@ QUOTA_BYTES: Final = 16 << 20
 """Size of the index on each shard."""
 _MARGIN_S: Final = 60.0
 """An entry outlasts its value by this, because a value expires by the workers' clocks."""
-
-
-class Deletion(int):
-    """The result of a deletion. As an integer, it is the number of KV blocks deleted.
-
-    Attributes:
-        values: the tool results, semantic entries and image features deleted.
-        unconfirmed: nodes that did not confirm and may still hold data. Repeat the call until
-            this is empty.
-    """
-
-    values: int
-    unconfirmed: tuple[str, ...]
-
-    def __new__(cls, blocks: int, values: int = 0, unconfirmed: Iterable[str] = ()) -> Self:
-        """Return `blocks` with the other two as attributes."""
-        deletion = super().__new__(cls, blocks)
-        deletion.values, deletion.unconfirmed = values, tuple(sorted(unconfirmed))
-        return deletion
-
-    def __repr__(self) -> str:
-        return f"Deletion({self}, values={self.values}, unconfirmed={self.unconfirmed})"
-
-    def __str__(self) -> str:
-        return str(int(self))
 
 
 def file_value(store: PromptStore, user: str, table: Table, name: str, ttl_s: float) -> None:
