@@ -1,9 +1,9 @@
 """Deletes and overwrites reach every host, whatever happens to the members meanwhile."""
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from kvorum.client import NamespacePolicy
@@ -27,9 +27,7 @@ NEW = OLD.other_kv(9, fingerprint=MODEL)
 
 
 def unconfirmed(client, prompt):
-    names = set()
-    client.run(client.core.operations.delete(np.array(prompt.tokens, np.uint32), None, 0, names))
-    return names
+    return set(client.delete(prompt.tokens).unconfirmed)
 
 
 def test_changes_outlast_the_members_volumes_and_name_the_stopped_host(tmp_path):
@@ -92,11 +90,17 @@ def test_a_holder_that_has_missed_a_delete_cannot_pass_the_blocks_on(tmp_path):
         kept, deleted = (reader.lookup(one.tokens, budget_s=30) for one in (KEPT, DELETED))
         fleet.cluster.pause("host-0")
         unconfirmed(reader, OLD)  # answers its poll
-        assert unconfirmed(reader, DELETED) == {"host-0"}
+        block_tokens = MODEL.block_tokens
+        assert reader.delete(DELETED.tokens[:block_tokens]).unconfirmed == ("host-0",)
+        # Only descendants, which the delete does not name, are then left to copy.
+        assert reader.store(
+            DELETED.tokens[: 2 * block_tokens], DELETED.kv[..., : 2 * block_tokens, :]
+        )
+        deleted = replace(deleted, blocks=deleted.blocks[2:4], tokens=2 * block_tokens)
         fleet.cluster.kill(fleet.cluster.members[0].name)
         fleet.cluster.resume("host-0")
         eventually(lambda: is_restored(holder, DELETED))
-        assert not reader.fetch(deleted, deadline_s=30)
+        assert reader.touch(deleted) == 0
         assert fleet.counter(0, "sent_bytes") == 0
         assert reader.fetch(kept, deadline_s=30).tokens == len(KEPT.tokens)
 

@@ -85,6 +85,7 @@ class ChangeHistory:
     Attributes:
         cursors_to_save: returns what a checkpoint saves.
         sync_pins: awaited by a checkpoint, if the cursors also cover unpins.
+        on_found: called with the blocks on the drives, whether or not they are restored.
     """
 
     def __init__(
@@ -104,6 +105,7 @@ class ChangeHistory:
         self._cursors: dict[str, int] = {}
         self.cursors_to_save: Callable[[], dict[str, int]] = lambda: self._cursors
         self.sync_pins: Callable[[], Awaitable[None]] | None = None
+        self.on_found: Callable[[NamespaceRecord, ColdRows], None] = lambda *_: None
         self._is_checkpoint_due = asyncio.Event()
         self._last_contact_ms: int | None = None  # before this start; None without saved cursors
         self._last_use = LastUseFile(directory)
@@ -295,6 +297,7 @@ class ChangeHistory:
         if missed is None or record is None or record.deleted or record.policy.tier != EVENTUAL:
             return [False] * len(rows.keys)
         now_ms = self._driver.clock.now_ms()
+        self.on_found(record, rows)
         used_ms = self._last_use.used_ms(rows, now_ms)
         deleted = missed.deleted(record, rows)
         mask = missed.are_unchanged(record, rows)

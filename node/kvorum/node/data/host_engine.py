@@ -28,7 +28,7 @@ from kvorum.node.engine.events import (
     Stat,
     Touch,
 )
-from kvorum.node.engine.events.cluster import DropOlder
+from kvorum.node.engine.events.cluster import DropOlder, SetMirroredSlots
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import LIVE
@@ -75,6 +75,7 @@ class HostEngine(LeasedEngine):
 
     def __init__(self, settings: EngineSettings) -> None:
         super().__init__(settings)
+        self._granted_ms: dict[NamespaceId, int] = {}  # `host_lease_ms` at the last renewal
         # A host sees all deletes of the cluster, whose watermarks would soon reject any old block.
         self._state.tombstones.watermark_ttl_ms = _COPY_DELAY_MS_MAX
         self._handlers |= {
@@ -92,7 +93,14 @@ class HostEngine(LeasedEngine):
         policy = namespace.record.policy
         if not policy.on_hosts:  # its deletes are not logged
             return 0
-        return self.lease_until_ms + 1000 * (lease_s(policy.host_lease_ms) - lease_s())
+        # A longer lease starts with the next renewal, or it could revive one that has ended.
+        lease_ms = min(policy.host_lease_ms, self._granted_ms.get(name, 0))
+        return self.lease_until_ms + 1000 * (lease_s(lease_ms) - lease_s())
+
+    def _set_lease(self, event: SetMirroredSlots) -> None:
+        super()._set_lease(event)
+        records = (namespace.record for namespace in self._state.namespaces.live())
+        self._granted_ms = {record.id: record.policy.host_lease_ms for record in records}
 
     def _add_tally(self, event: AddTally) -> None:
         self._lookups.add_tally(event)

@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection
+from itertools import compress
 from typing import Final
 
 from kvorum.core import limits
 from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.host_engine import DISCARD_BLOCKS, ApplyHostChange, DiscardBlocks
-from kvorum.node.data.host_outbox import HostOutbox
+from kvorum.node.data.host_outbox import HostOutbox, has_versions
 from kvorum.node.data.tombstone_log import decode_page, namespace_digest
 from kvorum.node.driver import Driver
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events import ColdRows, NamespaceId, NamespaceRecord
 from kvorum.node.ipc.change_messages import BeginRestore, ChangeKind
 from kvorum.node.ipc.host_messages import ApplyHostChanges, LoadProgress, SavedProgress
 from kvorum.node.ipc.server import Handlers
@@ -45,9 +46,11 @@ class HostProgress:
         self._outbox = outbox
         self._discard_pulls = discard_pulls
         self._position = Position(0, 0)
-        # The host's own file of overwrites is in the members' logs up to here.
-        self._logged: int | None = None
-        self._marks: deque[tuple[int, int]] = deque(maxlen=_MARKS_MAX)  # in the outbox and file
+        # The members' logs have this host's overwrites from before this time.
+        self._logged_ms: int | None = None
+        self._marks: deque[tuple[int, int]] = deque(maxlen=_MARKS_MAX)  # outbox numbers and times
+        self._requeued: set[tuple[bytes, int]] = set()
+        history.on_found = self._queue_found
         history.cursors_to_save = self._cursors
 
     def handlers(self) -> Handlers:
@@ -62,16 +65,17 @@ class HostProgress:
         cursors = await self._history.begin_catch_up()
         if not cursors.get(_EPOCH):  # release 0.5.0 sets unknown cursors to 0
             return SavedProgress(None, {name: ms for name, ms in cursors.items() if ms})
-        self._logged = cursors.get(_LOGGED)
+        self._logged_ms = cursors.get(_LOGGED)
         self._position = Position(cursors[_EPOCH], cursors[_NUMBER])
         return SavedProgress(self._position, {})
 
     def _cursors(self) -> dict[str, int]:
-        self._marks.append((self._outbox.added, self._history.log(ChangeKind.OVERWRITE).end))
+        self._marks.append((self._outbox.added, self._driver.clock.now_ms()))
+        self._requeued.clear()  # the restore has ended
         while self._marks and self._marks[0][0] <= self._outbox.logged:
-            _, self._logged = self._marks.popleft()
+            _, self._logged_ms = self._marks.popleft()
         epoch, number = self._position
-        return {_EPOCH: epoch, _NUMBER: number, _LOGGED: self._logged or 0}
+        return {_EPOCH: epoch, _NUMBER: number, _LOGGED: self._logged_ms or 0}
 
     async def _apply(self, request: ApplyHostChanges) -> None:
         for change in request.changes:
@@ -102,20 +106,31 @@ class HostProgress:
             self._driver.apply(DiscardBlocks(name))
 
     async def _begin_restore(self, _: BeginRestore) -> None:
-        if self._logged is not None:
-            await self._queue_unlogged(self._logged)
-        elif self._history.restore_filter is not None:
-            self._logged = self._history.log(ChangeKind.OVERWRITE).end
+        if self._logged_ms is not None:
+            await self._queue_unlogged(self._logged_ms)
+        else:
+            self._logged_ms = self._driver.clock.now_ms()
         self._history.begin_restore()
 
-    async def _queue_unlogged(self, position: int) -> None:
+    async def _queue_unlogged(self, since_ms: int) -> None:
         """Queue the overwrites that the previous run may not have logged."""
         records = {namespace_digest(one): one for one in self._driver.engine.namespaces()}
+        position = 0
         while True:
-            page, position = await self._history.log(ChangeKind.OVERWRITE).read(0, position)
+            page, position = await self._history.log(ChangeKind.OVERWRITE).read(since_ms, position)
             overwrites, _ = decode_page(page)
             for space, (key, slot, clock, _) in overwrites:
                 if space in records and slot < limits.SLOTS:
                     self._outbox.add_overwrite(records[space], key, slot, clock)
+                    self._requeued.add((key, clock))
             if not position:
                 return
+
+    def _queue_found(self, record: NamespaceRecord, rows: ColdRows) -> None:
+        """Queue those that only the drives have, because `state_dir` was full."""
+        if rows.created != record.created or not has_versions(record):
+            return
+        for at in compress(range(len(rows.keys)), rows.overwrites):
+            key, clock = rows.keys[at], rows.clocks[at]
+            if rows.stored_ms[at] >= (self._logged_ms or 0) and (key, clock) not in self._requeued:
+                self._outbox.add_overwrite(record, key, rows.slots[at], clock)

@@ -10,7 +10,7 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome
 from kvorum.consensus.machines.command import COMMAND_BYTES_MAX
@@ -59,6 +59,13 @@ _CHECK_S: Final = 10.0
 _COUNTER_BITS: Final = 16
 
 
+class _Silence(NamedTuple):
+    """The running time since which a host has not polled, and the longest lease since then."""
+
+    since_s: float
+    lease_s: float
+
+
 class HostLog:
     """Appends changes on any member, and answers hosts' polls on one of the control group.
 
@@ -92,7 +99,7 @@ class HostLog:
         self._commits = GroupCommit[Operation, None](
             self._commit, items_max=_BATCH_OPERATIONS, bytes_max=COMMAND_BYTES_MAX // 2
         )
-        self._seen_s: dict[str, float] = {}  # in running time
+        self._silent: dict[str, _Silence] = {}
         registry.roster = lambda: () if groups.control is None else self._machine.host_logs.roster
 
     @property
@@ -210,7 +217,7 @@ class HostLog:
         Raises:
             KvorumError: this member cannot confirm that it has all changes.
         """
-        self._seen_s[host.name] = self._running_s()
+        self._silent.pop(host.name, None)
         machine = self._machine
         is_recent = time.monotonic() - self._barrier_s < BARRIER_AGE_S_MAX
         if not is_recent or revision > machine.revision or machine.host_logs.needs_barrier(poll):
@@ -251,18 +258,20 @@ class HostLog:
                     await self._submit([Forget(host) for host in departed])
                     for host in departed:
                         _LOG.info("host forgotten: name=%s", host.name)
-                        self._seen_s.pop(host.name, None)
+                        self._silent.pop(host.name, None)
 
     def _departed(self) -> list[RosterEntry]:
-        roster, now_s = self._machine.host_logs.roster, self._running_s()
-        self._seen_s = {name: self._seen_s.get(name, now_s) for name in roster}
+        now_s, earlier, departed = self._running_s(), self._silent, []
         leases_s = [one.policy.host_lease_ms / 1000 for one in self._driver.records()]
-        memory_s = max([FORGET_AFTER_S, *leases_s])
-        return [
-            host
-            for name, host in roster.items()
-            if now_s - self._seen_s[name] > (FORGET_DRIVES_AFTER_S if host.has_drives else memory_s)
-        ]
+        longest_s = max([FORGET_AFTER_S, *leases_s])
+        self._silent = {}
+        for name, host in self._machine.host_logs.roster.items():
+            since_s, lease_s = earlier.get(name, (now_s, 0.0))
+            lease_s = max(lease_s, longest_s)  # a silent host does not learn of a shorter one
+            self._silent[name] = _Silence(since_s, lease_s)
+            if now_s - since_s > (FORGET_DRIVES_AFTER_S if host.has_drives else lease_s):
+                departed.append(host)
+        return departed
 
     def _running_s(self) -> float:
         return self._driver.clock.running_ms() / 1000

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from itertools import groupby, takewhile
 from typing import Any, Final, NamedTuple
 
@@ -68,7 +68,7 @@ class RemoteBlocks:
         self._locator = locator
         self._peers = peers
         self._changes = changes
-        self._fills: dict[asyncio.Task[bool], edge_pb2.EdgeBlocks] = {}
+        self._fills: dict[asyncio.Task[bool], Callable[[], bool]] = {}
         self._sources: OrderedDict[tuple[NamespaceId, bytes], _Source] = OrderedDict()
         self._copying: dict[tuple[NamespaceId, bytes], asyncio.Event] = {}
 
@@ -107,9 +107,12 @@ class RemoteBlocks:
 
     # Changes. A copy must not bring back a block whose delete this host has applied.
 
-    def _request(self, record: NamespaceRecord, keys: Sequence[bytes]) -> edge_pb2.EdgeBlocks:
+    def _request(
+        self, record: NamespaceRecord, keys: Sequence[bytes], prompt: Iterable[bytes]
+    ) -> edge_pb2.EdgeBlocks:
+        """`prompt` has the `keys` and their ancestors, whose delete covers them too."""
         blocks = blocks_message(record, keys)
-        blocks.after_change = self._changes.last_change(record.id, keys)
+        blocks.after_change = self._changes.last_change(record.id, prompt)
         return blocks
 
     def may_send(self, blocks: edge_pb2.EdgeBlocks) -> bool:
@@ -119,12 +122,12 @@ class RemoteBlocks:
         return not self._changes.has_lapsed(time.monotonic())  # as a host of 0.5.0 assumes
 
     async def _unless_outdated(
-        self, fill: Coroutine[Any, Any, bool], blocks: edge_pb2.EdgeBlocks
+        self, fill: Coroutine[Any, Any, bool], is_outdated: Callable[[], bool]
     ) -> bool:
         """Return the result of a fill; False if `cancel_outdated` has ended it."""
         task = asyncio.create_task(fill)
         task.add_done_callback(ignore_exception)
-        self._fills[task] = blocks
+        self._fills[task] = is_outdated
         try:
             await asyncio.wait([task])
         finally:
@@ -134,9 +137,8 @@ class RemoteBlocks:
 
     def cancel_outdated(self) -> None:
         """Cancel the copies of blocks that a change has named since their request."""
-        for task, blocks in self._fills.items():
-            name, keys = (blocks.tenant, blocks.namespace), (one.key for one in blocks.blocks)
-            if self._changes.last_change(name, keys) > blocks.after_change:
+        for task, is_outdated in self._fills.items():
+            if is_outdated():
                 task.cancel()
 
     # Lookups
@@ -153,7 +155,8 @@ class RemoteBlocks:
             host = await self._locate_furthest(record, keys[first:], unreachable | lacking)
             if host is None:
                 return
-            stats = _leading(await self._describe(host, record, keys[first:][:_BATCH], lease_ms))
+            wanted, ancestors = keys[first:][:_BATCH], keys[first - first % size : first]
+            stats = _leading(await self._describe(host, record, wanted, lease_ms, ancestors))
             if not stats:
                 self._counters["stale_locations"] += 1
                 lacking.add(host.name)
@@ -165,7 +168,7 @@ class RemoteBlocks:
             await self._announce(record, keys)
             # This host may have some of these blocks and their continuation, after a gap. A copy
             # does not replace them, so the client must read this host's version.
-            own = await self.describe_own(record, keys[first:][:_BATCH], lease_ms)
+            own = await self.describe_own(record, wanted, lease_ms)
             own = own[: len(stats)] + _leading(own[len(stats) :])
             for is_absent, group in groupby(enumerate(own), lambda item: bool(item[1].miss)):
                 positions = [at for at, _ in group]
@@ -210,14 +213,19 @@ class RemoteBlocks:
         return list(map(block_stat, await self._driver.apply(Stat(record.id, digest, tuple(keys)))))
 
     async def _describe(
-        self, host: host_pb2.Host, record: NamespaceRecord, keys: Sequence[bytes], lease_ms: int
+        self,
+        host: host_pb2.Host,
+        record: NamespaceRecord,
+        keys: Sequence[bytes],
+        lease_ms: int,
+        ancestors: Sequence[bytes] = (),
     ) -> Sequence[cache_pb2.BlockStat]:
         """Call `describe_own` on another host; return nothing if that fails."""
         try:
             with self._peers.read_from(host) as peer:
                 request = host_pb2.DescribeRequest(
                     context=peer.context,
-                    blocks=self._request(record, keys),
+                    blocks=self._request(record, keys, [*ancestors, *keys]),
                     created=record.created,
                     lease_ms=lease_ms,
                 )
@@ -279,7 +287,7 @@ class RemoteBlocks:
             holders = await self._holders(record, list(absent), excluded)
             absent = {key: None for key in absent if key in holders}
             for host, run in groupby(list(absent), holders.__getitem__):
-                if not await self._fill(host, record, list(run), absent):
+                if not await self._fill(host, record, list(run), absent, keys):
                     return  # there is no room here
             excluded |= {holders[key].name for key in absent}
 
@@ -303,9 +311,13 @@ class RemoteBlocks:
         record: NamespaceRecord,
         keys: Sequence[bytes],
         absent: dict[bytes, None],
+        prompt: Sequence[bytes],
     ) -> bool:
         """Copy blocks and remove them from `absent`; return False if this host rejected one."""
-        progress = CopyProgress()
+        progress, blocks = CopyProgress(), self._request(record, keys, prompt)
+
+        def is_outdated() -> bool:
+            return self._changes.last_change(record.id, prompt) > blocks.after_change
 
         def on_block(position: int, size_bytes: int) -> None:
             absent.pop(keys[position], None)
@@ -314,10 +326,9 @@ class RemoteBlocks:
 
         try:
             with contextlib.suppress(KvorumError), self._peers.read_from(host, progress) as peer:
-                blocks = self._request(record, keys)
                 request = edge_pb2.FillRequest(context=peer.context, blocks=blocks)
                 fill = peer.filler.fill(request, on_block)
-                progress.is_accepted = await self._unless_outdated(fill, blocks)
+                progress.is_accepted = await self._unless_outdated(fill, is_outdated)
         finally:  # the client's deadline cancels it
             has_failed = not progress.is_accepted or not absent.keys().isdisjoint(keys)
             self._counters.update(copies=1, failed_copies=int(has_failed))

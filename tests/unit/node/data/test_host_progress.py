@@ -1,15 +1,18 @@
 """A host's data process applies the logs' changes, in memory and to the blocks on its drive."""
 
+import contextlib
+import errno
 import inspect
 import time
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
 from kvorum.node.data import host_engine, host_outbox, host_progress
-from kvorum.node.data.tombstone_log import TTL_SLOT
+from kvorum.node.data.tombstone_log import TTL_SLOT, TombstoneLog
 from kvorum.node.engine.events import (
     ApplyNamespace,
     Condition,
@@ -22,6 +25,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.ipc.change_messages import BeginRestore
 from kvorum.node.ipc.host_messages import ApplyHostChanges, LoadProgress, ReadUnlogged
 from kvorum.node.ipc.mirror_messages import SetLease
+from kvorum.node.tiers.cold import drive_list
 from kvorum.placement.host_changes import Action, HostChange, Position
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.data.test_process import FakeIpcServer, process_of
@@ -141,9 +145,15 @@ async def test_blocks_that_expired_under_an_earlier_ttl_are_not_restored(host):
     assert host.present([*BLOCKS, 9]) == [9]
 
 
-async def test_overwrites_are_offered_again_after_a_restart_until_they_are_logged(host):
+@pytest.mark.parametrize("only_in", ["state", "drive", "both"])
+async def test_overwrites_are_offered_again_after_a_restart_until_they_are_logged(host, only_in):
     assert await host.unlogged() == [], "ordinary stores are not logged"
-    host.blocks.put(1, Condition.OVERWRITE, salt=9)
+    full = mock.patch.object(TombstoneLog, "_write", side_effect=OSError(errno.ENOSPC, "full"))
+    with full if only_in == "drive" else contextlib.nullcontext():
+        host.blocks.put(1, Condition.OVERWRITE, salt=9)
+    if only_in == "state":
+        await host.apply(change(Action.DELETE, 1, 1))
+    host.time.pass_ms(10)
     (overwrite,) = await host.unlogged()
     for _ in range(2):
         await host.restart()
@@ -181,11 +191,25 @@ def assert_serves_nothing(host):
 @pytest.mark.parametrize(("policy_ms", "lease_ms"), [(0, 10_000), (3_600_000, 3_600_000)])
 async def test_nothing_is_served_or_stored_after_the_namespaces_lease(host, policy_ms, lease_ms):
     await host.set_policy(on_hosts=True, host_lease_ms=policy_ms)
+    await host.send(SetLease(time.monotonic() + 10))
     host.time.pass_ms(lease_ms // 2)
     host.blocks.put(9)
     assert host.present([0, 9]) == [0, 9]
     host.time.pass_ms(lease_ms // 2)
     assert_serves_nothing(host)
+
+
+async def test_a_longer_lease_does_not_revive_one_that_has_ended(host):
+    host.time.pass_ms(10_000)
+    await host.set_policy(on_hosts=True, host_lease_ms=3_600_000)
+    assert_serves_nothing(host)
+
+
+async def test_a_host_restarts_although_it_cannot_write_its_list_of_drives(host):
+    full = OSError(errno.ENOSPC, "full")
+    with mock.patch.object(drive_list, "write_checksummed", side_effect=full):
+        await host.restart()
+    assert host.present() == BLOCKS
 
 
 async def test_a_namespace_with_another_locality_is_not_served(host):

@@ -63,7 +63,8 @@ class FakeMember:
         membership = mock.Mock(
             has_audit=lambda name: name not in self.old_members, awaits_release=lambda _: False
         )
-        driver = mock.Mock(clock=self.clock, records=tuple)
+        self.policy = SimpleNamespace(host_lease_ms=0)
+        driver = mock.Mock(clock=self.clock, records=lambda: [SimpleNamespace(policy=self.policy)])
         self.log = node.host_log = host_log.HostLog(
             node.groups, registry, membership, None, driver,
             map_digest=b"", cluster_ms=self.clock.now_ms,
@@ -204,8 +205,9 @@ async def test_nothing_is_logged_or_leased_while_any_shard_has_an_old_member():
         assert host.until_s > now_s()
 
 
+@pytest.mark.parametrize(("lease_ms", "kept_s"), [(0, 600), (3_600_000, 3_600)])
 @timed
-async def test_departed_hosts_are_unconfirmed_until_they_are_forgotten(monkeypatch):
+async def test_departed_hosts_are_unconfirmed_until_forgotten(monkeypatch, lease_ms, kept_s):
     monkeypatch.setattr(host_log, "_CHECK_S", 100)
     member = FakeMember()
     for name in ("drives", "stopped", "lost"):
@@ -217,7 +219,10 @@ async def test_departed_hosts_are_unconfirmed_until_they_are_forgotten(monkeypat
             assert host.until_s < now_s() - 3_600
     async with asyncio.TaskGroup() as group:
         task = group.create_task(member.log.run())
-        for wait_s, names in ((500, ["drives", "lost"]), (300, ["drives"]), (86_000, [])):
+        member.policy.host_lease_ms = lease_ms
+        await asyncio.sleep(101)
+        member.policy.host_lease_ms = 0  # which a lost host does not learn
+        for wait_s, names in ((kept_s - 100, ["drives", "lost"]), (300, ["drives"]), (86_000, [])):
             await asyncio.sleep(wait_s)
             member.node.control.hosts.expire(member.clock.running_ms() / 1000)
             assert await member.delete(1) == names

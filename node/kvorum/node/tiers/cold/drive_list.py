@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from kvorum.node.storage.files import read_checksummed, write_checksummed
+from kvorum.node.storage.files import read_checksummed, sync_path, write_checksummed
 from kvorum.system.paths import exists
 
 _LIST_MAGIC: Final = b"KVD1"
@@ -41,7 +41,7 @@ class DriveList:
     def save(self, ids: Iterable[bytes]) -> None:
         """Durably replace the list."""
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        write_checksummed(self._path, _LIST_MAGIC, b"".join(ids))
+        _save(self._path, _LIST_MAGIC, b"".join(ids))
 
     def clear(self) -> None:
         """Record that the node runs without its drives, if it ever had any."""
@@ -57,7 +57,15 @@ class DriveList:
 
     def save_mounts(self, mounts: Mapping[str, str]) -> None:
         """Durably replace what `read_mounts` returns."""
-        write_checksummed(self._mounts_path, _MOUNTS_MAGIC, json.dumps(mounts).encode())
+        _save(self._mounts_path, _MOUNTS_MAGIC, json.dumps(mounts).encode())
+
+
+def _save(path: Path, magic: bytes, body: bytes) -> None:
+    """Write a file only if it differs, so that a node can restart on a full volume."""
+    if exists(path) and read_checksummed(path, magic) == body:
+        sync_path(path.parent)  # an earlier save may have failed just before this step
+    else:
+        write_checksummed(path, magic, body)
 
 
 def is_below_mount_point(inner_path: str, earlier_path: str) -> bool:
