@@ -41,7 +41,7 @@ _MEMBER_BYTES: Final = 3 * _GIB
 _LOCATION_BYTES: Final = 10
 _DIRECTORY_FILL: Final = 0.5
 _DIRECTORY_BYTES_MAX: Final = 16 * _GIB
-_REQUESTS_PER_S_PER_SHARD: Final = 500
+_REQUESTS_PER_S_PER_SHARD: Final = 1_500
 
 
 class Members(NamedTuple):
