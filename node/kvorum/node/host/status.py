@@ -32,7 +32,9 @@ _metric: Final = partial(status_metric, "kvorum_host_")
 
 HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (
     _metric("ready", "1 if the host node serves, and has restored its drives.", "ready"),
-    _metric("lease_seconds", "Time until the longest of its namespaces' leases ends.", "lease_ms", 1e-3),
+    _metric(
+        "lease_seconds", "Time until the longest of its namespaces' leases ends.", "lease_ms", 1e-3
+    ),
     _metric("resident_memory_bytes", "Memory of both processes.", "resident_bytes"),
     _metric("arena_size_bytes", "Size of the arena.", "arena_bytes"),
     _metric("arena_used_bytes", "Arena bytes in use.", "used_bytes"),
