@@ -63,10 +63,21 @@ class HostChange(NamedTuple):
 
 
 class Position(NamedTuple):
-    """A place in the logs: after the change `number`, in the history that has `epoch`."""
+    """A place in the logs: after the change `number`, in the history that has `epoch`.
+
+    Attributes:
+        pending: after a page that more follow, the end of the logs at that time; otherwise 0. The
+            changes up to it may have replaced some before `number`, which the host has not seen.
+    """
 
     epoch: int
     number: int
+    pending: int = 0
+
+    @property
+    def needs(self) -> int:
+        """The last change that a replica must have, to continue from here."""
+        return max(self.number, self.pending)
 
 
 class Poll(NamedTuple):
@@ -82,8 +93,12 @@ class Page(NamedTuple):
 
     changes: Sequence[HostChange]
     position: Position
-    more: bool
     barrier_s: float = 0.0
+
+    @property
+    def more(self) -> bool:
+        """Whether more changes follow, so that this page does not renew the lease."""
+        return bool(self.position.pending)
 
 
 def lease_s(policy_ms: int = 0) -> float:
@@ -94,8 +109,8 @@ def lease_s(policy_ms: int = 0) -> float:
 class Follower:
     """One run of a host.
 
-    Invariant: the host has applied every change up to `position`, and that includes all that were
-    committed before `confirmed_s`.
+    Invariant: the host reflects all changes that were committed before `confirmed_s`, and, unless
+    more are pending, all up to `position`.
 
     Attributes:
         position: None if the host has no blocks, and may start at the end of the logs.
@@ -106,6 +121,7 @@ class Follower:
         self.position: Position | None = None
         self.confirmed_s = -math.inf
         self._named: OrderedDict[tuple[Name, bytes], int] = OrderedDict()
+        self._complete = -1  # the last number at which none was pending
         self._unknown = 0  # a change up to this one may have named any block
 
     def start_at(self, position: Position | None) -> None:
@@ -133,6 +149,8 @@ class Follower:
         # The member has checked only the poll's position against its history.
         if poll.position != self.position and page.position.epoch != self.position.epoch:
             return None
+        if page.position.needs < self.position.pending:
+            return None
         changes = [change for change in page.changes if change.number > self.position.number]
         for change in changes:
             self._remember(change)
@@ -149,6 +167,7 @@ class Follower:
         if self.is_before(page.position):
             self.position = page.position
         if not page.more:
+            self._complete = max(self._complete, page.position.number)
             self.confirmed_s = max(self.confirmed_s, poll.sent_s + page.barrier_s)
 
     # Copies between hosts
@@ -159,7 +178,7 @@ class Follower:
 
     def has_applied(self, number: int) -> bool:
         """Return whether this host may send blocks to one whose `last_change` is `number`."""
-        return self.position is not None and self.position.number >= number
+        return self._complete >= number
 
     def _remember(self, change: HostChange) -> None:
         if change.action is Action.DISCARD:

@@ -429,19 +429,25 @@ class LogPosition(_message.Message):
 
     EPOCH_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """Identifies the history to which `number` belongs."""
     number: _builtins.int
     """All changes up to this one are before it."""
+    pending: _builtins.int
+    """If more changes followed its page, the number of the last; otherwise 0. Such a page does not
+    renew the lease.
+    """
     def __init__(
         self,
         *,
         epoch: _builtins.int = ...,
         number: _builtins.int = ...,
+        pending: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "number", b"number", "pending", b"pending"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -455,10 +461,7 @@ class LogPage(_message.Message):
 
     CHANGES_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
-    MORE_FIELD_NUMBER: _builtins.int
     BARRIER_S_FIELD_NUMBER: _builtins.int
-    more: _builtins.bool
-    """Whether more changes follow, so that this page does not renew the lease."""
     barrier_s: _builtins.float
     """Seconds from the request's arrival to the start of the read barrier; may be negative."""
     @_builtins.property
@@ -474,12 +477,11 @@ class LogPage(_message.Message):
         *,
         changes: _abc.Iterable[Global___HostChange] | None = ...,
         position: Global___LogPosition | None = ...,
-        more: _builtins.bool = ...,
         barrier_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["barrier_s", b"barrier_s", "changes", b"changes", "more", b"more", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["barrier_s", b"barrier_s", "changes", b"changes", "position", b"position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -92,6 +92,6 @@ class Oracle:
 
     def check_started_over(self, host, position):
         for number, epochs in self._restored:
-            if position.number > number or position.epoch not in epochs:
+            if position.needs > number or position.epoch not in epochs:
                 return
         raise ViolationError(f"{host} discarded everything without need")

@@ -45,14 +45,14 @@ def position_message(position: Position | None) -> host_pb2.LogPosition | None:
     """Return the wire form of a position."""
     if position is None:
         return None
-    return host_pb2.LogPosition(epoch=position.epoch, number=position.number)
+    return host_pb2.LogPosition(**position._asdict())
 
 
 def position_of(message: host_pb2.SyncRequest | host_pb2.LogPage) -> Position | None:
     """Return a message's position."""
     if not message.HasField("position"):
         return None
-    return Position(message.position.epoch, message.position.number)
+    return Position(message.position.epoch, message.position.number, message.position.pending)
 
 
 class OutboxSender:

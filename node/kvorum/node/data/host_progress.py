@@ -27,6 +27,7 @@ from kvorum.placement.host_changes import Action, HostChange, Position
 # No member can have these names.
 _EPOCH: Final = "/epoch"
 _NUMBER: Final = "/number"
+_PENDING: Final = "/pending"
 _LOGGED: Final = "/logged"
 _MARKS_MAX: Final = 64
 
@@ -66,7 +67,7 @@ class HostProgress:
         if not cursors.get(_EPOCH):  # release 0.5.0 sets unknown cursors to 0
             return SavedProgress(None, {name: ms for name, ms in cursors.items() if ms})
         self._logged_ms = cursors.get(_LOGGED)
-        self._position = Position(cursors[_EPOCH], cursors[_NUMBER])
+        self._position = Position(cursors[_EPOCH], cursors[_NUMBER], cursors[_PENDING])
         return SavedProgress(self._position, {})
 
     def _cursors(self) -> dict[str, int]:
@@ -74,8 +75,8 @@ class HostProgress:
         self._requeued.clear()  # the restore has ended
         while self._marks and self._marks[0][0] <= self._outbox.logged:
             _, self._logged_ms = self._marks.popleft()
-        epoch, number = self._position
-        return {_EPOCH: epoch, _NUMBER: number, _LOGGED: self._logged_ms or 0}
+        epoch, number, pending = self._position
+        return {_EPOCH: epoch, _NUMBER: number, _PENDING: pending, _LOGGED: self._logged_ms or 0}
 
     async def _apply(self, request: ApplyHostChanges) -> None:
         for change in request.changes:

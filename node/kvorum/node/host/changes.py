@@ -214,7 +214,7 @@ class ChangeFollower:
                 self._start_over(poll)
                 return False
             await self._control.catch_up(member, response.control, response.revision)
-            page = Page(changes_of(message.changes), position, message.more, message.barrier_s)
+            page = Page(changes_of(message.changes), position, message.barrier_s)
             return await self._apply_page(poll, page)
 
     def _start_over(self, poll: Poll) -> None:

@@ -35,7 +35,7 @@ from tests.unit.node.tiers.tiered_driver import TieredDriver, key
 BLOCKS = list(range(4))
 DIGEST = OPAQUE.digest()
 RECORD = NamespaceRecord(SPACE, OPAQUE, Policy(1, on_hosts=True), 1)
-POSITION = Position(2**62 + 1, 7)
+POSITION = Position(2**62 + 1, 7, 9)
 WRONG_CLOCKS = [1, 2**63]
 
 

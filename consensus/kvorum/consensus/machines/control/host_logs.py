@@ -61,7 +61,7 @@ class Forget(msgspec.Struct, frozen=True, array_like=True, tag="forget"):
 
 
 class _History(msgspec.Struct, frozen=True, array_like=True, tag="history"):
-    ends: list[Position]
+    ends: list[tuple[_Count, _Count]]
 
 
 Operation: TypeAlias = Append | Enroll | Forget
@@ -172,23 +172,23 @@ class HostLogs:
         return poll.has_lapsed or not self._has(poll.position)
 
     def _has(self, position: Position | None) -> bool:
-        return position is None or position.number <= self._epochs.get(position.epoch, -1)
+        return position is None or position.needs <= self._epochs.get(position.epoch, -1)
 
     def read(self, position: Position | None, barrier_s: float = 0.0) -> Page | None:
         """Return the next changes after a position; None if that is not in this history."""
         if not self._has(position):
             return None
         if position is None or position.number == self.end.number:
-            return Page((), self.end, more=False, barrier_s=barrier_s)
+            return Page((), self.end, barrier_s)
         changes: list[HostChange] = []
         page_bytes = 0
         logs = [log for log in self._logs.values() if log.changes[-1].number > position.number]
         for change in heapq.merge(*(log.after(position.number) for log in logs), key=_NUMBER):
             if page_bytes >= PAGE_BYTES:
-                return Page(changes, Position(self.end.epoch, changes[-1].number), more=True)
+                return Page(changes, Position(self.end.epoch, changes[-1].number, self.end.number))
             changes.append(change)
             page_bytes += size_bytes(change)
-        return Page(changes, self.end, more=False, barrier_s=barrier_s)
+        return Page(changes, self.end, barrier_s)
 
     def remove(self, tenant: str, namespace: str) -> None:
         """Remove the log of a deleted namespace."""
@@ -239,7 +239,7 @@ class HostLogs:
         """Return the current state as snapshot chunks, which are encoded as they are read."""
         if not self.is_in_use:
             return iter(())
-        history = _History([Position(*end) for end in self._epochs.items()])
+        history = _History(list(self._epochs.items()))
         hosts = list(self.roster.values())
         logs = [self._logs[name].changes.copy() for name in sorted(self._logs)]
 
@@ -258,9 +258,9 @@ class HostLogs:
         while reader.left:
             row = _decode(_ROW, reader.data(len(data)))
             if isinstance(row, _History):
-                for end in row.ends:
-                    self._epochs[end.epoch] = end.number
-                    self.end = end
+                for epoch, number in row.ends:
+                    self._epochs[epoch] = number
+                    self.end = Position(epoch, number)
             elif isinstance(row, Append):
                 self._add(row.change)
             else:

@@ -209,7 +209,6 @@ class HostStream:
             message = host_pb2.LogPage(
                 changes=change_messages(page.changes),
                 position=position_message(page.position),
-                more=page.more,
                 barrier_s=page.barrier_s,
             )
             response.page.CopyFrom(message)
