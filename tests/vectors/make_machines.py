@@ -25,6 +25,7 @@ from kvorum.consensus.machines import (
     ShardMachine,
 )
 from kvorum.consensus.machines.control import commands as control
+from kvorum.consensus.machines.control import host_logs
 from kvorum.consensus.machines.control.audit import EngineEntry, Update, encode_bodies
 from kvorum.consensus.machines.control.billing import HotPrefix, Prices, Report, Totals, encode_body
 from kvorum.consensus.machines.control.migrations import PlanMoves, StepMove, cancel_moves
@@ -49,6 +50,7 @@ from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED, Discard, I
 from kvorum.consensus.machines.shard.slot_ownership import Transition, TransitionSlots
 from kvorum.core.pricing import PriceList
 from kvorum.placement import Batch, Member, Move, MoveStep, SlotMap
+from kvorum.placement.host_changes import Action, HostChange
 from kvorum.placement.moves import Fence
 from tests.unit.consensus.machines.manual_commands import (
     move_slots,
@@ -76,6 +78,7 @@ def vectors() -> list[dict[str, Any]]:
         _log(ControlMachine(), _billing()),
         _log(ControlMachine(), _audit()),
         _log(ControlMachine(), _host_leases()),
+        _log(ControlMachine(), _host_logs()),
     ]
 
 
@@ -256,6 +259,18 @@ def _host_leases() -> Iterable[Step]:
     change = control.change_namespace("t", "n", policy)
     yield "a minute", Kind.CHANGE_WITH_HOST_LEASE, control.with_host_lease(change, 60_000), now
     yield "the lease stays", Kind.CHANGE_NAMESPACE, change, now
+
+
+def _host_logs() -> Iterable[Step]:
+    now, policy = Proposal(stamp_ms=1_000), NamespacePolicy(replicas=2, at_writer=4)
+    create = control.create_namespace("t", "n", FINGERPRINT, policy)
+    yield "namespace", Kind.CREATE_NAMESPACE, create, now
+    kept, gone = host_logs.RosterEntry("gpu-0", 5, True), host_logs.RosterEntry("gpu-1", 6, False)
+    roster = [host_logs.Enroll(kept), host_logs.Enroll(gone), host_logs.Forget(gone)]
+    yield "two hosts, of which one leaves", Kind.RECORD_HOSTS, host_logs.encode_body(1, roster), now
+    actions = (Action.DISCARD, Action.DELETE, Action.OVERWRITE, Action.UNPIN, Action.DELETE)
+    changes = [host_logs.Append(HostChange("t", "n", one, 3, 9, bytes(64))) for one in actions]
+    yield "changes in a new epoch", Kind.RECORD_HOSTS, host_logs.encode_body(2, changes), now
 
 
 if __name__ == "__main__":

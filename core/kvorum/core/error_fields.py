@@ -17,7 +17,8 @@ GROUP: Final = "group"
 NAMESPACE_NAME: Final = "namespace.name"
 """With `UnavailableError`: the node is starting, and may not know the namespace yet."""
 NODE: Final = "node"
-"""With `InvalidArgumentError`: the cluster has no such node, or not yet."""
+"""With `InvalidArgumentError`: the cluster has no such node, or not yet. With `UnavailableError`
+from a host node: it has no lease for the namespace."""
 
 # Reasons for which a node refuses a strong PUT that it would accept as a call.
 PAYLOAD_MAX: Final = "payload_max"

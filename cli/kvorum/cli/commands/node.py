@@ -154,10 +154,12 @@ def serve(  # noqa: PLR0913  # one argument per flag
     if not logging.getLogger().isEnabledFor(logging.DEBUG):
         logging.getLogger().setLevel(log_level.upper())
     settings_text = read_file(settings, "--settings") if settings else ""
-    config = load(flags, os.environ, settings_text)
-    if (edge or host) and config.join and config.host_token_file:
+    load_settings = partial(load, flags, os.environ, settings_text)
+    config = load_settings() if edge or host else None
+    if config is not None and config.join and config.host_token_file:
         cluster = None  # KVORUM_CLUSTER may be set for other commands
     cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX) if cluster else None
+    config = config or load_settings()  # a member reports a missing cluster file first
     if config.log_format == "json":
         use_json_logs(config.name, "control")
 

@@ -13,6 +13,7 @@ from typing import Final
 from kvorum.client.cluster.attempts import successes
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
+from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.limits import KEY_BYTES
 from kvorum.placement import Member
@@ -114,7 +115,7 @@ class HomeFinder:
             method = self._rpc.pool.link(host.address).cache.Stat
             await self._rpc.unary_untracked(host.name, method, request, _CALL_S)
         except KvorumError as error:
-            return isinstance(error, UnavailableError) and error.field == "node"
+            return isinstance(error, UnavailableError) and error.field == error_fields.NODE
         return False
 
     async def _candidates(

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 
 import numpy as np
 
+from kvorum.core import error_fields
 from kvorum.core.block_states import STATE_BYTES
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
@@ -51,7 +52,9 @@ class LeasedEngine(Engine):
     def handle(self, event: Event[ReplyT], now_ms: int) -> tuple[ReplyT, tuple[Effect, ...]]:
         """See `Engine.handle`."""
         if isinstance(event, self.leased_events) and now_ms >= self._until_ms(event.namespace):
-            raise UnavailableError("the node has no lease", field="node", hint="use another node")
+            raise UnavailableError(
+                "the node has no lease", field=error_fields.NODE, hint="use another node"
+            )
         return super().handle(event, now_ms)
 
     def status(self) -> EngineStatus:

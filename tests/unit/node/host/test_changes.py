@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.consensus.machines import ControlMachine, Kind
 from kvorum.consensus.machines.control import commands, host_logs
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import ErrorCode, UnauthenticatedError, UnavailableError
 from kvorum.node.clock import Clock
 from kvorum.node.cluster import hosts
 from kvorum.node.engine.events import NamespaceId
@@ -227,3 +227,21 @@ async def test_departed_hosts_are_unconfirmed_until_forgotten(monkeypatch, lease
             member.node.control.hosts.expire(member.clock.running_ms() / 1000)
             assert await member.delete(1) == names
         task.cancel()
+
+
+@timed
+async def test_a_stream_logs_no_delete_and_ends_with_its_token():
+    node = FakeMember().node
+    delete = {"tenant": "t", "namespace": "n", "action": Action.DELETE}
+    request = host_pb2.AttachRequest(calls=[{"log": {"changes": [delete]}}])
+
+    async def read():
+        await asyncio.sleep(2)
+        node.authorizer.authenticator.require_host.side_effect = UnauthenticatedError("revoked")
+        return request
+
+    context = mock.Mock(read=read, write=mock.AsyncMock())
+    with pytest.raises(UnauthenticatedError):
+        await stream.HostStream(node, None, None, host_pb2.Host(), context).serve(request)
+    (written,) = context.write.call_args_list
+    assert written.args[0].results[0].error.code == ErrorCode.PERMISSION_DENIED
