@@ -29,7 +29,9 @@ def maker() -> ModuleType:
 
 
 @pytest.mark.parametrize(
-    "vector", VECTORS, ids=["shard", "control", "retirement", "billing", "audit", "host leases"]
+    "vector",
+    VECTORS,
+    ids=["shard", "control", "retirement", "billing", "audit", "host leases", "host logs"],
 )
 def test_vector_log_yields_the_recorded_results_and_digest(vector: dict[str, Any]) -> None:
     machine = MACHINES[vector["machine"]]()
