@@ -219,3 +219,17 @@ def test_the_vllm_example_mounts_the_socket_and_requests_memory():
 def test_a_refusal_names_the_value(field, value):
     with pytest.raises(HelmError, match=field):
         render(SITE | {field: value}, FILE)
+
+
+def test_each_component_is_scraped_with_a_name_of_its_own_certificate():
+    values = {"tls.mode": "certManager", "monitoring.serviceMonitor.enabled": True}
+    objects = render(SITE | values | {"edge.enabled": True}, FILE)
+    endpoints = objects["ServiceMonitor/kv-kvorum"]["spec"]["endpoints"]
+    servers = {one["relabelings"][0]["regex"]: one["tlsConfig"]["serverName"] for one in endpoints}
+    certificates = [one["spec"] for one in objects.values() if one["kind"] == "Certificate"]
+    names = {one["secretName"]: one.get("dnsNames", ()) for one in certificates}
+    for workload in (MEMBERS, HOSTS, "StatefulSet/kv-kvorum-edge"):
+        pod = pods(objects)[workload]
+        (tls,) = (one["secret"] for one in pod["spec"]["volumes"] if one["name"] == "tls")
+        server = servers[pod["metadata"]["labels"]["app.kubernetes.io/component"]]
+        assert {server, f"*.{server.partition('.')[2]}"}.intersection(names[tls["secretName"]])

@@ -188,7 +188,7 @@ class HostNodes(Scenario):
         secrets = self._release.objects("secrets")
         authority = base64.b64decode(secrets[f"{NAME}-client"]["data"]["ca.crt"]).decode()
         token = base64.b64decode(secrets[f"{NAME}-metrics"]["data"]["token"]).decode()
-        server = f"{NAME}-a-0.{self._release.resource()['spec']['domain']}"
+        server = f"host.{self._pod(host)['metadata']['namespace']}.pod.cluster.local"
         address = self._pod(host)["status"]["podIP"]
         headers = f"Host: {address}\r\nAuthorization: Bearer {token}\r\nConnection: close"
         with ssl.create_default_context(cadata=authority).wrap_socket(

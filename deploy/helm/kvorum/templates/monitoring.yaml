@@ -11,10 +11,23 @@ spec:
   selector:
     matchLabels:
       {{- include "kvorum.selector" (dict "root" $ "component" "node") | nindent 6 }}
+  {{- /* Prometheus connects by IP address, so each component needs a name in its certificate. */}}
+  {{- $servers := list (list "node" (include "kvorum.endpoints" $ | splitList ":" | first)) }}
+  {{- if include "kvorum.hasHosts" $ }}
+  {{- $servers = append $servers (list "host" (printf "host.%s" (include "kvorum.podDomain" $))) }}
+  {{- end }}
+  {{- if $.Values.edge.enabled }}
+  {{- $servers = append $servers (list "edge" (printf "%s-edge-0.%s" $name (include "kvorum.domain" $))) }}
+  {{- end }}
   endpoints:
+    {{- range $servers }}
     - port: http
       scheme: https
-      {{- with .interval }}
+      relabelings:
+        - action: keep
+          sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]
+          regex: {{ first . }}
+      {{- with $.Values.monitoring.serviceMonitor.interval }}
       interval: {{ . }}
       {{- end }}
       authorization:
@@ -22,8 +35,8 @@ spec:
       tlsConfig:
         ca:
           secret: {name: {{ include "kvorum.clientSecret" $ | quote }}, key: ca.crt}
-        # Prometheus connects by IP address. All pods share the certificate that has this name.
-        serverName: {{ include "kvorum.endpoints" $ | splitList ":" | first }}
+        serverName: {{ last . }}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.monitoring.prometheusRule }}
