@@ -26,6 +26,7 @@ from kvorum.client import (
     Tls,
     Topology,
 )
+from kvorum.client.prompts import Deletion
 from kvorum.core.errors import KvorumError
 
 
@@ -98,7 +99,7 @@ def stores(client: Client, tensor: torch.Tensor) -> None:
 
 def keeps(client: Client, hit: Hit) -> None:
     """Everything else."""
-    assert_type(client.delete([1]), int)
+    assert_type(client.delete([1]), Deletion)
     assert_type(client.touch(hit), int)
     assert_type(client.pin([1]), int)
     assert_type(client.unpin([1]), int)
@@ -120,7 +121,7 @@ async def awaits(client: AsyncClient) -> None:
         assert_type(hit, Hit)
         assert_type(await client.fetch(hit), Fetched)
         assert_type(await client.store([1], [b"x"]), StoreResult)
-        assert_type(await client.delete([1]), int)
+        assert_type(await client.delete([1]), Deletion)
         assert_type(await client.touch(hit, lease_s=1), int)
         assert_type(await client.stat([1]), list[BlockStat])
         assert_type(await client.status(), list[NodeStatus])
