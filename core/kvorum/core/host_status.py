@@ -9,6 +9,8 @@ from kvorum.core.disk_status import disk_status, drive_faults, erasure_status
 
 NO_RESPONSE: Final = "the host does not respond"
 """The problem of a host that has stopped reporting."""
+LEAVING: Final = "the host is leaving"
+"""The problem of a host that takes no stores, but still sends its blocks to other nodes."""
 SIZES: Final = ("arena_bytes", "used_bytes", "pinned_bytes", "blocks")
 COUNTS: Final = (
     *("local_hit_blocks", "remote_hit_blocks", "missed_blocks"),
@@ -23,7 +25,7 @@ _FAILED_COPIES_MIN: Final = 3
 _FAILED_SHARE_MAX: Final = 0.1
 """As in the alert `KvorumHostCopiesFailing`."""
 
-_STATES: Final = ("not serving", "drive fault", "copies failing", "down", "up")
+_STATES: Final = ("not serving", "drive fault", "copies failing", "down", "leaving", "up")
 """The most urgent first. A host that is down may just have been removed."""
 
 
@@ -52,7 +54,8 @@ def host_status(problem: str, counters: Mapping[str, int]) -> dict[str, Any]:
     if drive_faults(counters):
         state = "drive fault"
     if problem:
-        state = "down" if problem == NO_RESPONSE else "not serving"
+        state = {NO_RESPONSE: "down", LEAVING: "leaving"}.get(problem, "not serving")
+    is_current = problem in ("", LEAVING)
     return {
         "state": state,
         "problem": problem or None,
@@ -60,7 +63,7 @@ def host_status(problem: str, counters: Mapping[str, int]) -> dict[str, Any]:
         "slow_holders": [] if problem else slow_holders(counters),
         **{name: counters.get(name, 0) for name in (*SIZES, *COUNTS, "single_pins")},
         "disk": disk_status(counters),
-        "unerased": "unknown: it does not serve" if problem else erasure_status(counters),
+        "unerased": erasure_status(counters) if is_current else "unknown: it does not serve",
     }
 
 

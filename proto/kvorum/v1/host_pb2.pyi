@@ -153,6 +153,7 @@ class HostReport(_message.Message):
     HTTP_URL_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
     HAS_DRIVES_FIELD_NUMBER: _builtins.int
+    DRAIN_FIELD_NUMBER: _builtins.int
     boot_id: _builtins.str
     """Boot id of its machine."""
     unix_path: _builtins.str
@@ -173,6 +174,10 @@ class HostReport(_message.Message):
     def counters(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Its use of memory and disk, its hits and its traffic, by name."""
 
+    @_builtins.property
+    def drain(self) -> Global___DrainProgress:
+        """Set while it leaves. `problem` then says so, too."""
+
     def __init__(
         self,
         *,
@@ -184,14 +189,105 @@ class HostReport(_message.Message):
         http_url: _builtins.str = ...,
         counters: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         has_drives: _builtins.bool = ...,
+        drain: Global___DrainProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain", "host", b"host"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HostReport: _TypeAlias = HostReport  # noqa: Y015
+
+@_typing.final
+class DrainProgress(_message.Message):
+    """The state of a leaving host."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVES_PULLS_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    UNWRITTEN_BLOCKS_FIELD_NUMBER: _builtins.int
+    DRAIN_MS_FIELD_NUMBER: _builtins.int
+    serves_pulls: _builtins.bool
+    """Whether it has no other problem, so that other nodes can copy its blocks."""
+    is_done: _builtins.bool
+    """Whether more time would save no block."""
+    unwritten_blocks: _builtins.int
+    """Blocks that its drives lack; 0 without drives."""
+    drain_ms: _builtins.int
+    """Its setting `drain_s`, in milliseconds."""
+    def __init__(
+        self,
+        *,
+        serves_pulls: _builtins.bool = ...,
+        is_done: _builtins.bool = ...,
+        unwritten_blocks: _builtins.int = ...,
+        drain_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drain_ms", b"drain_ms", "is_done", b"is_done", "serves_pulls", b"serves_pulls", "unwritten_blocks", b"unwritten_blocks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DrainProgress: _TypeAlias = DrainProgress  # noqa: Y015
+
+@_typing.final
+class DrainHostRequest(_message.Message):
+    """Requests the drain of a host."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Name of the host."""
+    timeout_ms: _builtins.int
+    """Milliseconds to wait, within the call's deadline; 0 for the host's setting."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        name: _builtins.str = ...,
+        timeout_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "name", b"name", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DrainHostRequest: _TypeAlias = DrainHostRequest  # noqa: Y015
+
+@_typing.final
+class DrainHostResponse(_message.Message):
+    """The host is leaving."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DRAIN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def drain(self) -> Global___DrainProgress:
+        """From its latest report."""
+
+    def __init__(
+        self,
+        *,
+        drain: Global___DrainProgress | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DrainHostResponse: _TypeAlias = DrainHostResponse  # noqa: Y015
 
 @_typing.final
 class AttachRequest(_message.Message):
@@ -267,6 +363,7 @@ class HostCall(_message.Message):
     LEAVE_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     HOT_KEYS_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Chosen by the caller, and repeated in the result."""
@@ -298,6 +395,10 @@ class HostCall(_message.Message):
     def hot_keys(self) -> _usage_pb2.GetHotKeysRequest:
         """An engine's `UsageService.GetHotKeys`."""
 
+    @_builtins.property
+    def report(self) -> Global___HostReport:
+        """Replaces the host's report before its next `sync`. The result has only `sync.other_hosts`."""
+
     def __init__(
         self,
         *,
@@ -309,13 +410,14 @@ class HostCall(_message.Message):
         leave: _builtins.bool = ...,
         usage: _usage_pb2.ReportUsageRequest | None = ...,
         hot_keys: _usage_pb2.GetHotKeysRequest | None = ...,
+        report: Global___HostReport | None = ...,
         authorization: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hot_keys", b"hot_keys", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hot_keys", b"hot_keys", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "report", b"report", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "hot_keys", b"hot_keys", "id", b"id", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "hot_keys", b"hot_keys", "id", b"id", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "report", b"report", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["sync", "publish", "locate", "log", "leave", "usage", "hot_keys"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["sync", "publish", "locate", "log", "leave", "usage", "hot_keys", "report"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -569,6 +671,8 @@ class SyncResponse(_message.Message):
     LISTING_FIELD_NUMBER: _builtins.int
     HOSTS_VERSION_FIELD_NUMBER: _builtins.int
     TENANT_SALTS_FIELD_NUMBER: _builtins.int
+    OTHER_HOSTS_FIELD_NUMBER: _builtins.int
+    MUST_DRAIN_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Counts the changes for which the member waits until hosts have applied them."""
     revision: _builtins.int
@@ -581,6 +685,10 @@ class SyncResponse(_message.Message):
     """The caller's listing that this member has; 0 for none."""
     hosts_version: _builtins.int
     """Changes whenever a host starts or stops serving."""
+    other_hosts: _builtins.int
+    """The number of other hosts that serve clients."""
+    must_drain: _builtins.bool
+    """Whether the caller must start to leave, after a `DrainHost`."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -610,10 +718,12 @@ class SyncResponse(_message.Message):
         listing: _builtins.int = ...,
         hosts_version: _builtins.int = ...,
         tenant_salts: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        other_hosts: _builtins.int = ...,
+        must_drain: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "page", b"page"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster_ms", b"cluster_ms", "control", b"control", "hosts_version", b"hosts_version", "listing", b"listing", "page", b"page", "problem", b"problem", "revision", b"revision", "serial", b"serial", "tenant_salts", b"tenant_salts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster_ms", b"cluster_ms", "control", b"control", "hosts_version", b"hosts_version", "listing", b"listing", "must_drain", b"must_drain", "other_hosts", b"other_hosts", "page", b"page", "problem", b"problem", "revision", b"revision", "serial", b"serial", "tenant_salts", b"tenant_salts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1034,12 +1144,15 @@ class ListHostsRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     NEAR_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
+    EXPECTS_HOST_FIELD_NUMBER: _builtins.int
     near: _builtins.str
     """A host's name or a boot id. If set, the response has the serving hosts that match it and a few
     others, which depend only on this value, all without counters.
     """
     zone: _builtins.str
     """With `near`, the zone from which the others are preferably taken."""
+    expects_host: _builtins.bool
+    """With `near`, whether the caller's machine should have a host node."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -1050,10 +1163,11 @@ class ListHostsRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         near: _builtins.str = ...,
         zone: _builtins.str = ...,
+        expects_host: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "near", b"near", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "expects_host", b"expects_host", "near", b"near", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,6 +65,11 @@ class DirectoryServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_host__pb2.ListHostsRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_host__pb2.ListHostsResponse.FromString,
                 _registered_method=True)
+        self.DrainHost = channel.unary_unary(
+                '/kvorum.v1.DirectoryService/DrainHost',
+                request_serializer=kvorum_dot_v1_dot_host__pb2.DrainHostRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_host__pb2.DrainHostResponse.FromString,
+                _registered_method=True)
 
 
 class DirectoryServiceServicer(object):
@@ -113,6 +118,13 @@ class DirectoryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DrainHost(self, request, context):
+        """Makes a host leave without stopping it, and waits for its drain. It needs the admin token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DirectoryServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -145,6 +157,11 @@ def add_DirectoryServiceServicer_to_server(servicer, server):
                     servicer.ListHosts,
                     request_deserializer=kvorum_dot_v1_dot_host__pb2.ListHostsRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_host__pb2.ListHostsResponse.SerializeToString,
+            ),
+            'DrainHost': grpc.unary_unary_rpc_method_handler(
+                    servicer.DrainHost,
+                    request_deserializer=kvorum_dot_v1_dot_host__pb2.DrainHostRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_host__pb2.DrainHostResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -310,6 +327,33 @@ class DirectoryService(object):
             '/kvorum.v1.DirectoryService/ListHosts',
             kvorum_dot_v1_dot_host__pb2.ListHostsRequest.SerializeToString,
             kvorum_dot_v1_dot_host__pb2.ListHostsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DrainHost(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.DirectoryService/DrainHost',
+            kvorum_dot_v1_dot_host__pb2.DrainHostRequest.SerializeToString,
+            kvorum_dot_v1_dot_host__pb2.DrainHostResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -45,6 +45,8 @@ class DirectoryServiceStub:
     """For hosts of 0.5.0: see `HostCall.locate`."""
     ListHosts: _grpc.UnaryUnaryMultiCallable[_host_pb2.ListHostsRequest, _host_pb2.ListHostsResponse]
     """Returns the hosts that this member knows. Any valid token is accepted."""
+    DrainHost: _grpc.UnaryUnaryMultiCallable[_host_pb2.DrainHostRequest, _host_pb2.DrainHostResponse]
+    """Makes a host leave without stopping it, and waits for its drain. It needs the admin token."""
 
 @_typing.type_check_only
 class DirectoryServiceAsyncStub(DirectoryServiceStub):
@@ -63,6 +65,8 @@ class DirectoryServiceAsyncStub(DirectoryServiceStub):
     """For hosts of 0.5.0: see `HostCall.locate`."""
     ListHosts: _aio.UnaryUnaryMultiCallable[_host_pb2.ListHostsRequest, _host_pb2.ListHostsResponse]  # type: ignore[assignment]
     """Returns the hosts that this member knows. Any valid token is accepted."""
+    DrainHost: _aio.UnaryUnaryMultiCallable[_host_pb2.DrainHostRequest, _host_pb2.DrainHostResponse]  # type: ignore[assignment]
+    """Makes a host leave without stopping it, and waits for its drain. It needs the admin token."""
 
 class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by members. A call needs the host token or the peer token, unless it states otherwise."""
@@ -114,6 +118,14 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.ListHostsResponse, _abc.Awaitable[_host_pb2.ListHostsResponse]]:
         """Returns the hosts that this member knows. Any valid token is accepted."""
+
+    @_abc_1.abstractmethod
+    def DrainHost(
+        self,
+        request: _host_pb2.DrainHostRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_host_pb2.DrainHostResponse, _abc.Awaitable[_host_pb2.DrainHostResponse]]:
+        """Makes a host leave without stopping it, and waits for its drain. It needs the admin token."""
 
 def add_DirectoryServiceServicer_to_server(servicer: DirectoryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

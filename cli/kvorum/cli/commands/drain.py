@@ -32,6 +32,10 @@ from kvorum.core.limits import CALL_S_MAX
 def command(*, node: str, wait_s: float, connection: Connection, as_json: bool) -> int:
     """Make NODE reject new work, transfer leadership and copy what only it holds to its peers.
 
+    A host node sends its engines to other hosts, writes its blocks to its drives, and serves them
+    to those hosts. The command waits while they request any. Only blocks that its drives lack
+    count as unreplicated.
+
     SIGTERM does the same. The node stays drained until it restarts. Exits with 1 if entries remain
     unreplicated; running it again continues. NODE defaults to KVORUM_NODE_NAME.
     """

@@ -52,6 +52,7 @@ _STYLES: Final = {
     "draining": "yellow",
     "degraded": "yellow",
     "not serving": "yellow",
+    "leaving": "yellow",
     "drive fault": "yellow",
     "copies failing": "yellow",
     "paused": "yellow",

@@ -55,7 +55,7 @@ def host_tables(hosts: Sequence[dict[str, Any]]) -> tuple[Table, Table]:
 
 
 def _problems(host: dict[str, Any]) -> Iterator[str]:
-    if host["problem"]:
+    if host["problem"] and host["state"] != "leaving":
         yield host["problem"]
         return
     disk = host["disk"]

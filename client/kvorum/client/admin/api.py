@@ -16,7 +16,7 @@ from kvorum.client.admin.billing import Billing
 from kvorum.client.admin.credentials import Credentials
 from kvorum.client.admin.edges import Edges
 from kvorum.client.admin.failover import FailoverCaller, RequestT, ResponseT
-from kvorum.client.admin.hosts import HostInfo, host_health, list_hosts
+from kvorum.client.admin.hosts import HostInfo, drain_host, host_health, list_hosts
 from kvorum.client.admin.policies import Policies
 from kvorum.client.admin.shards import Shards
 from kvorum.client.admin.tuning import ClusterTuning
@@ -288,14 +288,15 @@ class AsyncAdmin:
     async def drain(self, node: str, *, timeout_s: float = 0.0) -> int:
         """Make a node reject new work, transfer leadership and copy what only it holds to peers.
 
-        The node stays drained until it is restarted.
+        A host node writes its blocks to its drives instead, and serves them to other hosts. The
+        node stays drained until it is restarted.
 
         Args:
             node: name of the node.
             timeout_s: time limit for the copies, in seconds; 0 uses the node's setting.
 
         Returns:
-            The number of entries that its peers have not received.
+            The number of entries that its peers have not received, or that a host's drives lack.
 
         Raises:
             InvalidArgumentError: the node does not exist.
@@ -303,7 +304,11 @@ class AsyncAdmin:
         """
         wait_s = calls.check_seconds(timeout_s, 0.0, "timeout_s")
         cluster_map, digest = await self._discovery.current(None)
-        member = _member(cluster_map.members, node)
+        if not cluster_map.has_member(node):
+            hosts = [Member(one.name, one.zone, 0, one.address) for one in await self.hosts()]
+            _member([*cluster_map.members, *hosts], node)
+            return await drain_host(self._rpc, self._discovery, node, wait_s, self._timeout_s)
+        member = cluster_map.member(node)
         stub, context = self._rpc.link(member).cluster, request_context(digest)
         # A drain cannot be undone, and a stale DNS record can lead to another node.
         probe = cluster_pb2.GetTopologyRequest(context=context)

@@ -13,6 +13,7 @@ from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import ProtocolVersionError, UnauthenticatedError
 from kvorum.core.host_status import NO_RESPONSE
+from kvorum.core.limits import CALL_S_MAX
 from kvorum.placement import Member
 from kvorum.v1 import host_pb2
 
@@ -62,6 +63,24 @@ async def list_hosts(rpc: RpcClient, discovery: MapDiscovery, timeout_s: float) 
     states.sort(key=lambda state: (state.is_up, -state.silent_ms))
     latest = {state.report.host.name: state for state in states}
     return [_info(latest[name]) for name in sorted(latest)]
+
+
+async def drain_host(
+    rpc: RpcClient, discovery: MapDiscovery, name: str, wait_s: float, timeout_s: float
+) -> int:
+    """Drain a host through the members, and return the blocks that its drives lack."""
+    cluster_map, digest = await discovery.current(None)
+    request = host_pb2.DrainHostRequest(
+        context=request_context(digest), name=name, timeout_ms=round(wait_s * 1000)
+    )
+    call_s = (wait_s or CALL_S_MAX) + timeout_s
+
+    async def call(member: Member) -> host_pb2.DrainHostResponse:
+        method = rpc.link(member).directory.DrainHost
+        return await rpc.unary_untracked(member.name, method, request, call_s)
+
+    calls = [partial(call, member) for member in cluster_map.shard_members(_CONTROL_SHARD)]
+    return min(response.drain.unwritten_blocks for response in await successes(calls, _GRACE_S))
 
 
 async def host_health(

@@ -15,6 +15,7 @@ from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.core.host_status import LEAVING
 from kvorum.core.limits import KEY_BYTES
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, host_pb2
@@ -54,6 +55,10 @@ class HomeFinder:
         """Whether this machine is set up for a host node, even if that has not started yet."""
         return os.path.isdir(SOCKET_DIRECTORY)  # noqa: PTH112  # never raises
 
+    @property
+    def _expects_own(self) -> bool:
+        return bool(self._own or self._name) or self.expects_node
+
     async def find(
         self, members: Sequence[Member], map_digest: bytes, current: Member | None
     ) -> Member | None:
@@ -71,8 +76,7 @@ class HomeFinder:
                 break
         if home in own and (self._name or _exists(own[home])):
             self._own = home
-        is_expected = bool(self._own or self._name) or self.expects_node
-        self.is_waiting = home is None or (is_expected and home != self._own)
+        self.is_waiting = home is None or (self._expects_own and home != self._own)
         self._log(home, own)
         return home
 
@@ -90,19 +94,23 @@ class HomeFinder:
 
     async def _is_usable(self, home: Member, map_digest: bytes) -> bool:
         health = self._rpc.health.of(home.name)
-        if health.breaker.healthy and health.draining_until <= time.monotonic():
-            return not await self._lacks_lease(home, map_digest)
-        return await self._probe(home, map_digest)
+        is_healthy = health.breaker.healthy and health.draining_until <= time.monotonic()
+        return await self._probe(home, map_digest, is_healthy=is_healthy)
 
-    async def _probe(self, host: Member, map_digest: bytes) -> bool:
+    async def _probe(self, host: Member, map_digest: bytes, *, is_healthy: bool = False) -> bool:
+        """Return whether a host serves. A healthy one is kept while it has a lease and stays."""
         request = cluster_pb2.GetTopologyRequest(context=request_context(map_digest))
         try:
             method = self._rpc.pool.link(host.address).cluster.GetTopology
             response = await self._rpc.unary_untracked(host.name, method, request, _CALL_S)
         except KvorumError as error:
             _LOG.debug("host node does not serve: name=%s: %s", host.name, error)
-            return False
-        return response.answerer.node == host.name and not await self._lacks_lease(host, map_digest)
+            if not is_healthy or LEAVING in str(error):
+                return False
+        else:
+            if response.answerer.node != host.name:
+                return False
+        return not await self._lacks_lease(host, map_digest)
 
     async def _lacks_lease(self, host: Member, map_digest: bytes) -> bool:
         """Return whether a host refuses this namespace. It passes probes while it serves any."""
@@ -124,7 +132,10 @@ class HomeFinder:
         """Return the client's own host nodes with their sockets, and a few others."""
         near = self._name or boot_id() or "unknown"
         request = host_pb2.ListHostsRequest(
-            context=request_context(map_digest), near=near, zone=self._zone
+            context=request_context(map_digest),
+            near=near,
+            zone=self._zone,
+            expects_host=self._expects_own,
         )
         # All are asked, because one that has just started knows no host yet.
         responses = await successes(

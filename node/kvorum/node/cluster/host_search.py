@@ -63,4 +63,6 @@ class _Search:
         if not entry.is_up:  # it may be cut off from this member alone
             self._is_partial = True
         is_near = self._any_zone or entry.report.host.zone == self._request.host.zone
-        return entry.is_serving and is_near
+        if self._request.purpose == host_pb2.LOCATE_PURPOSE_PIN:
+            return entry.is_serving and is_near
+        return entry.serves_pulls and is_near

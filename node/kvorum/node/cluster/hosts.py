@@ -49,6 +49,7 @@ class HostEntry:
         is_listed: whether the listing is complete.
         serial: the changes up to this one are applied on the host.
         stream: the one of its last poll; None for a host of 0.5.0.
+        must_drain: whether an operator has requested its drain from this member.
     """
 
     report: host_pb2.HostReport
@@ -59,11 +60,17 @@ class HostEntry:
     is_listed: bool = False
     serial: int = 0
     stream: object = None
+    must_drain: bool = False
 
     @property
     def is_serving(self) -> bool:
-        """Whether clients and other hosts should use it."""
+        """Whether clients should use it."""
         return self.is_up and not self.report.problem
+
+    @property
+    def serves_pulls(self) -> bool:
+        """Whether other nodes can copy its blocks, which includes the time while it leaves."""
+        return self.is_serving or (self.is_up and self.report.drain.serves_pulls)
 
 
 class HostRegistry:
@@ -76,6 +83,8 @@ class HostRegistry:
         revision: the control revision that hosts must have before they confirm `serial`.
         roster: returns the names of all hosts that may hold blocks, if this member knows them.
         version: changes whenever a host starts or stops serving.
+        serving: the number of hosts that serve clients.
+        failed_searches: requests of clients that expect a host node, while none served.
     """
 
     def __init__(self, directory_bytes: int, clock: Clock) -> None:
@@ -86,6 +95,8 @@ class HostRegistry:
         self.revision = 0
         self.roster: Callable[[], Iterable[str]] = tuple
         self.version = 0
+        self.serving = 0
+        self.failed_searches = 0
         self._is_partial = True
         self._clock = clock
         self._stalled_ms = clock.stalled_ms()
@@ -111,13 +122,16 @@ class HostRegistry:
         return min(len(self.hosts) / PUBLICATIONS_PER_S_MAX, _PAUSE_S_MAX)
 
     def counters(self) -> dict[str, int]:
-        """Return counters for the node's status; none if it has never had a host."""
+        """Return counters for the node's status; those of hosts once it has had one."""
+        searches = {"hosts_failed_searches": self.failed_searches} if self.failed_searches else {}
         if not self._has_hosts.is_set():
-            return {}
-        serving = sum(host.is_serving for host in self.hosts.values())
+            return searches
+        holders = sum(host.serves_pulls for host in self.hosts.values())
         return {
-            "hosts_serving": serving,
-            "hosts_down": len(self.hosts) - serving,
+            **searches,
+            "hosts_serving": self.serving,
+            "hosts_leaving": holders - self.serving,
+            "hosts_down": len(self.hosts) - holders,
             "directory_locations": self.directory.entries,
             "directory_capacity": self.directory.entries_max,
             "directory_dropped": self.directory.dropped,
@@ -141,6 +155,7 @@ class HostRegistry:
         entry.seen_s = self._running_s()
         entry.is_up = True
         if entry.is_serving != was_serving:
+            self.serving += 1 if entry.is_serving else -1
             self.version += 1
         return entry
 
@@ -163,6 +178,7 @@ class HostRegistry:
     def mark_down(self, entry: HostEntry) -> None:
         """Stop using a host and waiting for it, until its next poll."""
         if entry.is_serving:
+            self.serving -= 1
             self.version += 1
         entry.is_up = False
         self._stop_waiting(entry, self.serial)
@@ -242,7 +258,7 @@ class HostRegistry:
         if entries:
             self.notify()
         serial, names = self.serial, {one.report.host.name for one in entries}.union(self.roster())
-        settled, pending = asyncio.Event(), {one for one in entries if one.is_serving}
+        settled, pending = asyncio.Event(), {one for one in entries if one.serves_pulls}
         if pending:
             self._settling[settled] = serial, pending
             try:

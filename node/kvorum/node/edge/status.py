@@ -95,6 +95,7 @@ class BaseStatus(abc.ABC):
     """Handlers of the reports of a node that is no member."""
 
     kind: ClassVar[str]
+    draining_problem: ClassVar[str]
     catalog: ClassVar[Sequence[Metric[cluster_pb2.GetNodeStatusResponse]]]
 
     def __init__(self, sources: StatusSources) -> None:
@@ -125,7 +126,7 @@ class BaseStatus(abc.ABC):
     def not_serving(self) -> tuple[str, ...]:
         """Return why clients should use another node."""
         failed = {
-            f"the {self.kind} is shutting down": self._node.lifecycle.draining,
+            self.draining_problem: self._node.lifecycle.draining,
             **self._problems(),
         }
         return self._not_live() or (*filter(failed.get, failed), *self._resources.not_ready())
@@ -209,6 +210,7 @@ class EdgeStatus(BaseStatus):
     """Handlers of an edge's reports."""
 
     kind = "edge"
+    draining_problem = "the edge is shutting down"
     catalog = EDGE_METRICS
 
     def __init__(self, sources: StatusSources, mirror: EdgeMirror, link: ControlLink) -> None:

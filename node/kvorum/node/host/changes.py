@@ -35,7 +35,7 @@ from kvorum.v1 import host_pb2
 _LOG: Final = logging.getLogger(__name__)
 
 _CALL_S: Final = HOST_POLL_S + 5.0
-_LEAVE_S: Final = 1.0
+_BROADCAST_S: Final = 1.0
 _RETRY_S: Final = 0.5
 _START_POLL_S: Final = 0.1
 _CLOCK_SAMPLES: Final = 8
@@ -50,12 +50,14 @@ class _Contact:
         offsets_ms: recent lower bounds of its clock minus the host's.
         knows_serving: whether it has a report that the host serves.
         problem: why its last poll has failed.
+        other_hosts: how many other hosts it knows to serve clients.
     """
 
     serial: int = 0
     offsets_ms: deque[int] = field(default_factory=lambda: deque(maxlen=_CLOCK_SAMPLES))
     knows_serving: bool = False
     problem: str = ""
+    other_hosts: int = 0
 
 
 class ChangeFollower:
@@ -109,6 +111,11 @@ class ChangeFollower:
         """Whether all members that respond send clients and other hosts here."""
         return all(one.knows_serving for one in self._responding())
 
+    @property
+    def other_hosts(self) -> int:
+        """How many other hosts serve clients; 0 if no member responds."""
+        return max((one.other_hosts for one in self._responding()), default=0)
+
     def _responding(self) -> list[_Contact]:
         return [one for one in self._contacts.values() if one.offsets_ms and not one.problem]
 
@@ -139,13 +146,22 @@ class ChangeFollower:
 
     async def leave(self) -> None:
         """End the lease and deregister, after `follow` has ended. The latter may fail."""
-
-        async def send(member: Member) -> None:
-            with contextlib.suppress(KvorumError):
-                await self._links.call(member, host_pb2.HostCall(leave=True), _LEAVE_S)
-
         # Once it has left, a delete no longer waits for this host.
         await self._driver.apply(SetLease(time.monotonic() - limits.HOST_LEASE_S_MAX))
+        await self._broadcast(host_pb2.HostCall(leave=True))
+
+    async def send_report(self) -> None:
+        """Send the report and update `other_hosts`, without waiting for the next polls."""
+        with contextlib.suppress(KvorumError):
+            await self._broadcast(host_pb2.HostCall(report=await self._report()))
+
+    async def _broadcast(self, call: host_pb2.HostCall) -> None:
+        async def send(member: Member) -> None:
+            with contextlib.suppress(KvorumError):
+                result = await self._links.call(member, call, _BROADCAST_S)
+                if member in self._contacts:
+                    self._contacts[member].other_hosts = result.sync.other_hosts
+
         await asyncio.gather(*map(send, self._control.map.members))
 
     async def _poll(self, member: Member, contact: _Contact) -> float:
@@ -163,13 +179,14 @@ class ChangeFollower:
         )
         response = await self._sync(member, request)
         contact.serial = 0
-        contact.knows_serving = not report.problem
+        contact.knows_serving = not report.problem or report.drain.serves_pulls
+        contact.other_hosts = response.other_hosts
         self._set_clock(contact, response.cluster_ms)
         self.on_response(member, response)
         if not await self._apply(member, poll, response):
             return 0.0
         contact.serial = response.serial
-        if not report.problem:
+        if contact.knows_serving:
             return 0.0
         return _RETRY_S if self._has_restored and not self.lease_s else _START_POLL_S
 

@@ -6,18 +6,20 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Final, NoReturn
 
 import grpc
 
 from kvorum.core.errors import KvorumError
+from kvorum.core.host_status import LEAVING
 from kvorum.node.cluster.channels import request_context
 from kvorum.node.cluster.host_changes import OutboxSender, change_messages
 from kvorum.node.edge.base import NonVotingNode, Services, unary
 from kvorum.node.edge.status import StatusSources
 from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.host.changes import ChangeFollower
+from kvorum.node.host.drain import HostDrain
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.host.locator import Locator
 from kvorum.node.host.peers import HostPeers
@@ -29,7 +31,7 @@ from kvorum.node.host.state import claim_state
 from kvorum.node.host.status import HostStatus
 from kvorum.node.host.usage import UsageRelay
 from kvorum.node.ipc.data_settings import DataSettings
-from kvorum.node.ipc.messages import EndWrites, FlushCold, SetDraining
+from kvorum.node.ipc.messages import EndWrites, SetDraining
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.host_changes import HostChange
 from kvorum.v1 import cache_pb2, edge_pb2, frames, host_pb2, usage_pb2
@@ -65,6 +67,8 @@ class HostNode(NonVotingNode):
         self._changes = ChangeFollower(node, control, channels, links, self._report)
         self._changes.on_response = self._on_response
         self._changes.on_diverged = partial(self._restart, "the members have lost changes")
+        self._drain = HostDrain(node, self._changes, self._config.drain_s)
+        self._workers += [self._drain.run, self._drain_and_stop]
         self._publisher = Publisher(node, control, links)
         self._outbox = OutboxSender(self._driver, self._log_changes)
         locator = Locator(control, links)
@@ -95,12 +99,14 @@ class HostNode(NonVotingNode):
             },
             "EdgeService": {
                 "Fill": grpc.unary_stream_rpc_method_handler(
-                    self._fills.Fill, edge_pb2.FillRequest.FromString, frames.encode
+                    self._drain.tracked(self._fills.Fill),
+                    edge_pb2.FillRequest.FromString,
+                    frames.encode,
                 )
             },
             "HostService": {
                 "LookupRemote": unary(blocks.LookupRemote, host_pb2.LookupRemoteRequest),
-                "Describe": unary(blocks.Describe, host_pb2.DescribeRequest),
+                "Describe": unary(self._drain.tracked(blocks.Describe), host_pb2.DescribeRequest),
                 "HoldPins": unary(blocks.HoldPins, host_pb2.HoldPinsRequest),
             },
             "UsageService": {
@@ -112,6 +118,9 @@ class HostNode(NonVotingNode):
     async def _report(self) -> host_pb2.HostReport:
         report = await self._status.report()
         report.has_drives = bool(self._config.cold_dir)
+        if self._node.lifecycle.draining:
+            report.drain.CopyFrom(self._drain.progress())
+            report.drain.serves_pulls = report.problem == LEAVING
         return report
 
     async def _call_control(self, call: host_pb2.HostCall, timeout_s: float) -> host_pb2.HostResult:
@@ -134,6 +143,8 @@ class HostNode(NonVotingNode):
         self._map_changed.set()
 
     def _on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
+        if response.must_drain:
+            self._drain.begin()
         self._publisher.check_listing(member, response.listing)
         if self._hosts_versions.get(member.name) != response.hosts_version:
             self._hosts_versions[member.name] = response.hosts_version
@@ -156,14 +167,32 @@ class HostNode(NonVotingNode):
                     tasks[member] = list(map(group.create_task, work))
                 await self._map_changed.wait()
 
+    @cached_property
+    def _terminating(self) -> asyncio.Event:
+        return asyncio.Event()
+
+    def shut_down(self) -> None:
+        """Drain, then stop. A second call ends the drain."""
+        if self._terminating.is_set():
+            self._stopping.set()
+        self.restart_reason = ""
+        self._terminating.set()
+
+    def _restart(self, reason: str) -> None:
+        super()._restart("" if self._terminating.is_set() else reason)
+
+    async def _drain_and_stop(self) -> None:
+        await self._terminating.wait()
+        await self._drain.finish()
+        self._stopping.set()
+
     async def _leave(self) -> None:
         try:
             await self._driver.apply(SetDraining(draining=True))
             await self._driver.apply(EndWrites())
             await self._changes.leave()
             await self._outbox.flush(_LOG_S)
-            await self._driver.apply(FlushCold(self._config.drain_s))
         except KvorumError as error:
-            _LOG.warning("failed to write the remaining blocks to disk: %s", error)
+            _LOG.warning("failed to deregister: %s", error)
         finally:
             self._links.close()

@@ -12,7 +12,7 @@ from typing import Final
 
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.disk_status import is_disk_counter
-from kvorum.core.host_status import COUNTS, SIZES, slow_holder_counters, slow_holders
+from kvorum.core.host_status import COUNTS, LEAVING, SIZES, slow_holder_counters, slow_holders
 from kvorum.node.edge.status import BaseStatus, StatusSources, status_metric
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.http import Request, Response
@@ -32,6 +32,7 @@ _metric: Final = partial(status_metric, "kvorum_host_")
 
 HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (
     _metric("ready", "1 if the host node serves, and has restored its drives.", "ready"),
+    _metric("leaving", "1 after SIGTERM or `kvorum drain`.", "leaving"),
     _metric(
         "lease_seconds", "Time until the longest of its namespaces' leases ends.", "lease_ms", 1e-3
     ),
@@ -63,6 +64,7 @@ class HostStatus(BaseStatus):
     """Handlers of a host's reports. `counters` returns those of its other components."""
 
     kind = "host"
+    draining_problem = LEAVING
     catalog = HOST_METRICS
 
     def __init__(
@@ -145,6 +147,7 @@ class HostStatus(BaseStatus):
             **{name: int(holds) for name, holds in self._resources.conditions.items()},
             "restored_bytes": restored_bytes(status.counters),
             "cross_zone_bytes": cross_zone_bytes(status.counters),
+            "leaving": int(self._node.lifecycle.draining),
             "lease_ms": round(self._changes.lease_s * 1000),
             "local_hit_blocks": status.lookup_hits - remote_hits,
             "remote_hit_blocks": remote_hits,

@@ -630,7 +630,13 @@ _DIRECTORY: Final = (
         "Host nodes as this member sees them; a lost one counts for ten minutes.",
         "state",
         serving="hosts_serving",
+        leaving="hosts_leaving",
         down="hosts_down",
+    ),
+    _counter(
+        "hosts_failed_searches_total",
+        "Requests of clients whose machine should have a host node, while no host served.",
+        "hosts_failed_searches",
     ),
     _counter("directory_locations", "Locations of the hosts' blocks.", "directory_locations"),
     _counter(

@@ -9,7 +9,7 @@ const DOT_RADIUS = 4; // of a sample that no line joins
 const LEVEL_TONES = { 1: "good", 2: "info", 3: "warn" };
 const TONES = {
   up: "good", slow: "warn", draining: "warn", "not ready": "warn", "at a limit": "warn", "drive failed": "warn", "drive suspended": "warn",
-  "not replicating": "warn", "not serving": "warn", "drive fault": "warn", "copies failing": "warn", down: "bad",
+  "not replicating": "warn", "not serving": "warn", leaving: "warn", "drive fault": "warn", "copies failing": "warn", down: "bad",
 };
 const AUDIT_TONES = {
   serving: "good", paused: "warn", faulty_reader: "bad", faulty_writer: "bad",

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.cluster.host_changes import changes_of
 from kvorum.node.groups.group import require_control
@@ -22,6 +23,9 @@ from kvorum.v1 import host_pb2, host_pb2_grpc
 
 _MATCHES_MAX: Final = 64
 _OTHERS: Final = 3
+_DRAIN_POLL_S: Final = 0.1
+_RESPONSE_S: Final = 0.5
+"""How long before its deadline `DrainHost` stops waiting."""
 
 
 class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
@@ -61,6 +65,32 @@ class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
         unconfirmed = await self._node.host_log.append(changes, remaining_s(), wait=request.wait)
         return host_pb2.LogChangesResponse(unconfirmed=unconfirmed)
 
+    async def DrainHost(
+        self, request: host_pb2.DrainHostRequest, context: Context
+    ) -> host_pb2.DrainHostResponse:
+        """Pass a drain to a host in its next poll, so that it never sees the admin token."""
+        self._node.authorizer.admin(request.context, context)
+        name = request.name
+        check_range(len(name), 1, limits.NAME_CHARS_MAX, "name", "characters")
+        entry = self._registry.hosts.get(name)
+        if entry is None or not entry.is_up:
+            raise UnavailableError(f"the host {name} is not connected", field="name")
+        if entry.stream is None:
+            message = f"the host {name} runs {entry.report.version}, which cannot be drained"
+            raise InvalidArgumentError(message, field="name", hint="stop it with SIGTERM")
+        entry.must_drain = True
+        self._registry.notify()
+        started_s, limit_s = time.monotonic(), remaining_s() - _RESPONSE_S
+        while entry.is_up and (waited_s := time.monotonic() - started_s) < limit_s:
+            drain = entry.report.drain
+            is_late = waited_s * 1000 >= (request.timeout_ms or drain.drain_ms)
+            if entry.report.HasField("drain") and (drain.is_done or is_late):
+                break
+            await asyncio.sleep(_DRAIN_POLL_S)
+        if not entry.report.HasField("drain"):
+            raise UnavailableError(f"the host {name} has not confirmed the drain", field="name")
+        return host_pb2.DrainHostResponse(drain=entry.report.drain)
+
     async def ListHosts(
         self, request: host_pb2.ListHostsRequest, context: Context
     ) -> host_pb2.ListHostsResponse:
@@ -70,6 +100,8 @@ class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
         check_range(len(near), 0, limits.NAME_CHARS_MAX, "near", "characters")
         if not near:
             return host_pb2.ListHostsResponse(hosts=registry.states())
+        if request.expects_host and not registry.serving:
+            registry.failed_searches += 1
         matches = [
             entry
             for name, entry in sorted(registry.hosts.items())

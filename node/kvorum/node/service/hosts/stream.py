@@ -149,6 +149,8 @@ class HostStream:
                 await self._usage.record(self._tenant(call), call.usage)
             case "log":
                 await self._log(call.log)
+            case "report":
+                return host_pb2.HostResult(sync=self._update(call.report))
             case "leave":
                 await self._leave()
             case _:
@@ -166,6 +168,11 @@ class HostStream:
         if any(change.action not in _OWN_ACTIONS for change in changes):
             raise PermissionDeniedError("a host logs only its overwrites", field="changes")
         await self._node.host_log.append(changes)
+
+    def _update(self, report: host_pb2.HostReport) -> host_pb2.SyncResponse:
+        report.host.CopyFrom(self._host)
+        entry = self._directory.register(report)
+        return host_pb2.SyncResponse(other_hosts=self._registry.serving - entry.is_serving)
 
     async def _leave(self) -> None:
         if (entry := self._registry.find(self._host)) is not None:
@@ -191,6 +198,8 @@ class HostStream:
                 self._add_control(node.groups.control.machine, request.revision, response)
         response.answerer.CopyFrom(node.lifecycle.answerer())
         response.cluster_ms = node.host_log.cluster_ms()
+        response.other_hosts = registry.serving - entry.is_serving
+        response.must_drain = entry.must_drain
         response.listing = entry.listing
         response.hosts_version = registry.version
         return response
