@@ -32,6 +32,7 @@ from kvorum.cli.main import COMMANDS
 from kvorum.client import ClientSettings, NamespacePolicy
 from kvorum.client import metrics as client_metrics
 from kvorum.client.engines.settings import GeneratorSettings
+from kvorum.core.setting_scopes import LOCALITIES, ROLES, SCOPES, Scope
 from kvorum.core.settings import DURATION, SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import NodeConfig
 from kvorum.node.edge.status import EDGE_METRICS
@@ -128,19 +129,40 @@ def format_default(field: dataclasses.Field[Any], value: object) -> str:
     return format_value(value)
 
 
+def scope_cells(scope: Scope, description: str) -> list[str]:
+    """Return where a setting applies, and its description with the exceptions."""
+    limits = []
+    if scope.roles != ROLES:
+        limits.append(", ".join(f"{role}s" for role in scope.roles))
+    if scope.localities != LOCALITIES:
+        limits.append(", ".join(f"`{locality}`" for locality in scope.localities))
+    if scope.on_hosts:
+        description += f" With the locality `host`, {scope.on_hosts}."
+    if scope.rejected_by:
+        roles = " and ".join(f"{role}s" for role in scope.rejected_by)
+        description += f" {roles.capitalize()} do not start with it."
+    return ["; ".join(limits) or "all", description]
+
+
 def settings(cls: type, common: str = "") -> str:
     """Return the table of a settings dataclass, from the `Attributes:` of its docstring.
 
     The settings named in `common` get a table of their own, before the others.
     """
     described, header = descriptions(cls), "Setting, Default, Description"
+    scopes = SCOPES.get(cls.__name__)
+    if scopes:
+        header = "Setting, Default, Applies to, Description"
     rows = {}
     for field in dataclasses.fields(cls):
         default = field.default
         if field.default_factory is not dataclasses.MISSING:
             default = field.default_factory()
         shown = "" if dataclasses.is_dataclass(default) else format_default(field, default)
-        rows[field.name] = (f"`{field.name}`", shown, link_pages(described[field.name]))
+        cells = [link_pages(described[field.name])]
+        if scopes:
+            cells = scope_cells(scopes[field.name], *cells)
+        rows[field.name] = (f"`{field.name}`", shown, *cells)
     if not common:
         return table(header, rows.values())
     first = table(header, [rows.pop(name) for name in common.split()])

@@ -47,6 +47,12 @@ class Locality(enum.StrEnum):
     """The host node of each GPU host that uses it; see docs/design/hosts.md."""
 
 
+class _Unnamed(enum.StrEnum):
+    """The locality of a policy that names none. It equals `Locality.SPREAD`, as released."""
+
+    SPREAD = "spread"
+
+
 _AT_WRITER: Final = (Locality.WRITER, Locality.LOCAL)
 _WRITER: Final = namespace_pb2.LOCALITY_WRITER
 _TIERS: Final = {
@@ -74,12 +80,14 @@ class NamespacePolicy:
         locality: "spread", "local", "writer", "host" or "auto"; see docs/design/zones.md. "local"
             and "writer" keep blocks in the zone that stored them, and need one replica on the
             eventual tier. "host" keeps them on host nodes. "auto" selects "host" if the cluster
-            has those, or else "local" if it has a cross-zone price.
+            has those, or else "local" if it has a cross-zone price. If it is not given, a new
+            namespace with a tensor layout gets "host" in a cluster with host nodes, and an update
+            keeps "host". Otherwise it is "spread".
         prefer_latency: with "local" or "host", fetch hits from other zones even if recomputing is
             cheaper.
         host_lease_s: seconds for which a host node serves the namespace without the members, and so
             may serve a deleted block; 10 s to 24 h. 0 selects the members' `auto_host_lease_s`,
-            and in an update keeps the current value. Ignored unless the blocks are on host nodes.
+            and in an update keeps the current value.
 
     Raises:
         InvalidArgumentError: a value is out of range, `adaptive_ttl` lacks one of the two TTLs, or
@@ -93,13 +101,14 @@ class NamespacePolicy:
     codec: CodecPolicy | str = CodecPolicy.RAW
     adaptive_ttl: bool = False
     tier: Tier | str = "eventual"
-    locality: Locality | str = "spread"
+    locality: Locality | str = _Unnamed.SPREAD
     prefer_latency: bool = False
     host_lease_s: float = setting(0.0, DURATION, 0, limits.HOST_LEASE_S_MAX)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tier", _one_of(Tier, self.tier, "tier"))
-        object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
+        if self.names_locality:
+            object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
         object.__setattr__(self, "codec", codec_policy_of(self.codec, "policy.codec"))
         check_fields(self, "policy.")
         if self.host_lease_s:
@@ -112,9 +121,15 @@ class NamespacePolicy:
             replicas = self.replicas or int(self.locality is Locality.LOCAL)
             check_at_writer(replicas, is_strong=self.tier is Tier.STRONG, field="policy.locality")
 
+    @property
+    def names_locality(self) -> bool:
+        """Internal: whether `locality` was given."""
+        return not isinstance(self.locality, _Unnamed)
+
     def to_message(self) -> namespace_pb2.NamespacePolicy:
         """Convert to the protobuf message."""
         codec = codec_policy_of(self.codec, "policy.codec")
+        locality = _WRITER if self.locality in _AT_WRITER else namespace_pb2.LOCALITY_SPREAD
         return namespace_pb2.NamespacePolicy(
             tier=_TIERS[Tier(self.tier)],
             replicas=1 if self.locality in _AT_WRITER else self.replicas,
@@ -123,7 +138,7 @@ class NamespacePolicy:
             quota_bytes=self.quota_bytes,
             codec=namespace_pb2.CodecPolicy.Value(f"CODEC_POLICY_{codec.name}"),
             adaptive_ttl=self.adaptive_ttl,
-            locality=_WRITER if self.locality in _AT_WRITER else namespace_pb2.LOCALITY_SPREAD,
+            locality=locality if self.names_locality else namespace_pb2.LOCALITY_UNSPECIFIED,
             local=self.locality is Locality.LOCAL,
             prefer_latency=self.prefer_latency,
             auto_locality=self.locality is Locality.AUTO,
@@ -134,8 +149,6 @@ class NamespacePolicy:
     @classmethod
     def from_message(cls, message: namespace_pb2.NamespacePolicy) -> Self:
         """Convert from the protobuf message."""
-        at_writer = Locality.LOCAL if message.local else Locality.WRITER
-        spread = Locality.HOST if message.on_hosts else Locality.SPREAD
         return cls(
             tier=Tier.STRONG if message.tier == common_pb2.TIER_STRONG else Tier.EVENTUAL,
             replicas=message.replicas,
@@ -144,10 +157,17 @@ class NamespacePolicy:
             quota_bytes=message.quota_bytes,
             codec=codec_policy_of(message.codec, "policy.codec"),
             adaptive_ttl=message.adaptive_ttl,
-            locality=at_writer if message.locality == _WRITER else spread,
+            locality=locality_of(message),
             prefer_latency=message.prefer_latency,
             host_lease_s=message.host_lease_ms / 1000,
         )
+
+
+def locality_of(message: namespace_pb2.NamespacePolicy) -> Locality:
+    """Internal: return the locality of a policy that a node has sent."""
+    if message.locality == _WRITER:
+        return Locality.LOCAL if message.local else Locality.WRITER
+    return Locality.HOST if message.on_hosts else Locality.SPREAD
 
 
 def _one_of(kind: type[OneT], value: str, name: str) -> OneT:

@@ -153,6 +153,8 @@ class NamespaceUse:
         cross_zone_bytes: eventual-tier payload replicated to other zones since the node started.
         generation: one more than the number of its invalidations; 0 if unknown.
         predates_restart: whether an earlier run of the node knew it.
+        hosts: `blocks`, `used_bytes`, `lookup_hits` and `lookup_misses` on all host nodes together.
+            Every member reports them, so do not add them up.
     """
 
     name: str
@@ -163,6 +165,7 @@ class NamespaceUse:
     cross_zone_bytes: int = 0
     generation: int = 0
     predates_restart: bool = False
+    hosts: Mapping[str, int] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

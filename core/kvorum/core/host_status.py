@@ -18,6 +18,8 @@ COUNTS: Final = (
     *("copies", "failed_copies", "recent_copies", "recent_failed_copies"),
 )
 """With `SIZES`, the figures in a host's report."""
+USAGE: Final = ("blocks", "used_bytes", "lookup_hits", "lookup_misses")
+"""The figures that a host reports for each namespace."""
 RECENT_MINUTES: Final = 5
 _SLOW_HOLDER: Final = "slow_holder:"
 _SLOW_HOLDERS_MAX: Final = 8
@@ -65,6 +67,18 @@ def host_status(problem: str, counters: Mapping[str, int]) -> dict[str, Any]:
         "disk": disk_status(counters),
         "unerased": erasure_status(counters) if is_current else "unknown: it does not serve",
     }
+
+
+def with_host_usage(
+    of_members: Mapping[str, int], reported: Sequence[Mapping[str, int]]
+) -> dict[str, int]:
+    """Add a namespace's usage on the hosts to that on the members.
+
+    Every member reports all hosts, but one that has just started knows fewer of them.
+    """
+    of_hosts = {name: max((one.get(name, 0) for one in reported), default=0) for name in USAGE}
+    total = {name: count + of_hosts.get(name, 0) for name, count in of_members.items()}
+    return total | {"host_blocks": of_hosts["blocks"]}
 
 
 def by_urgency(hosts: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:

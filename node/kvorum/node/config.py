@@ -134,7 +134,8 @@ class NodeConfig:
             more if it is on disk; 0 for a sixteenth of the arena plus 1/2048 of `cold_max`, each at
             least 48 MiB. The latter is at most a quarter of `memory_limit`.
         directory_max: memory for the locations of host nodes' blocks, 10 bytes each; 0 for as much
-            as `index_max`, which a member then hardly uses. See docs/guides/hosts.md.
+            as `index_max`, which a member then hardly uses. If it is set, new namespaces use
+            host nodes even before the first one has started. See docs/guides/hosts.md.
         pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena.
         eviction: name of the eviction policy.
         compact_raw: whether the autoscaler's level 1 may compress idle blocks of namespaces whose

@@ -13,6 +13,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
+from kvorum.core.setting_scopes import role_warnings
 from kvorum.node import runtime
 from kvorum.node.clock import Clock
 from kvorum.node.cluster import join
@@ -71,9 +72,17 @@ def run(
     read_token = token_reader(config, cluster_path, is_member=not (edge or host))
     if edge or host:
         kind = HostNode if host else EdgeNode
+        kind.member(config)  # rejects bad settings before it waits for a seed
+        _warn_of_ignored_settings(config, kind.kind)
         runtime.run(_serve_non_voting(kind, config, cluster, announce, read_token))
     else:
+        _warn_of_ignored_settings(config, "member")
         runtime.run(_serve(config, cluster, announce, read_token))
+
+
+def _warn_of_ignored_settings(config: NodeConfig, role: str) -> None:
+    for warning in role_warnings(config, role):
+        _LOG.warning("%s", warning)
 
 
 def _clock() -> Clock:
@@ -115,7 +124,6 @@ async def _serve_non_voting(
     ready: Callable[[str, str], None] | None,
     read_token: Callable[[], str] | None,
 ) -> None:
-    kind.member(config)  # rejects bad settings before it waits for a seed
     incarnation = 0
     token = "" if cluster is None else cluster.peer_token
     if cluster is not None and config.host_token_file:

@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.core.errors import KvorumError
+from kvorum.core.setting_scopes import locality_warnings
 from kvorum.core.tuning import TUNING_POLICY
 from kvorum.core.zone_prices import PRICES_POLICY
 from kvorum.node.arena import Arena
@@ -152,9 +153,7 @@ class Node:
         self._groups = Groups(
             config, cluster, self._channels, self._driver, self._map_store, self._served_slots
         )
-        self._control = ControlClient(
-            self._groups, HostRegistry(config.directory_max or config.index_bytes_max, clock)
-        )
+        self._control = ControlClient(self._groups, _host_registry(config, clock))
         self._strong = StrongHost(config, cluster, self._channels, self._groups, self._driver)
         skew_estimator = ClockSkewEstimator(clock, self._driver.apply)
         self._heartbeats = Heartbeats(
@@ -544,3 +543,14 @@ def _first_record(spec: NamespaceSpec) -> NamespaceRecord:
     return NamespaceRecord(
         NamespaceId(spec.tenant, spec.name), spec.fingerprint, policy, revision=1
     )
+
+
+def _host_registry(config: NodeConfig, clock: Clock) -> HostRegistry:
+    def warn() -> None:
+        for warning in locality_warnings(config, "host", "member"):
+            _LOG.warning("%s", warning)
+
+    directory_bytes = config.directory_max or config.index_bytes_max
+    registry = HostRegistry(directory_bytes, clock, is_configured=bool(config.directory_max))
+    registry.on_first_host = warn
+    return registry

@@ -854,6 +854,7 @@ class NamespaceStatus(_message.Message):
     CROSS_ZONE_BYTES_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     PREDATES_RESTART_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the namespace."""
     blocks: _builtins.int
@@ -872,6 +873,10 @@ class NamespaceStatus(_message.Message):
     """One more than the number of its invalidations; 0 if unknown."""
     predates_restart: _builtins.bool
     """Whether an earlier run of the node knew it. That run's blocks in memory were lost."""
+    @_builtins.property
+    def hosts(self) -> Global___HostUsage:
+        """The sum over all host nodes, which every member reports."""
+
     def __init__(
         self,
         *,
@@ -883,14 +888,49 @@ class NamespaceStatus(_message.Message):
         cross_zone_bytes: _builtins.int = ...,
         generation: _builtins.int = ...,
         predates_restart: _builtins.bool = ...,
+        hosts: Global___HostUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hosts", b"hosts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cross_zone_bytes", b"cross_zone_bytes", "generation", b"generation", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "name", b"name", "predates_restart", b"predates_restart", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cross_zone_bytes", b"cross_zone_bytes", "generation", b"generation", "hosts", b"hosts", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "name", b"name", "predates_restart", b"predates_restart", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NamespaceStatus: _TypeAlias = NamespaceStatus  # noqa: Y015
+
+@_typing.final
+class HostUsage(_message.Message):
+    """A namespace's usage on host nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    USED_BYTES_FIELD_NUMBER: _builtins.int
+    LOOKUP_HITS_FIELD_NUMBER: _builtins.int
+    LOOKUP_MISSES_FIELD_NUMBER: _builtins.int
+    blocks: _builtins.int
+    """Blocks that are visible."""
+    used_bytes: _builtins.int
+    """Bytes of the arenas that they occupy."""
+    lookup_hits: _builtins.int
+    """Looked-up blocks that were found."""
+    lookup_misses: _builtins.int
+    """Looked-up blocks that were absent."""
+    def __init__(
+        self,
+        *,
+        blocks: _builtins.int = ...,
+        used_bytes: _builtins.int = ...,
+        lookup_hits: _builtins.int = ...,
+        lookup_misses: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "used_bytes", b"used_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostUsage: _TypeAlias = HostUsage  # noqa: Y015
 
 @_typing.final
 class DrainNodeRequest(_message.Message):

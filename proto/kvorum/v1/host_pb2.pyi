@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from kvorum.v1 import cache_pb2 as _cache_pb2
+from kvorum.v1 import cluster_pb2 as _cluster_pb2
 from kvorum.v1 import common_pb2 as _common_pb2
 from kvorum.v1 import edge_pb2 as _edge_pb2
 from kvorum.v1 import group_pb2 as _group_pb2
@@ -145,6 +146,27 @@ class HostReport(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class NamespacesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _cluster_pb2.HostUsage: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _cluster_pb2.HostUsage | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HOST_FIELD_NUMBER: _builtins.int
     BOOT_ID_FIELD_NUMBER: _builtins.int
     UNIX_PATH_FIELD_NUMBER: _builtins.int
@@ -154,6 +176,7 @@ class HostReport(_message.Message):
     COUNTERS_FIELD_NUMBER: _builtins.int
     HAS_DRIVES_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
+    NAMESPACES_FIELD_NUMBER: _builtins.int
     boot_id: _builtins.str
     """Boot id of its machine."""
     unix_path: _builtins.str
@@ -178,6 +201,10 @@ class HostReport(_message.Message):
     def drain(self) -> Global___DrainProgress:
         """Set while it leaves. `problem` then says so, too."""
 
+    @_builtins.property
+    def namespaces(self) -> _containers.MessageMap[_builtins.str, _cluster_pb2.HostUsage]:
+        """The namespaces that it has used, by "tenant/name": the largest, up to 8 KiB. Never in a response."""
+
     def __init__(
         self,
         *,
@@ -190,10 +217,11 @@ class HostReport(_message.Message):
         counters: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         has_drives: _builtins.bool = ...,
         drain: Global___DrainProgress | None = ...,
+        namespaces: _abc.Mapping[_builtins.str, _cluster_pb2.HostUsage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain", "host", b"host"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "namespaces", b"namespaces", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

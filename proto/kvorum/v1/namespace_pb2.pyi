@@ -67,7 +67,9 @@ class _Locality:
 class _LocalityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Locality.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     LOCALITY_UNSPECIFIED: _Locality.ValueType  # 0
-    """The same as SPREAD."""
+    """SPREAD, with `on_hosts` for a new eventual namespace with a tensor layout in a cluster with
+    host nodes. An existing namespace keeps its `on_hosts`.
+    """
     LOCALITY_SPREAD: _Locality.ValueType  # 1
     """The zones determined by its slot, which balances the zones."""
     LOCALITY_WRITER: _Locality.ValueType  # 2
@@ -77,7 +79,9 @@ class Locality(_Locality, metaclass=_LocalityEnumTypeWrapper):
     """Which zones hold a block."""
 
 LOCALITY_UNSPECIFIED: Locality.ValueType  # 0
-"""The same as SPREAD."""
+"""SPREAD, with `on_hosts` for a new eventual namespace with a tensor layout in a cluster with
+host nodes. An existing namespace keeps its `on_hosts`.
+"""
 LOCALITY_SPREAD: Locality.ValueType  # 1
 """The zones determined by its slot, which balances the zones."""
 LOCALITY_WRITER: Locality.ValueType  # 2
@@ -184,7 +188,9 @@ class NamespacePolicy(_message.Message):
     tier: _common_pb2.Tier.ValueType
     """TIER_UNSPECIFIED means EVENTUAL. It cannot be changed."""
     replicas: _builtins.int
-    """Zones that hold each block, 1 to 3; 0 for the default of 2, or the zones there are if fewer."""
+    """Zones that hold each block, 1 to 3; 0 for the default of 2, or the zones there are if fewer.
+    With `on_hosts` it counts the copies on members, at least 2. A store to a host makes one copy.
+    """
     ttl_ms: _builtins.int
     """Milliseconds after a block's store at which it expires; 0 for never."""
     idle_ttl_ms: _builtins.int
@@ -258,6 +264,7 @@ class Namespace(_message.Message):
     CREATED_FIELD_NUMBER: _builtins.int
     FINGERPRINT_DIGEST_FIELD_NUMBER: _builtins.int
     ZONE_ONLY_FIELD_NUMBER: _builtins.int
+    CLUSTER_HAS_HOSTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name within the tenant: 1 to 128 of `a-z 0-9 . _ -`."""
     revision: _builtins.int
@@ -274,6 +281,8 @@ class Namespace(_message.Message):
     """The value for `NamespaceRef.fingerprint_digest`, 64 bytes. Set by the server."""
     zone_only: _builtins.bool
     """Whether a client should use only the nodes of its own zone. Set by the server."""
+    cluster_has_hosts: _builtins.bool
+    """Whether the cluster has host nodes or is set up for them. Set by the server."""
     @_builtins.property
     def fingerprint(self) -> Global___Fingerprint:
         """The model that produces its blocks."""
@@ -294,10 +303,11 @@ class Namespace(_message.Message):
         created: _builtins.int = ...,
         fingerprint_digest: _builtins.bytes = ...,
         zone_only: _builtins.bool = ...,
+        cluster_has_hosts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "fingerprint", b"fingerprint", "fingerprint_digest", b"fingerprint_digest", "key_salt", b"key_salt", "name", b"name", "policy", b"policy", "revision", b"revision", "tenant", b"tenant", "zone_only", b"zone_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_has_hosts", b"cluster_has_hosts", "created", b"created", "fingerprint", b"fingerprint", "fingerprint_digest", b"fingerprint_digest", "key_salt", b"key_salt", "name", b"name", "policy", b"policy", "revision", b"revision", "tenant", b"tenant", "zone_only", b"zone_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

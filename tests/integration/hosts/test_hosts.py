@@ -264,8 +264,8 @@ def test_full_arenas_exchange_prompts_from_their_disks(fleet):
     assert fleet.counter(0, "cold_read_bytes")
 
 
-def test_only_auto_and_host_select_host_nodes(fleet):
-    with fleet.engines(0, policy=NamespacePolicy()) as (client,):
+def test_a_spread_namespace_uses_host_nodes_only_once_it_is_moved(fleet):
+    with fleet.engines(0, policy=NamespacePolicy(locality="spread")) as (client,):
         assert home_of(client) is None
     fleet.admin(lambda x: x.update(client.namespace, NamespacePolicy(locality="host")), "alpha")
     with fleet.client(namespace=client.namespace, fingerprint=MODEL) as unnamed:

@@ -106,7 +106,8 @@ def table(rows: list[PromptRow]) -> Table:
 
 @contextmanager
 def _namespace(connection: Connection, fingerprint: Fingerprint, copies: int) -> Iterator[Client]:
-    name, policy = f"bench-{secrets.token_hex(4)}", NamespacePolicy(replicas=copies, ttl_s=_TTL_S)
+    name = f"bench-{secrets.token_hex(4)}"
+    policy = NamespacePolicy(locality="spread", replicas=copies, ttl_s=_TTL_S)
     try:
         with closing(connection.opened(name, fingerprint, create=True, policy=policy)) as client:
             yield client

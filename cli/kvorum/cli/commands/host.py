@@ -12,12 +12,6 @@ import click
 from kvorum.cli.commands.node import node_options, serve
 from kvorum.node.config import NodeConfig, load_config
 
-_MEMBERS_ONLY: Final = (
-    *("auto_", "cold_store", "compact_raw", "consensus", "cross_zone_price", "directory_max"),
-    *("discard_retired_state", "down_after_s", "etcd_", "heal_after_s", "heartbeat_s"),
-    *("payload_max", "pipe_", "rejoin", "repair_", "resp_", "shard", "spread_max", "window"),
-)
-"""Prefixes of the settings that a host node does not use."""
 _STAGING_BYTES_MIN: Final = 256 << 20
 _STAGING_BYTES_MAX: Final = 2 << 30
 """Enough for 16 connections of each of eight ranks."""
@@ -35,7 +29,7 @@ def host_config(
 
 
 @click.command("host")
-@partial(node_options, hidden=_MEMBERS_ONLY)
+@partial(node_options, role="host")
 def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
     """Run the host node of this machine, which holds its engines' KV, until SIGTERM or Ctrl-C.
 

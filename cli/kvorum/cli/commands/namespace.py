@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, Final
 
@@ -20,10 +21,16 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import Table, format_size, print_result
 from kvorum.cli.parameters import SIZE, duration
-from kvorum.client import AsyncAdmin, Locality, NamespaceInfo
+from kvorum.client import AsyncAdmin, Locality, NamespaceInfo, NamespacePolicy
 from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.errors import UnavailableError
-from kvorum.core.limits import HOST_LEASE_S_DEFAULT, HOST_LEASE_S_MAX, REPLICAS_MAX
+from kvorum.core.limits import (
+    HOST_LEASE_S_DEFAULT,
+    HOST_LEASE_S_MAX,
+    REPLICAS_DEFAULT,
+    REPLICAS_MAX,
+)
+from kvorum.core.setting_scopes import SCOPES
 
 _RELEASED: Final = {Locality.SPREAD, Locality.WRITER}
 
@@ -79,7 +86,14 @@ def show(*, name: str, tenant: str, connection: Connection, as_json: bool) -> No
 @command.command("update")
 @click.argument("name")
 @click.option(
-    "--replicas", type=click.IntRange(0, REPLICAS_MAX), help="Zones that hold each block."
+    "--replicas",
+    type=click.IntRange(0, REPLICAS_MAX),
+    help="Zones that hold each block. Host nodes keep one copy.",
+)
+@click.option(
+    "--member-replicas",
+    type=click.IntRange(REPLICAS_DEFAULT, REPLICAS_MAX),
+    help="With host, zones whose members hold each pin and each store that was sent to members.",
 )
 @click.option("--ttl", "ttl_s", type=duration(), help="A block's lifetime after its store.")
 @click.option(
@@ -139,23 +153,7 @@ def update(
 
     async def work(admin: AsyncAdmin) -> NamespaceInfo:
         before = await admin.namespace(name, tenant=tenant)
-        locality, implied = given.get("locality", before.policy.locality), dict[str, Any]()
-        # Between "writer" and "spread" the replicas stay, as they do in release 0.2.0.
-        if not {locality, before.policy.locality} <= _RELEASED:
-            implied["replicas"] = int(locality == Locality.WRITER)
-        if given.get("prefer_latency") and locality in _RELEASED:
-            raise UsageError(
-                f"--prefer-latency needs local placement, but the locality is {locality}",
-                field="--prefer-latency",
-                hint="add --locality local",
-            )
-        if "host_lease_s" in given and locality != Locality.HOST:
-            raise UsageError(
-                f"--host-lease needs host placement, but the locality is {locality}",
-                field="--host-lease",
-                hint="add --locality host",
-            )
-        policy = replace(before.policy, **(implied | given))
+        policy = _updated(before.policy, given)
         return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 
     after = run_admin(connection, work)
@@ -166,6 +164,43 @@ def update(
             hint="upgrade all members, and repeat the command",
         )
     print_result(as_json, _value(after), f"{name} is now at revision {after.revision}")
+
+
+def _updated(policy: NamespacePolicy, given: Mapping[str, Any]) -> NamespacePolicy:
+    """Apply the flags of `update`; raises `UsageError` for one that would have no effect."""
+    changes = dict(given)
+    locality = changes.get("locality", policy.locality)
+    _check_flags(changes, locality)
+    was_on_hosts = policy.locality == Locality.HOST
+    if locality == Locality.HOST or (was_on_hosts and locality == Locality.AUTO):
+        if (replicas := changes.get("replicas", 1)) > 1:
+            raise UsageError(
+                f"--replicas is {replicas}, but host nodes keep one copy of a block",
+                field="--replicas",
+                hint="pin what must outlive a host and set its copies with --member-replicas, "
+                "or add --locality spread",
+            )
+        kept = policy.replicas if locality == policy.locality else 0
+        changes["replicas"] = changes.pop("member_replicas", kept)
+    elif not {locality, policy.locality} <= _RELEASED:
+        # Between "writer" and "spread" the replicas stay, as they do in release 0.2.0.
+        changes.setdefault("replicas", int(locality == Locality.WRITER))
+    return replace(policy, **changes)
+
+
+def _check_flags(given: Mapping[str, Any], locality: str) -> None:
+    scopes = SCOPES["NamespacePolicy"]
+    for name, flag, allowed in (
+        ("prefer_latency", "--prefer-latency", (*scopes["prefer_latency"].localities, "auto")),
+        ("host_lease_s", "--host-lease", scopes["host_lease_s"].localities),
+        ("member_replicas", "--member-replicas", ("host",)),
+    ):
+        if given.get(name) and locality not in allowed:
+            raise UsageError(
+                f"{flag} needs {allowed[0]} placement, but the locality is {locality}",
+                field=flag,
+                hint=f"add --locality {allowed[0]}",
+            )
 
 
 @command.command("invalidate")
@@ -213,15 +248,21 @@ def delete(*, name: str, yes: bool, connection: Connection, as_json: bool) -> No
 
 def _value(one: NamespaceInfo) -> dict[str, Any]:
     policy = asdict(one.policy)
-    policy |= {"tier": str(one.policy.tier), "codec": _codec(one)}
+    policy |= {"tier": str(one.policy.tier), "codec": _codec(one), "replicas": _copies(one.policy)}
     return {
         "name": one.name,
         "tenant": one.tenant,
         "revision": one.revision,
         "created": one.created,
+        "member_replicas": one.policy.replicas,
         "policy": policy,
         "fingerprint": asdict(one.fingerprint),
     }
+
+
+def _copies(policy: NamespacePolicy) -> int:
+    """Return the copies that a store makes. With host nodes, `replicas` counts the members'."""
+    return 1 if policy.locality == Locality.HOST else policy.replicas or REPLICAS_DEFAULT
 
 
 def _codec(one: NamespaceInfo) -> str:
@@ -230,13 +271,14 @@ def _codec(one: NamespaceInfo) -> str:
 
 def _row(one: NamespaceInfo) -> tuple[str, ...]:
     policy = one.policy
+    pins = f" (pins {policy.replicas})" if policy.locality == Locality.HOST else ""
     lease = f", lease {policy.host_lease_s:g} s" if policy.host_lease_s else ""
     return (
         one.name,
         str(policy.tier),
         one.fingerprint.model,
         one.fingerprint.kv_dtype,
-        str(policy.replicas or 2),
+        f"{_copies(policy)}{pins}",
         f"{policy.ttl_s:g} s" if policy.ttl_s else "never",
         format_size(policy.quota_bytes) if policy.quota_bytes else "none",
         _codec(one),

@@ -18,6 +18,7 @@ from kvorum.cli.local.watchdog import start_watchdog
 from kvorum.cli.output import common_options, format_size, print_result
 from kvorum.cli.parameters import read_file
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
+from kvorum.core.setting_scopes import NODE_SCOPES
 from kvorum.core.settings import SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import ENVIRONMENT_PREFIX, NodeConfig, load_config
 from kvorum.node.main import run
@@ -33,7 +34,7 @@ _LEVELS: Final = ("debug", "info", "warning", "error")
 _FILE: Final = click.Path(path_type=Path)
 
 
-def config_options(function: FunctionT, hidden: tuple[str, ...]) -> FunctionT:
+def config_options(function: FunctionT, role: str) -> FunctionT:
     """Add a flag for every setting; one that is not given is None."""
     described = descriptions(NodeConfig)
     for setting in reversed(fields(NodeConfig)):
@@ -42,7 +43,7 @@ def config_options(function: FunctionT, hidden: tuple[str, ...]) -> FunctionT:
             setting.name,
             metavar=_metavar(setting),
             help=_help(setting, described[setting.name]),
-            hidden=setting.name.startswith(hidden),
+            hidden=role not in NODE_SCOPES[setting.name].roles,
         )(function)
     return function
 
@@ -83,8 +84,8 @@ def _help(setting: Field[Any], description: str) -> str:
     return f"{text} [{environment_of(setting.name)}]"
 
 
-def node_options(function: FunctionT, hidden: tuple[str, ...] = ()) -> FunctionT:
-    """Add the flags of a node. The help omits the settings that start with one of `hidden`."""
+def node_options(function: FunctionT, role: str) -> FunctionT:
+    """Add the flags of a node. The help omits the settings that its role ignores."""
     options: tuple[Callable[[FunctionT], FunctionT], ...] = (
         click.option(
             "--cluster",
@@ -117,7 +118,7 @@ def node_options(function: FunctionT, hidden: tuple[str, ...] = ()) -> FunctionT
             help="Keep the log below this size, if stderr is a file opened for reading and "
             "appending.",
         ),
-        partial(config_options, hidden=hidden),
+        partial(config_options, role=role),
         common_options,
     )
     for option in reversed(options):
@@ -126,7 +127,7 @@ def node_options(function: FunctionT, hidden: tuple[str, ...] = ()) -> FunctionT
 
 
 @click.command("node")
-@partial(node_options, hidden=("host_token_file",))
+@partial(node_options, role="member")
 def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
     """Run one cache node until SIGTERM or Ctrl-C, then drain it.
 

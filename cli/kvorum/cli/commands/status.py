@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import click
@@ -36,7 +36,7 @@ from kvorum.client.admin.hosts import HostInfo
 from kvorum.core.conditions import active_conditions
 from kvorum.core.disk_status import disk_status, drive_faults, erasure_status
 from kvorum.core.errors import UnauthenticatedError
-from kvorum.core.host_status import host_totals
+from kvorum.core.host_status import host_totals, with_host_usage
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.core.zone_prices import GB, ZonePrices
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
@@ -313,8 +313,10 @@ def _group(name: str, replicas: Sequence[tuple[str, GroupReplica]]) -> dict[str,
 
 def _namespaces(nodes: Iterable[NodeStatus], gib_price: float | None) -> list[dict[str, Any]]:
     sums: dict[str, Counter[str]] = {}
+    of_hosts: dict[str, list[Mapping[str, int]]] = {}
     for node in nodes:
         for use in node.namespaces:
+            of_hosts.setdefault(use.name, []).append(use.hosts)
             sums.setdefault(use.name, Counter()).update(
                 blocks=use.blocks,
                 used_bytes=use.used_bytes,
@@ -322,6 +324,7 @@ def _namespaces(nodes: Iterable[NodeStatus], gib_price: float | None) -> list[di
                 lookup_misses=use.lookup_misses,
                 cross_zone_bytes=use.cross_zone_bytes,
             )
+    totals = {name: with_host_usage(use, of_hosts[name]) for name, use in sums.items()}
     return [
         {
             "name": name,
@@ -331,7 +334,7 @@ def _namespaces(nodes: Iterable[NodeStatus], gib_price: float | None) -> list[di
             if gib_price is None
             else use["cross_zone_bytes"] / _GIB * gib_price,
         }
-        for name, use in sorted(sums.items())
+        for name, use in sorted(totals.items())
     ]
 
 
@@ -389,7 +392,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
         _LEFT,
     )
     namespaces = Table(
-        "Namespaces, without the blocks on host nodes" if report["hosts"] else "Namespaces",
+        "Namespaces",
         ("namespace", "blocks", "used", "hit ratio", "to other zones"),
         [_namespace_row(use) for use in report["namespaces"]],
         _LEFT,
@@ -500,7 +503,7 @@ def _namespace_row(use: dict[str, Any]) -> tuple[str, ...]:
     cost = use["cross_zone_cost"]
     return (
         use["name"],
-        str(use["blocks"]),
+        str(use["blocks"]) + (f" ({use['host_blocks']} on hosts)" if use["host_blocks"] else ""),
         format_size(use["used_bytes"]),
         _percent(use["hit_ratio"]),
         format_size(use["cross_zone_bytes"]) + ("" if cost is None else f", cost {cost:,.2f}"),

@@ -25,6 +25,7 @@ from kvorum.cli.local.ports import LOOPBACK, free_ports, taken_ports
 from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.core.setting_scopes import NODE_SCOPES
 from kvorum.core.validation import check_range
 from kvorum.node.config import UNIX_PATH_BYTES_MAX
 from kvorum.node.storage.files import atomic_write
@@ -373,11 +374,12 @@ class LocalCluster:
         }
         if member.name in self._edges:
             kind = "edge"
-            flags = {name: value for name, value in flags.items() if not name.startswith("cold")}
         elif self.settings.resp and kind == "node":
             if member.name not in self._resp_ports:
                 (self._resp_ports[member.name],) = free_ports(1)
             flags["resp-port"] = str(self._resp_ports[member.name])
+        if kind != "node":
+            flags = {name: value for name, value in flags.items() if _applies(name, kind)}
         command = [sys.executable, "-m", "kvorum.cli.main", kind]
         command += [f"--{name}={value}" for name, value in flags.items()]
         wrap = self.settings.wrap
@@ -564,6 +566,11 @@ class LocalCluster:
         self._processes.clear()
         self._edges.clear()
         self._hosts.clear()
+
+
+def _applies(flag: str, role: str) -> bool:
+    scope = NODE_SCOPES.get(flag.replace("-", "_"))
+    return scope is None or role in scope.roles
 
 
 def _socket_flags(directory: Path) -> dict[str, str]:

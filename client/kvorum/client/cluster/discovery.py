@@ -9,7 +9,7 @@ import random
 import re
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -26,7 +26,8 @@ from kvorum.client.metadata import (
     parse_map,
     replica_count,
 )
-from kvorum.client.policy import Locality, NamespacePolicy
+from kvorum.client.policy import Locality, NamespacePolicy, Tier, locality_of
+from kvorum.client.settings import ClientSettings
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.codec_policy import codec_policy_of
 from kvorum.core.errors import (
@@ -37,6 +38,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.setting_scopes import locality_warnings
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_MAX, Edge
 from kvorum.v1 import cluster_pb2, namespace_pb2
@@ -188,6 +190,15 @@ class ClientTarget:
     token_file: Path | None = None
     host: str = ""
 
+    @property
+    def lets_cluster_choose(self) -> bool:
+        """Whether a new namespace goes to the host nodes if there are any."""
+        if self.policy.tier is Tier.STRONG:
+            return False
+        if self.policy.names_locality:
+            return self.policy.locality is Locality.AUTO
+        return self.fingerprint.layout != "opaque"
+
 
 class _FoundMap(NamedTuple):
     map: ClusterMap
@@ -203,7 +214,8 @@ class Bootstrap:
             that a later refresh does not undo a deletion.
     """
 
-    def __init__(self, target: ClientTarget, rpc: RpcClient, timeout_s: float) -> None:
+    def __init__(self, target: ClientTarget, rpc: RpcClient, settings: ClientSettings) -> None:
+        timeout_s = settings.call_deadline_s
         self.discovery = MapDiscovery(
             target.endpoints, rpc, timeout_s, loopback_only=target.loopback_only
         )
@@ -214,6 +226,8 @@ class Bootstrap:
         self._target = target
         self._rpc = rpc
         self._timeout_s = timeout_s
+        self._settings = settings
+        self._checked_locality: Locality | None = None
         self._warned_of_zone = False
         self._placement_problem = ""
         self._found: _FoundMap | None = None
@@ -266,13 +280,31 @@ class Bootstrap:
         elif self._target.policy.locality is Locality.LOCAL and not namespace.policy.local:
             problem = "the namespace has another locality; see `kvorum namespace update`"
         crossed = "zones"
-        wants_host = self._target.policy.locality in (Locality.AUTO, Locality.HOST)
-        if wants_host and not namespace.policy.on_hosts and self.homes.expects_node:
+        target = self._target
+        has_hosts = namespace.cluster_has_hosts or self.homes.expects_node
+        wants_host = target.lets_cluster_choose and has_hosts
+        wants_host |= target.policy.locality is Locality.HOST
+        if wants_host and not (namespace.policy.on_hosts or is_strong(namespace.policy)):
             crossed = "the network"
             problem = "it does not use host nodes; see `kvorum namespace update --locality host`"
         if problem not in ("", self._placement_problem):
             _LOG.warning("blocks cross %s: namespace=%s: %s", crossed, namespace.name, problem)
         self._placement_problem = problem
+
+    def _check_settings(self, namespace: namespace_pb2.Namespace) -> None:
+        """Warn about the settings that the namespace's locality ignores, unless that is known."""
+        locality = locality_of(namespace.policy)
+        if locality is self._checked_locality:
+            return
+        self._checked_locality = locality
+        policy, settings = self._target.policy, self._settings
+        if policy.replicas == 1:  # every other locality than "spread" has one copy anyway
+            policy = replace(policy, replicas=0, locality=Locality.SPREAD)
+        if not self.homes.names_node:
+            settings = replace(settings, host="")
+        for one in (policy, settings):
+            for warning in locality_warnings(one, locality):
+                _LOG.warning("%s: namespace=%s", warning, namespace.name)
 
     async def find(self, known: ClusterMetadata | None) -> ClusterMetadata:
         """Fetch fresh metadata; `known` adds its members to the nodes that are queried.
@@ -289,6 +321,7 @@ class Bootstrap:
             fingerprint = fingerprint.alias()
         check_namespace(namespace, fingerprint)
         self._check_placement(namespace, cluster_map)
+        self._check_settings(namespace)
         home = None
         if namespace.policy.on_hosts:
             members = cluster_map.shard_members(_CONTROL_SHARD)
@@ -333,7 +366,9 @@ class Bootstrap:
             fingerprint=fingerprint_message(self._target.fingerprint),
             policy=self._target.policy.to_message(),
         )
-        wanted.policy.on_hosts |= wanted.policy.auto_locality and self.homes.expects_node
+        if self._target.lets_cluster_choose and self.homes.expects_node:
+            wanted.policy.auto_locality = True
+            wanted.policy.on_hosts = True
         create = namespace_pb2.CreateNamespaceRequest(context=context, namespace=wanted)
         try:
             return await first_success(

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from kvorum.client.cluster.attempts import successes
+from kvorum.client.options import Transport
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
 from kvorum.core import error_fields
@@ -27,6 +29,7 @@ SOCKET_DIRECTORY: Final = "/run/kvorum"
 _CALL_S: Final = 2.0
 _GRACE_S: Final = 0.1
 _PROBES_MAX: Final = 3
+_BOOT_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _NO_DIGEST: Final = bytes(64)
 """Matches no fingerprint, so a host answers without searching other hosts."""
 
@@ -49,11 +52,18 @@ class HomeFinder:
         self._loopback_only = loopback_only
         self._own: Member | None = None
         self._logged = ""
+        self._sockets: dict[Member, str] = {}  # of the client's own nodes
+        self._transport_problem = ""
+
+    @property
+    def names_node(self) -> bool:
+        """Whether the user named a host node. Engines that span hosts always pass a boot id."""
+        return bool(self._name) and not _BOOT_ID.fullmatch(self._name)
 
     @property
     def expects_node(self) -> bool:
-        """Whether this machine is set up for a host node, even if that has not started yet."""
-        return os.path.isdir(SOCKET_DIRECTORY)  # noqa: PTH112  # never raises
+        """Whether the client is set up for a host node, even if that has not started yet."""
+        return self.names_node or os.path.isdir(SOCKET_DIRECTORY)  # noqa: PTH112  # never raises
 
     @property
     def _expects_own(self) -> bool:
@@ -77,6 +87,7 @@ class HomeFinder:
         if home in own and (self._name or _exists(own[home])):
             self._own = home
         self.is_waiting = home is None or (self._expects_own and home != self._own)
+        self._sockets = own
         self._log(home, own)
         return home
 
@@ -91,6 +102,22 @@ class HomeFinder:
         self._logged = f"using host node {own.name}"
         _LOG.warning("%s", self._logged)
         return own
+
+    def check_transport(self, node: Member, transport: Transport) -> None:
+        """Warn if a session with the client's own host node has no shared memory."""
+        if (path := self._sockets.get(node)) is None:
+            return
+        problem = _transport_problem(transport, path)
+        if problem == self._transport_problem:
+            return
+        self._transport_problem = problem
+        if problem:
+            message = (
+                "no shared memory with host node %s, so transfers are slower: transport=%s: %s"
+            )
+            _LOG.warning(message, node.name, transport.value, problem)
+        else:
+            _LOG.warning("using shared memory with host node %s", node.name)
 
     async def _is_usable(self, home: Member, map_digest: bytes) -> bool:
         health = self._rpc.health.of(home.name)
@@ -177,17 +204,25 @@ class HomeFinder:
         elif home not in own:
             wanted = f"host node {self._name}" if self._name else "a host node on this machine"
             message = f"cannot reach {wanted}, so blocks cross the network to {home.name}"
-        elif not _exists(own[home]):
-            message = (
-                f"no shared memory with host node {home.name}, so transfers are slower: "
-                f"its socket {own[home]} is not visible here"
-            )
         else:
             message = f"using host node {home.name}"
             level = logging.WARNING if self._logged else logging.INFO
         if message != self._logged:
             _LOG.log(level, "%s", message)
         self._logged = message
+
+
+def _transport_problem(transport: Transport, socket_path: str) -> str:
+    """Return why a client got this transport instead of shared memory; empty if it got that."""
+    if transport is Transport.SHM:
+        return ""
+    if transport is Transport.UNIX:
+        return "its arena is not mapped; with several tenants, see share_arena_across_tenants"
+    if not socket_path:
+        return "it has no socket; check its setting bulk"
+    if not _exists(socket_path):
+        return f"its socket {socket_path} is not visible here"
+    return f"cannot connect to its socket {socket_path}; check permissions and security policies"
 
 
 def _exists(path: str) -> bool:

@@ -303,7 +303,8 @@ class MetadataRefresher:
         self._target = target
         self._rpc = rpc
         self._bulk = transports.bulk
-        self._bootstrap = Bootstrap(target, rpc, settings.call_deadline_s)
+        self._bootstrap = Bootstrap(target, rpc, settings)
+        self._bulk.on_session = self._bootstrap.homes.check_transport
         self.filters = BloomFilterCache(rpc, settings, stats)
         self.usage = UsageMeter(
             rpc, lambda: self.meta, target.fingerprint, enabled=settings.report_usage

@@ -19,6 +19,7 @@ from kvorum.client.topology import (
 )
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import KvorumError
+from kvorum.core.host_status import USAGE
 from kvorum.core.zone_prices import ZonePrices
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
@@ -172,4 +173,5 @@ def _use(use: cluster_pb2.NamespaceStatus) -> NamespaceUse:
         cross_zone_bytes=use.cross_zone_bytes,
         generation=use.generation,
         predates_restart=use.predates_restart,
+        hosts={figure: getattr(use.hosts, figure) for figure in USAGE},
     )

@@ -81,29 +81,37 @@ class HostRegistry:
         listed: those with a listing, by its number in `directory`.
         serial: counts the calls of `notify`, from 1.
         revision: the control revision that hosts must have before they confirm `serial`.
+        on_first_host: called when the first host of this run registers.
         roster: returns the names of all hosts that may hold blocks, if this member knows them.
         version: changes whenever a host starts or stops serving.
         serving: the number of hosts that serve clients.
         failed_searches: requests of clients that expect a host node, while none served.
     """
 
-    def __init__(self, directory_bytes: int, clock: Clock) -> None:
+    def __init__(self, directory_bytes: int, clock: Clock, *, is_configured: bool = False) -> None:
         self.directory = Directory(directory_bytes)
         self.hosts: dict[str, HostEntry] = {}
         self.listed: dict[int, HostEntry] = {}
         self.serial = 1
         self.revision = 0
         self.roster: Callable[[], Iterable[str]] = tuple
+        self.on_first_host: Callable[[], None] = lambda: None
         self.version = 0
         self.serving = 0
         self.failed_searches = 0
         self._is_partial = True
+        self._is_configured = is_configured
         self._clock = clock
         self._stalled_ms = clock.stalled_ms()
         self._alone_s = self._running_s()
         self._changed = asyncio.Event()
         self._has_hosts = asyncio.Event()
         self._settling: dict[asyncio.Event, tuple[int, set[HostEntry]]] = {}
+
+    @property
+    def expects_hosts(self) -> bool:
+        """Whether the cluster has host nodes, has had any, or `is_configured` for them."""
+        return self._is_configured or self._has_hosts.is_set() or any(self.roster())
 
     @property
     def is_partial(self) -> bool:
@@ -172,6 +180,8 @@ class HostRegistry:
             raise TooLargeError("too many hosts", field="name", limit=f"{HOSTS_MAX} hosts")
         _LOG.info("host registered: name=%s address=%s", host.name, host.address)
         self.hosts[host.name] = entry = HostEntry(report, self._running_s())
+        if not self._has_hosts.is_set():
+            self.on_first_host()
         self._has_hosts.set()
         return entry
 
@@ -208,12 +218,15 @@ class HostRegistry:
         if entries is None:
             entries = [self.hosts[name] for name in sorted(self.hosts)]
         now_s = self._running_s()
-        return [
+        states = [
             host_pb2.HostState(
                 report=one.report, is_up=one.is_up, silent_ms=round((now_s - one.seen_s) * 1000)
             )
             for one in entries
         ]
+        for state in states:
+            state.report.ClearField("namespaces")  # any tenant may list the hosts
+        return states
 
     def choose(self, seed: str, zone: str, count: int) -> list[HostEntry]:
         """Return serving hosts by rendezvous hashing, those in `zone` first."""

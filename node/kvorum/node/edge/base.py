@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2_grpc
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.setting_scopes import changed_settings
 from kvorum.node.arena import Arena
 from kvorum.node.auth import Authenticator
 from kvorum.node.clock import Clock
@@ -60,7 +61,6 @@ class NonVotingNode(abc.ABC):
 
     Attributes:
         kind: its name in messages, and its default zone.
-        unused_settings: those that it rejects.
         restart_reason: why it stopped by itself and must start again; empty if it did not.
 
     Raises:
@@ -68,15 +68,14 @@ class NonVotingNode(abc.ABC):
     """
 
     kind: ClassVar[str]
-    unused_settings: ClassVar[tuple[str, ...]]
 
     @classmethod
     def member(cls, config: NodeConfig) -> Member:
         """Return the node that the settings describe, or raise `InvalidArgumentError`."""
         if not (config.address or config.listen):
             raise InvalidArgumentError("address is not set", field="address", hint="set --address")
-        for name in cls.unused_settings:
-            if getattr(config, name):
+        for name, scope in changed_settings(config):
+            if cls.kind in scope.rejected_by:
                 message = f"{cls.kind} nodes have no {name}"
                 raise InvalidArgumentError(message, field=name, hint=f"unset {name}")
         return Member(config.name, config.zone or cls.kind, 0, config.address or config.listen)

@@ -18,7 +18,6 @@ class EdgeNode(NonVotingNode):
     """One edge node."""
 
     kind = "edge"
-    unused_settings = ("shard", "cold_dir")
 
     def _prepare(self, settings: DataSettings) -> DataSettings:
         return replace(settings, has_peers=True, is_edge=True)

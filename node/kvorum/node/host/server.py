@@ -45,7 +45,6 @@ class HostNode(NonVotingNode):
     """One host node."""
 
     kind = "host"
-    unused_settings = ("shard", "cold_store")
 
     def _prepare(self, settings: DataSettings) -> DataSettings:
         claim_state(self._config.state_folder, self._state)

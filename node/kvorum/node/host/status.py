@@ -5,15 +5,23 @@ from __future__ import annotations
 import copy
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import chain
 from typing import Final
 
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.disk_status import is_disk_counter
-from kvorum.core.host_status import COUNTS, LEAVING, SIZES, slow_holder_counters, slow_holders
+from kvorum.core.host_status import (
+    COUNTS,
+    LEAVING,
+    SIZES,
+    USAGE,
+    slow_holder_counters,
+    slow_holders,
+)
 from kvorum.node.edge.status import BaseStatus, StatusSources, status_metric
+from kvorum.node.engine.status import NamespaceUsage
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.http import Request, Response
 from kvorum.node.ipc.messages import GetTimings
@@ -27,6 +35,10 @@ from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 _REPORT_S: Final = 1.0
 """How long the counters of a report are reused."""
 _PROBLEM_CHARS_MAX: Final = 1_024
+_NAMESPACES_BYTES_MAX: Final = 8 << 10
+"""Half of what a member accepts as a report."""
+_USAGE_BYTES: Final = 56
+"""The most that one namespace adds to a report, besides its name."""
 _REPORTED: Final = (*COUNTS, "single_pins")
 _metric: Final = partial(status_metric, "kvorum_host_")
 
@@ -88,6 +100,7 @@ class HostStatus(BaseStatus):
         if time.monotonic() >= self._reported_s + _REPORT_S:
             self._reported_s = time.monotonic()
             status = await self._status()
+            self._report_namespaces((await self._driver.status()).namespaces)
             self._report.version = status.version
             self._report.http_url = status.http_url
             counters = self._report.counters
@@ -100,6 +113,18 @@ class HostStatus(BaseStatus):
         report = host_pb2.HostReport(problem="; ".join(self.not_serving())[:_PROBLEM_CHARS_MAX])
         report.MergeFrom(self._report)
         return report
+
+    def _report_namespaces(self, uses: Iterable[NamespaceUsage]) -> None:
+        self._report.namespaces.clear()
+        left_bytes = _NAMESPACES_BYTES_MAX
+        used = [use for use in uses if use.blocks or use.lookup_hits or use.lookup_misses]
+        for use in sorted(used, key=lambda use: -use.blocks):
+            name = f"{use.id.tenant}/{use.id.name}"
+            left_bytes -= len(name) + _USAGE_BYTES
+            if left_bytes < 0:
+                return
+            figures = {figure: getattr(use, figure) for figure in USAGE}
+            self._report.namespaces[name].CopyFrom(cluster_pb2.HostUsage(**figures))
 
     async def metrics(self, _: Request) -> Response:
         """Serve /metrics, with those of a member's that apply."""

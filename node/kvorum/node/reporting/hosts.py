@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections import defaultdict
+from typing import Any, Final
 
-from kvorum.core.host_status import NO_RESPONSE, by_urgency, host_status, host_totals
+from kvorum.core.host_status import NO_RESPONSE, USAGE, by_urgency, host_status, host_totals
 from kvorum.node.cluster.hosts import HostEntry, HostRegistry
 from kvorum.v1 import cluster_pb2
+
+_COUNT_MAX: Final = 2**64 - 1
 
 
 class HostActivity:
@@ -25,6 +28,19 @@ class HostActivity:
             sample.lookup_hits += max(hits - hits_before, 0)
             sample.lookup_misses += max(misses - misses_before, 0)
         return sample
+
+    def add_usage(self, status: cluster_pb2.GetNodeStatusResponse, tenant: str | None) -> None:
+        """Add the connected hosts' usage to the namespaces of a status for `tenant`."""
+        reported = defaultdict(list)
+        for entry in self._registry.hosts.values():
+            if entry.is_up:
+                for name, usage in entry.report.namespaces.items():
+                    reported[name].append(usage)
+        for use in status.namespaces:
+            if usages := reported.get(f"{tenant}/{use.name}" if tenant else use.name):
+                for figure in USAGE:
+                    total = sum(getattr(usage, figure) for usage in usages)
+                    setattr(use.hosts, figure, min(total, _COUNT_MAX))
 
     def summary(self) -> dict[str, Any]:
         """Return the hosts' part of status.json."""

@@ -7,7 +7,7 @@ import contextlib
 import math
 import time
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import partial
 from importlib import resources
 from typing import Any, Final, TypeAlias
@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 from kvorum.core.conditions import active_conditions
 from kvorum.core.disk_status import disk_status, drive_faults
 from kvorum.core.errors import KvorumError
+from kvorum.core.host_status import USAGE, with_host_usage
 from kvorum.core.node_latency import NodeLatency, node_latencies
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.peer import rpc_errors
@@ -216,11 +217,14 @@ def _namespaces(statuses: Iterable[_Status]) -> list[dict[str, Any]]:
     for status in statuses:
         for use in status.namespaces:
             uses[use.name].append(use)
-    fields = ("blocks", "used_bytes", "lookup_hits", "lookup_misses", "cross_zone_bytes")
-    return [
-        {"name": name} | {field: sum(getattr(use, field) for use in found) for field in fields}
-        for name, found in sorted(uses.items())
-    ]
+    return [{"name": name, **_usage(found)} for name, found in sorted(uses.items())]
+
+
+def _usage(uses: Sequence[cluster_pb2.NamespaceStatus]) -> dict[str, int]:
+    fields = (*USAGE, "cross_zone_bytes")
+    of_members = {field: sum(getattr(use, field) for use in uses) for field in fields}
+    of_hosts = [{field: getattr(use.hosts, field) for field in USAGE} for use in uses]
+    return with_host_usage(of_members, of_hosts)
 
 
 def _samples(*sources: Iterable[_Sample]) -> list[dict[str, Any]]:

@@ -145,6 +145,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         """Return the state of this node, with the namespaces of the caller's tenant."""
         caller = self._node.authorizer.caller(request.context, context)
         response = await self.status(caller.tenant)
+        self._monitor.hosts.add_usage(response, caller.tenant)
         now_ms = self._node.driver.clock.unix_ms()
         audits = await audit_statuses(self._node.groups.control, now_ms, caller.tenant)
         response.audits.extend(audits[:STATUS_NAMESPACES_MAX])

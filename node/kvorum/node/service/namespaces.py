@@ -31,6 +31,7 @@ from kvorum.core.errors import (
     UnavailableError,
     shown,
 )
+from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import tenant_salt
 from kvorum.core.limits import HOST_LEASE_S_DEFAULT, NAMESPACES_MAX, REPLICAS_DEFAULT
 from kvorum.core.validation import check_name, check_range
@@ -81,9 +82,9 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         identity = NamespaceId(tenant, check_name(wanted.name, "namespace.name"))
         fingerprint = fingerprint_of(wanted.fingerprint)
         policy = policy_of(wanted.policy, len(self._node.map_store.map.zones))
-        policy = await self._placed(policy, wanted.policy)
-        codec_policy_of(policy.codec, "policy.codec").check(fingerprint)
         known = self._node.driver.record(identity)
+        policy = await self._placed(policy, wanted.policy, fingerprint, known)
+        codec_policy_of(policy.codec, "policy.codec").check(fingerprint)
         lease_ms = await self._host_lease_ms(policy, wanted.policy, known)
         policy = replace(policy, host_lease_ms=lease_ms)
         draft = NamespaceRecord(identity, fingerprint, policy, revision=1)
@@ -146,7 +147,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         identity = self._named(request, context, request.tenant)
         known = self._node.driver.namespace(identity)
         policy = next_policy(request.policy, known.policy, len(self._node.map_store.map.zones))
-        policy = await self._placed(policy, request.policy)
+        policy = await self._placed(policy, request.policy, known.fingerprint, known)
         codec_policy_of(policy.codec, "policy.codec").check(known.fingerprint)
         body = change_namespace(
             identity.tenant, identity.name, entry_policy(policy), request.if_revision
@@ -225,13 +226,36 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
             quotas=[namespace_pb2.Quota(tenant=name, quota_bytes=size) for name, size in quotas]
         )
 
-    async def _placed(self, policy: Policy, message: namespace_pb2.NamespacePolicy) -> Policy:
+    def _selects_hosts(
+        self,
+        message: namespace_pb2.NamespacePolicy,
+        fingerprint: Fingerprint,
+        known: NamespaceRecord | None,
+    ) -> bool:
+        """Return whether a request that leaves the locality to the cluster gets host nodes."""
+        if not message.auto_locality and message.locality != namespace_pb2.LOCALITY_UNSPECIFIED:
+            return False
+        # Only "auto" moves an existing namespace, and not if it states several copies.
+        may_move = message.auto_locality and message.replicas <= 1
+        if known is not None and not known.deleted and not may_move:
+            return known.policy.on_hosts
+        # Opaque blocks may be files or named values, which cannot be computed again.
+        is_kv = message.auto_locality or fingerprint.layout != "opaque"
+        return is_kv and (message.on_hosts or self._node.control.hosts.expects_hosts)
+
+    async def _placed(
+        self,
+        policy: Policy,
+        message: namespace_pb2.NamespacePolicy,
+        fingerprint: Fingerprint,
+        known: NamespaceRecord | None,
+    ) -> Policy:
         """Resolve an automatic locality, and check that all members can decode the result."""
         node = self._node
         zones = len(node.map_store.map.zones)
         is_auto = message.auto_locality and policy.tier == common_pb2.TIER_EVENTUAL
-        has_hosts = message.on_hosts or bool(node.control.hosts.hosts)
-        selects_hosts = is_auto and has_hosts and message.replicas <= 1 and not policy.at_writer
+        allows_hosts = policy.tier == common_pb2.TIER_EVENTUAL and not policy.at_writer
+        selects_hosts = allows_hosts and self._selects_hosts(message, fingerprint, known)
         if (policy.on_hosts or selects_hosts) and await self._is_supported(policy, on_hosts=True):
             # A delete needs a replica of its slot, also while a member is down.
             replicas = max(policy.replicas, min(REPLICAS_DEFAULT, zones))
@@ -352,6 +376,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         message = namespace_message(record, b"" if self._is_operator(context) else salt)
         reads_across = record.policy.prefer_latency or self._node.prices.current.is_fetch_cheaper
         message.zone_only = record.policy.local and not reads_across
+        message.cluster_has_hosts = self._node.control.hosts.expects_hosts
         return message
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from kvorum.client.options import Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.stream import Timeouts
@@ -96,6 +97,17 @@ class ConnectionPool:
     def is_mapped(self) -> bool:
         """Whether the node's arena is in shared memory."""
         return self._shared is not None
+
+    @property
+    def transport(self) -> Transport:
+        """The fastest transport that is connected."""
+        with self._lock:
+            connections = (*self._idle, *self._used)
+        if self.is_mapped:
+            return Transport.SHM
+        if any(conn.endpoint.is_unix for conn in connections):
+            return Transport.UNIX
+        return Transport.TCP if connections else Transport.GRPC
 
     @property
     def may_map(self) -> bool:

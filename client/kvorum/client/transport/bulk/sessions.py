@@ -49,6 +49,8 @@ class BulkTransport:
         enabled: False if the settings select gRPC or the namespace is on the strong tier.
         stall_s: time without progress after which a node counts as stalled.
         strong_stall_s: the same on the strong tier.
+        on_session: gets a node and its transport after each session attempt that the node
+            answered, if the settings allow shared memory.
     """
 
     def __init__(
@@ -57,6 +59,7 @@ class BulkTransport:
         self.enabled = settings.transport != Transport.GRPC
         self.stall_s = settings.stall_s
         self.strong_stall_s = settings.stall_of(strong=True)
+        self.on_session: Callable[[Member, Transport], None] = lambda _node, _transport: None
         self._rpc = rpc
         self._settings = settings
         self._transport = Transport(settings.transport)
@@ -247,6 +250,10 @@ class BulkTransport:
         except KvorumError:
             # Requests fall back to gRPC, which reports the error.
             self._retry_hello_later(pool)
+        else:
+            is_current = self._pools.get((member.name, member.address)) is pool
+            if is_current and self._transport in (Transport.AUTO, Transport.SHM):
+                self.on_session(member, pool.transport)
         finally:
             pool.hello_running = False
             if not any(other.hello_running for other in self._pools.values()):
