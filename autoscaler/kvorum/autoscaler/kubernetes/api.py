@@ -216,16 +216,19 @@ def _reference(cluster: Cluster) -> dict[str, str]:
 def _pod(found: Any) -> Pod:  # noqa: ANN401  # every field of the library's model is optional
     metadata, status = found.metadata, found.status
     conditions = {one.type: one.status for one in status.conditions or ()}
+    component = metadata.labels.get(objects.COMPONENT_LABEL, "node")
+    containers = [one for one in status.containerStatuses or () if one.name == component]
     return Pod(
         name=metadata.name,
         zone=metadata.labels.get(objects.ZONE_LABEL, ""),
-        shard=int(metadata.name.rpartition("-")[2]),
+        shard=0 if component == "host" else int(metadata.name.rpartition("-")[2]),
         revision=metadata.labels.get("controller-revision-hash", ""),
-        is_started=any(one.started for one in status.containerStatuses or () if one.name == "node"),
+        is_started=any(one.started for one in containers),
         is_ready=conditions.get("Ready") == "True",
         is_terminating=metadata.deletionTimestamp is not None,
         created_s=metadata.creationTimestamp.timestamp(),
         ip=status.podIP or "",
+        node_name=(found.spec and found.spec.nodeName) or "",
     )
 
 

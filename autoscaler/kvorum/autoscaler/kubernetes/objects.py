@@ -97,7 +97,7 @@ class StatefulSet(NamedTuple):
 
 
 class Pod(NamedTuple):
-    """A cache pod. `is_started` means that it runs and has passed its startup probe."""
+    """A cache pod or a host node's. `is_started` means that it has passed its startup probe."""
 
     name: str
     zone: str
@@ -108,6 +108,7 @@ class Pod(NamedTuple):
     is_terminating: bool
     created_s: float
     ip: str = ""
+    node_name: str = ""
 
 
 class Versioned(NamedTuple):

@@ -323,9 +323,9 @@ class LocalCluster:
             self._spawn(self._new_host(port), announce=True, await_readiness=False)
         self._wait_ready(self.hosts, time.monotonic() + self.settings.start_s, cancelled)
 
-    def _new_host(self, port: int) -> Member:
+    def _new_host(self, port: int, zone: str = "") -> Member:
         number = next(n for n in itertools.count() if f"host-{n}" not in self._hosts)
-        host = Member(f"host-{number}", self.members[0].zone, 0, f"{LOOPBACK}:{port}")
+        host = Member(f"host-{number}", zone or self.members[0].zone, 0, f"{LOOPBACK}:{port}")
         self._hosts[host.name] = host
         return host
 
@@ -459,11 +459,11 @@ class LocalCluster:
         if (process := self._processes.pop(name, None)) is not None:
             _end([process], self.settings.drain_s)
 
-    def add_host(self) -> str:
+    def add_host(self, zone: str = "") -> str:
         """Start a host node, wait until it is ready, and return its name; raises as `add_edge`."""
         self._running()
         check_range(len(self._hosts) + 1, 1, PROCESSES_MAX - len(self.members), "hosts")
-        host = self._new_host(free_ports(1)[0])
+        host = self._new_host(free_ports(1)[0], zone)
         try:
             self._start_one(host)
         except BaseException:
