@@ -216,6 +216,7 @@ def schema() -> Schema:
         node=_object(
             *("resources", "logLevel", "persistence", "coldTier"),
             **node,
+            reservedMemory=quantity,
             persistence=_object("size", **volume),
             coldTier=_object(
                 "size",

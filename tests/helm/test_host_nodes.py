@@ -68,6 +68,21 @@ def test_the_members_limit_covers_their_peak(objects):
     assert bound_bytes(config) + RESIDENT_BYTES <= config.memory_limit
 
 
+def test_the_members_pin_long_system_prompts(objects):
+    assert load_config({}, environment(objects[MEMBERS])).pinned_max >= 4.6 * GIB
+
+
+def test_members_with_the_limit_of_0_5_0_keep_their_arena_and_headroom():
+    objects = render(SITE | {"node.resources.limits.memory": "4Gi"}, FILE)
+    config = load_config({}, environment(objects[MEMBERS]))
+    assert config.memory >= 512 * MIB
+    assert bound_bytes(config) + 2 * RESIDENT_BYTES <= config.memory_limit
+
+
+def test_a_host_without_drives_drains_for_at_most_two_minutes():
+    assert config_of(render(SITE | {"host.resources.limits.memory": "512Gi"}, FILE)).drain_s == 120
+
+
 def test_two_releases_share_no_directory(objects):
     first, second = config_of(objects), config_of(render(SITE | DRIVES, FILE, namespace="n" * 63))
     for name in ("state_dir", "unix_dir", "cold_dir"):
@@ -85,9 +100,8 @@ def test_the_arena_leaves_room_for_staging_and_the_drives(limit_gib, staging_mib
 
 @pytest.mark.parametrize(("setting", "directory_mib"), [(None, 896), ("2GiB", 2_048)])
 def test_a_members_arena_leaves_room_for_the_directory(setting, directory_mib):
-    objects = render(
-        SITE | {"node.settings.directory_max": setting, "node.settings.memory": None}, FILE
-    )
+    sizes = {"node.resources.limits.memory": "4Gi", "node.reservedMemory": "1Mi"}
+    objects = render(SITE | sizes | {"node.settings.directory_max": setting}, FILE)
     config = load_config({}, environment(objects[MEMBERS]))
     assert config.directory_max == directory_mib * MIB
     assert config.auto_host_lease_s == 3_600

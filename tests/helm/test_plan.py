@@ -8,6 +8,7 @@ import yaml
 from deploy.helm.generate import CHART
 from kvorum.cli.main import run
 from kvorum.node.config import load_config
+from kvorum.node.memory_budget import RESIDENT_BYTES, bound_bytes
 from tests.helm.support import NEEDS_HELM, ZONES, environment, render
 
 pytestmark = NEEDS_HELM
@@ -64,3 +65,18 @@ def test_printed_settings_are_those_that_the_chart_derives(flags, capsys):
     assert config.memory == int(variables["KVORUM_NODE_MEMORY"])
     assert config.cold_max == pytest.approx(int(variables["KVORUM_NODE_COLD_MAX"]), abs=1 << 20)
     assert config.cold_daily_max > config.cold_max
+
+
+@pytest.mark.parametrize("tokens", [0, 32_768, 5_000_000])
+def test_planned_members_hold_the_pins_within_their_limit(tokens, capsys):
+    model = CHART.parents[2] / "examples/models/deepseek-v3.json"
+    assert run(["plan", str(model), "--gpu=h200", f"--pinned-tokens={tokens}", "--json"]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    _, hosts, _ = plan["choices"]
+    values = hosts["helm_values"]
+    values["host"]["nodeSelector"] = {"gpu": "true"}
+    objects = render(values, f"--values={CHART / 'values-host-nodes.yaml'}")
+    config = load_config({}, environment(objects[f"StatefulSet/kv-kvorum-{ZONES[0]}"]))
+    in_one_zone = config.pinned_max * hosts["shards"] / plan["kv_bytes_per_token"]
+    assert tokens <= hosts["pinned_tokens"] <= in_one_zone
+    assert bound_bytes(config) + RESIDENT_BYTES <= config.memory_limit

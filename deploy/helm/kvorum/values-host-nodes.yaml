@@ -12,10 +12,12 @@ node:
     requests:
       cpu: 1
     limits:
-      memory: 4Gi
+      # Members hold the directory and the pinned prefixes. This pins 4.6 GiB, which is about 65,000
+      # tokens of DeepSeek-V3 or 14,000 of Llama 3 70B; see `kvorum plan --pinned-tokens`.
+      memory: 12Gi
+  # Every engine and every host connects to the members.
+  reservedMemory: 2560Mi
   settings:
-    # Members hold no KV. A small arena leaves room for the directory, the clients and all buffers.
-    memory: 512MiB
     # Hosts serve new namespaces for this long without the members, and so may miss a delete or a
     # revoked token for as long; see docs/guides/hosts.md#while-the-members-are-down.
     auto_host_lease_s: 1h

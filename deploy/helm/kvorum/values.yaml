@@ -68,6 +68,9 @@ node:
     # Takes `persistence.size` from the first of these volumes instead of claiming another. Set it if
     # every volume is a whole drive.
     holdsState: false
+  # The least memory that the default arena leaves for the processes, buffers, clients and strong
+  # state, unless the arena would fall below 512Mi.
+  # reservedMemory: 2560Mi
   # Whether cache pods avoid sharing a host: preferred, required or none.
   antiAffinity: preferred
   # Also used by host nodes and edges. Annotate it to give `settings.cold_store` a cloud identity.

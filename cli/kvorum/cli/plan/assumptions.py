@@ -259,6 +259,7 @@ def _site(workload: Workload, flags: dict[str, Any]) -> Site:
         local_bytes_per_s=flags["local_rate"],
         remote_bytes_per_s=flags["remote_rate"],
         block_bytes=workload.prompt_bytes / blocks,
+        pinned_tokens=flags["pinned_tokens"],
         cpu_price=flags["cpu_price"],
         gib_price=flags["memory_price"],
         disks=Disks(flags["disk_rate"], flags["disk_price"], flags["disk_writes_per_day"]),

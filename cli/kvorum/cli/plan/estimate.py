@@ -90,6 +90,7 @@ class Site:
         local_bytes_per_s: that of a host node for stores through shared memory.
         remote_bytes_per_s: that of a host node for copies to or from other hosts.
         block_bytes: KV per location in the directory of host nodes.
+        pinned_tokens: what the members of host nodes must have room to pin.
         gib_price: of rented memory.
     """
 
@@ -101,6 +102,7 @@ class Site:
     local_bytes_per_s: float
     remote_bytes_per_s: float
     block_bytes: float
+    pinned_tokens: int
     cpu_price: float
     gib_price: float
     disks: Disks
@@ -114,6 +116,7 @@ class Option:
     Attributes:
         placement: `OFFLOAD`, `GPU_HOSTS`, or one of `PLACEMENTS`.
         pod_memory_bytes: the memory limit of one pod.
+        pinned_tokens: what the members of host nodes can pin; 0 for other choices.
         load: traffic over the nodes' rate.
         disk_load: reads over the rate that the disks have left beside the writes.
         link_load: the busier direction of the engines' links, over their rate.
@@ -131,6 +134,7 @@ class Option:
     pod_memory_bytes: int = 0
     arena_bytes: int
     disk_bytes: int = 0
+    pinned_tokens: int = 0
     load: float = 0.0
     disk_load: float = 0.0
     link_load: float = 0.0

@@ -181,6 +181,9 @@ _TRAFFIC: Final = {
     "prompt_tokens": _Flag(_TOKENS, "8k", 1, limits.PROMPT_TOKENS_MAX, "Mean length of a prompt."),
     "reuse": _Flag(_SHARE, "70%", 0, 1, "Share of prompt tokens that an earlier request had."),
     "reuse_after": _Flag(_DURATION, "2m", 1e-3, 1e9, "Mean time between two uses of a prefix."),
+    "pinned_tokens": _Flag(
+        _TOKENS, "32k", 0, 1 << 32, "Tokens of all pinned prefixes, which size the hosts' members."
+    ),
     "sticky": _Flag(
         _SHARE, "85%", 0, 1, "Share of the reuse that a sticky router sends to the same engine."
     ),

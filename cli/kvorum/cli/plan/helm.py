@@ -23,6 +23,8 @@ def helm_values(workload: Workload, site: Site, option: Option) -> dict[str, Any
     members = members_for(workload, site, max(option.arena_bytes, option.disk_bytes))
     member = _pod(members.cpus, members.memory_bytes)
     member["settings"] = {
+        "memory": quantity(members.arena_bytes),
+        "pinned_max": quantity(members.pinned_bytes),
         "directory_max": quantity(members.directory_bytes),
         "auto_host_lease_s": "1h",
     }

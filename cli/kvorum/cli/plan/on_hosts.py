@@ -36,8 +36,17 @@ _GIB: Final = 1 << 30
 _OFFLOAD_BYTES_PER_S_PER_GPU: Final = 25e9
 
 _MEMBER_CPUS: Final = 1
-_MEMBER_BYTES: Final = 3 * _GIB
-"""Besides the directory."""
+_MEMBER_BYTES: Final = 2_560 * _MIB
+"""Besides the arena, its index and the directory; `node.reservedMemory` in the chart."""
+_ARENA_STEP_BYTES: Final = 512 * _MIB
+_PINNED_SHARE: Final = 0.75
+"""Of a member's arena, as in the chart."""
+_PIN_OVERHEAD: Final = 1.05
+"""An allowance for the rounding of allocations."""
+_PINNED_BYTES_PER_SHARD: Final = 64 * _GIB
+_SHARD_SKEW: Final = 1.5
+_SKEW_TOKENS: Final = 6 * limits.SEGMENT_TOKENS
+"""Segments are hashed to shards, so one gets up to `_SHARD_SKEW` times its share, plus these."""
 _LOCATION_BYTES: Final = 10
 _DIRECTORY_FILL: Final = 0.5
 _DIRECTORY_BYTES_MAX: Final = 16 * _GIB
@@ -51,15 +60,45 @@ class Members(NamedTuple):
     cpus: int
     memory_bytes: int
     directory_bytes: int
+    arena_bytes: int
+    pinned_bytes: int
+    pinned_tokens: int
+    """That fit on all of them together."""
 
 
 def members_for(workload: Workload, site: Site, cached_bytes: int) -> Members:
-    """Return the members that answer the hosts' lookups and locate this much KV."""
+    """Return the members that answer the hosts' lookups, locate this much KV and hold the pins.
+
+    Each has room for all pins of its shard, so that both copies fit while a zone is down.
+    """
     needed = cached_bytes / site.block_bytes * _LOCATION_BYTES / _DIRECTORY_FILL
-    least = max(needed / _DIRECTORY_BYTES_MAX, workload.requests_per_s / _REQUESTS_PER_S_PER_SHARD)
+    token_bytes = _PIN_OVERHEAD * workload.prompt_bytes / workload.traffic.prompt_tokens
+    least = max(
+        needed / _DIRECTORY_BYTES_MAX,
+        workload.requests_per_s / _REQUESTS_PER_S_PER_SHARD,
+        site.pinned_tokens * token_bytes / _PINNED_BYTES_PER_SHARD,
+    )
     shards = site.shards or min(math.ceil(least), limits.SHARDS_MAX)
     directory_bytes = min(math.ceil(needed / shards / _GIB) * _GIB, _DIRECTORY_BYTES_MAX)
-    return Members(shards, _MEMBER_CPUS, _MEMBER_BYTES + directory_bytes, directory_bytes)
+
+    wanted_tokens = min(
+        site.pinned_tokens, _SHARD_SKEW * site.pinned_tokens / shards + _SKEW_TOKENS
+    )
+    steps = math.ceil(wanted_tokens * token_bytes / _PINNED_SHARE / _ARENA_STEP_BYTES)
+    arena_bytes = min(max(steps, 1) * _ARENA_STEP_BYTES, CAPACITY_BYTES_MAX)
+    pinned_bytes = round(_PINNED_SHARE * arena_bytes)
+    held_tokens = pinned_bytes / token_bytes
+    # The index and the page tables take 17/256 of the arena.
+    memory_gib = round((_MEMBER_BYTES + directory_bytes + arena_bytes * 273 / 256) / _GIB)
+    return Members(
+        shards=shards,
+        cpus=_MEMBER_CPUS,
+        memory_bytes=memory_gib * _GIB,
+        directory_bytes=directory_bytes,
+        arena_bytes=arena_bytes,
+        pinned_bytes=pinned_bytes,
+        pinned_tokens=round(max(held_tokens, (held_tokens - _SKEW_TOKENS) * shards / _SHARD_SKEW)),
+    )
 
 
 def offload(workload: Workload, site: Site) -> Option:
@@ -181,6 +220,7 @@ class _HostNodes(_HostCache):
         return Option(
             placement=GPU_HOSTS,
             shards=members.shards,
+            pinned_tokens=members.pinned_tokens,
             pod_memory_bytes=memory_bytes,
             arena_bytes=arena_bytes,
             disk_bytes=site.hosts * disk_bytes,

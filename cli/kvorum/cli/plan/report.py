@@ -38,6 +38,7 @@ _SIZE_ROWS: Final[_Rows] = {
     "shards": ("shards", str),
     "arena_bytes": ("memory for KV", format_size),
     "disk_bytes": ("disks", format_size),
+    "pinned_tokens": ("pinned tokens on members", "{:,}".format),
     "disk_write_share": ("stores written to disk", format_percent),
     "load": ("load of the nodes", format_percent),
     "disk_load": ("load of the disks", format_percent),

@@ -91,6 +91,10 @@ they take at most a quarter of the arena, and nothing that its settings require.
 {{- $pinned := include "kvorum.bytes" ($settings.pinned_max | default 0) -}}
 {{- $part := include "kvorum.bytes" ($settings.part_max | default 0) -}}
 {{- $left := sub $arena $bulk -}}
+{{- with $values.reservedMemory -}}
+{{- $free := sub $limit (add (include "kvorum.bytes" .) (include "kvorum.bytes" ($settings.directory_max | default 0))) -}}
+{{- $left = min $left (max (mul 512 $mib) (div (mul $free 256) 273)) -}}
+{{- end -}}
 {{- with include "kvorum.coldBytes" . | int64 -}}
 {{- /* The disk's part of the default index, and its read buffers of up to half the arena. */ -}}
 {{- if not $index -}}
@@ -139,6 +143,7 @@ echo 1000 >/proc/self/oom_score_adj || echo "cannot raise the OOM score: the ker
 {{- $_ := set $settings "zone" .zone -}}
 {{- $_ := set $settings "state_dir" "/var/lib/kvorum/data/state" -}}
 {{- $_ := set $settings "discard_retired_state" true -}}
+{{- if include "kvorum.hasHosts" .root }}{{ $_ := set $settings "pinned_max" (div (mul $settings.memory 3) 4) }}{{ end -}}
 {{- if include "kvorum.resp" . }}{{ $_ := set $settings "resp_port" 6379 }}{{ end -}}
 {{- $_ := set $settings "drain_s" .drain -}}
 {{- range include "kvorum.coldVolumes" . | fromJsonArray -}}
@@ -259,7 +264,10 @@ lifecycle:
 {{- $known := (.root.Files.Get "files/settings.json" | fromJson).node -}}
 {{- $arenaGib := div (include "kvorum.arena" .) 1073741824 -}}
 {{- /* A drain ends when its work does. By default it has time to copy the arena at 1 GiB/s. */ -}}
-{{- $drain := dig "drain_s" (max $known.drain_s.default (ternary $arenaGib 0 (ne .component "edge"))) (include "kvorum.flatten" $values.settings | fromJson) | include "kvorum.seconds" | float64 | ceil | int64 -}}
+{{- $copy := ternary $arenaGib 0 (ne .component "edge") -}}
+{{- /* A host without drives only serves pulls, which is not worth holding its GPUs for longer. */ -}}
+{{- if and (eq .component "host") (not (dig "drives" "paths" list $values)) }}{{ $copy = min $copy 120 }}{{ end -}}
+{{- $drain := dig "drain_s" (max $known.drain_s.default $copy) (include "kvorum.flatten" $values.settings | fromJson) | include "kvorum.seconds" | float64 | ceil | int64 -}}
 {{- $hook := min 60 (max 1 $drain) -}}
 {{- $labels := dict "kvorum.io/service" (printf "%s-nodes" $name) -}}
 {{- $mounts := list -}}
