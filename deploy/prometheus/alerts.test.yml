@@ -615,6 +615,58 @@ tests:
         eval_time: 28h
         exp_samples: [{labels: '{namespace="failing"}', value: 1}, {labels: '{namespace="never"}', value: 1}]
 
+  - name: KvorumNoHostServing
+    interval: 1m
+    input_series:
+      - series: kvorum_hosts{cluster="never-started", state="serving"}
+        values: 0x70
+      - series: kvorum_hosts_failed_searches_total{cluster="never-started"}
+        values: 0x10 0+30x60
+      - series: kvorum_hosts{cluster="members-restarted", state="serving"}
+        values: 5x10 0x60
+      - series: kvorum_hosts_failed_searches_total{cluster="members-restarted"}
+        values: 0x10 0+30x20 _ 0+30x40
+      - series: kvorum_hosts{cluster="scaled-to-zero", state="serving"}
+        values: 5x10 0x60
+      - series: kvorum_hosts_failed_searches_total{cluster="scaled-to-zero"}
+        values: 0x10 30x60
+      - series: kvorum_host_leaving{cluster="scaled-to-zero"}
+        values: 0x10 1x20
+      - series: kvorum_hosts{cluster="cut-off", state="serving"}
+        values: 5x10 0x60
+      - series: kvorum_hosts_failed_searches_total{cluster="cut-off"}
+        values: 0x70
+      - series: kvorum_host_leaving{cluster="cut-off"}
+        values: 0x70
+      - series: kube_daemonset_status_number_ready{namespace="crashing", daemonset="kvorum-host"}
+        values: 0x70
+      - series: kube_daemonset_status_desired_number_scheduled{namespace="crashing", daemonset="kvorum-host"}
+        values: 0x10 4x60
+      - series: kube_daemonset_status_number_ready{namespace="scaled-to-zero", daemonset="kvorum-host"}
+        values: 4x10 0x60
+      - series: kube_daemonset_status_desired_number_scheduled{namespace="scaled-to-zero", daemonset="kvorum-host"}
+        values: 4x10 0x60
+      - series: kube_daemonset_status_number_ready{namespace="restoring", daemonset="kvorum-host"}
+        values: 0x70
+      - series: kube_daemonset_status_desired_number_scheduled{namespace="restoring", daemonset="kvorum-host"}
+        values: 4x70
+      - series: kvorum_hosts{cluster="restoring", namespace="restoring", state="serving"}
+        values: 4x70
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvorumNoHostServing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(last_over_time(ALERTS{alertname="KvorumNoHostServing", alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples: [{value: 4}]
+      - expr: count by (cluster, namespace) (ALERTS{alertname="KvorumNoHostServing", alertstate="firing"})
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{cluster="never-started"}', value: 1}
+          - {labels: '{cluster="members-restarted"}', value: 1}
+          - {labels: '{cluster="cut-off"}', value: 1}
+          - {labels: '{namespace="crashing"}', value: 1}
+
   - name: KvorumHostWithoutLease
     interval: 1m
     input_series:
@@ -643,6 +695,12 @@ tests:
         values: 1x10 0x60
       - series: kvorum_host_lease_seconds{host="stuck"}
         values: 9x70
+      - series: kvorum_host_ready{host="drained"}
+        values: 0x70
+      - series: kvorum_host_lease_seconds{host="drained"}
+        values: 9x70
+      - series: kvorum_host_leaving{host="drained"}
+        values: 1x70
       - series: kvorum_host_ready{host="cut-off"}
         values: 0x70
       - series: kvorum_host_lease_seconds{host="cut-off"}

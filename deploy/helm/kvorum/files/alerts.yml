@@ -313,7 +313,26 @@ groups:
           summary: "{{ $labels.namespace }}/{{ $labels.cronjob }} has not succeeded for {{ $value | humanizeDuration }}."
           runbook_url: docs/guides/runbooks.md#kvorumbackupoverdue
 
-      # A host that leaves is normal. It is no longer scraped, so it fires none of these.
+      # A fleet that is scaled to zero has no engines, host nodes or DaemonSet pods, and fires nothing.
+      - alert: KvorumNoHostServing
+        expr: |
+          (
+            max by (cluster) (kvorum_hosts{state="serving"}) == 0
+            and on (cluster) (rate(kvorum_hosts_failed_searches_total[2m]) > 0 or kvorum_host_leaving == 0)
+          ) or (
+            # From kube-state-metrics. A host that restores its drives serves before it is ready.
+            max by (cluster, namespace, daemonset) (
+              kube_daemonset_status_number_ready{daemonset=~".*kvorum.*-host"} == 0
+              and kube_daemonset_status_desired_number_scheduled > 0
+            ) unless on (namespace) kvorum_hosts{state="serving"} > 0
+          )
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ or $labels.daemonset $labels.cluster }} should have host nodes, but none serves."
+          runbook_url: docs/guides/runbooks.md#kvorumnohostserving
+
+      # A host that leaves is normal, and fires none of these.
       - alert: KvorumHostWithoutLease
         # A long lease that is not renewed falls by a second per second.
         expr: kvorum_host_lease_seconds == 0 or deriv(kvorum_host_lease_seconds[2m]) < -0.5 > -1.5
@@ -324,7 +343,7 @@ groups:
           runbook_url: docs/guides/runbooks.md#kvorumhostwithoutlease
 
       - alert: KvorumHostNotReady
-        expr: kvorum_host_ready == 0 and kvorum_host_lease_seconds > 0
+        expr: kvorum_host_ready == 0 and kvorum_host_lease_seconds > 0 unless kvorum_host_leaving == 1
         for: 30m
         labels: {severity: warning}
         annotations:

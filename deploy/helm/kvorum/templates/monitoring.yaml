@@ -44,6 +44,7 @@ spec:
 {{- $text := $.Files.Get "files/alerts.yml" }}
 {{- if not (contains "kvorum" $name) }}
 {{- $text = replace ".*kvorum.*-backup" (printf "%s-backup" $name) $text }}
+{{- $text = replace ".*kvorum.*-host" (printf "%s-host" $name) $text }}
 {{- end }}
 {{- $rules := fromYaml $text }}
 {{- $url := .runbookUrl }}
