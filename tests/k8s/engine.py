@@ -56,8 +56,8 @@ class Engine:
             await asyncio.sleep(_PAUSE_S)
 
     async def run_batch(self, verb: str, batch: str) -> dict[str, object]:
-        """Store or load a batch. Return the complete prompts, their nodes and the transports."""
-        request = self._store if verb == "store" else self._load
+        """Store, pin or load a batch. Return the complete prompts, their nodes and transports."""
+        request = {"store": self._store, "pin": self._pin, "load": self._load}[verb]
         async with self._lock:
             before = self._transferred()
             nodes = [await request(f"{batch}/{number}") for number in range(BATCH_PROMPTS)]
@@ -81,6 +81,11 @@ class Engine:
             return set()
         hit = await self.client.lookup(_tokens(prompt), budget_s=_LOOKUP_S)
         return {node for block in hit.blocks for node in block.nodes}
+
+    async def _pin(self, prompt: str) -> set[str]:
+        """Store and pin a prompt; return no node unless all of it is pinned."""
+        nodes = await self._store(prompt)
+        return nodes if await self.client.pin(_tokens(prompt)) == _BLOCKS else set()
 
     async def _load(self, prompt: str) -> set[str]:
         """Return the nodes that had the prompt; none after a miss."""
@@ -117,7 +122,7 @@ async def main() -> None:
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         match (await reader.readline()).decode().split():
-            case ["store" | "load" as verb, batch]:
+            case ["store" | "pin" | "load" as verb, batch]:
                 response = await engine.run_batch(verb, batch)
             case _:
                 response = engine.counts

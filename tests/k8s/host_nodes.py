@@ -6,11 +6,14 @@ import base64
 import itertools
 import socket
 import ssl
+from collections.abc import Iterable
+from functools import partial
 
 from tests.k8s import engine
 from tests.k8s.api import Object
 from tests.k8s.cluster import NAMESPACE, WAIT_S, Cluster, check
 from tests.k8s.kubelet.hosts import CPU_HOSTS, DRIVE_SIZE, DRIVES, GPU_LABEL, Host, gpu_host
+from tests.k8s.kubelet.pod import PodWorker
 from tests.k8s.kubelet.storage import host_path, mount_tmpfs
 from tests.k8s.release import NAME, WAIT, is_up, uids
 from tests.k8s.scenario import Scenario
@@ -40,12 +43,15 @@ class HostNodes(Scenario):
         "install",
         "helm-test",
         "remote-hit",
+        "drain",
         "restart",
         "crash",
         "member-restart",
         "upgrade",
         "add-host",
+        "zone-kill",
         "lost-host",
+        "replace-hosts",
     )
 
     def __init__(self, cluster: Cluster, shards: int) -> None:
@@ -53,6 +59,8 @@ class HostNodes(Scenario):
         self._engines: dict[Host, ClientPod] = {}
         self._counts: dict[Host, dict[str, int]] = {}
         self._batches = itertools.count(1)
+        self._pins: list[int] = []
+        self._pin_counts = {"pins_read": 0, "pins_lost": 0}
 
     def run(self, step: str, *, is_last: bool) -> None:  # noqa: ARG002  # all steps check the same
         getattr(self, step.replace("-", "_"))()
@@ -64,7 +72,8 @@ class HostNodes(Scenario):
         check(not figures["failed_requests"] and not figures["wrong_blocks"], str(figures))
 
     def figures(self) -> dict[str, float | None]:
-        return {name: sum(one[name] for one in self._counts.values()) for name in engine.COUNTERS}
+        sums = {name: sum(one[name] for one in self._counts.values()) for name in engine.COUNTERS}
+        return sums | self._pin_counts
 
     def install(self) -> None:
         self._kubectl(*ALLOW_HOST_PATHS)
@@ -75,6 +84,7 @@ class HostNodes(Scenario):
         check(machines == {host.name for host in CPU_HOSTS}, f"the members are on {machines}")
         for host in (_FIRST, _SECOND):
             self._start_engine(host)
+            self._pin(host)
 
     def remote_hit(self) -> None:
         """A prompt crosses the network once, and is then local."""
@@ -84,6 +94,16 @@ class HostNodes(Scenario):
         self._expect_hits(_SECOND, batch, holder=_SECOND)
         hits = self._metric(_SECOND, "kvorum_host_remote_hit_blocks_total")
         check(hits >= engine.BATCH_PROMPTS, f"the metrics have {hits} remote hits")
+
+    def drain(self) -> None:
+        """A drained host's engine moves, and another host still gets its prompts."""
+        batch = self._store(_FIRST)
+        self._wait_until_published(_FIRST, reader=_SECOND)
+        self._release.kvorum("drain", _FIRST.name, "--for=5s")
+        stored = self._engines[_FIRST].send("store drained")
+        check(stored["nodes"] == [_SECOND.name], f"the drained host's engine stored {stored}")
+        self._expect_hits(_SECOND, batch, holder=_FIRST)
+        self._kubectl("delete", "pod", self._pod(_FIRST)["metadata"]["name"])
 
     def restart(self) -> None:
         """No other host has read these batches, so they can return only from the drives."""
@@ -138,17 +158,70 @@ class HostNodes(Scenario):
         self._store(host)
         self._expect_hits(host, batch, holder=_FIRST)
 
+    def zone_kill(self) -> None:
+        """The chart's job kills a member and a host node. The other hosts read that one's pins."""
+        values = {"chaos.enabled": "true", "chaos.extraArgs": "{--duration,20s,--fault,30s}"}
+        self._release.helm("upgrade", values, *WAIT)
+        pins = {host: self._pin(host) for host in self._engines}
+        own = {host: self._store(host) for host in self._engines}
+        hosts = {host: self._release.worker(self._pod(host)["metadata"]["name"]) for host in own}
+        members = list(map(self._release.worker, self._release.pods()))
+        self._kubectl("create", "job", "zone-kill", f"--from=cronjob/{NAME}-chaos")
+        (name,) = self._cluster.until("the job has a pod", lambda: self._release.pods("chaos"))
+        job = self._release.worker(name)
+        for kind, workers in (("host node", hosts.values()), ("member", members)):
+            self._cluster.until(f"a {kind} is killed", partial(_count_ended, workers))
+        survivors = [host for host, worker in hosts.items() if not worker.exit_codes]
+        self._expect_pins(survivors[0], pins.values())
+        for host in survivors:
+            self._expect_hits(host, own[host], holder=host)
+        self._cluster.until("the job ends", lambda: job.is_finished)
+        check(job.exit_codes == [0], f"the job exited with {job.exit_codes}")
+        killed = _count_ended(members), _count_ended(hosts.values())
+        check(killed == (1, 1), f"the killed members and hosts are not one zone: {killed}")
+        self._kubectl("delete", "job", "zone-kill")
+
     def lost_host(self) -> None:
         """A host is powered off and its Node deleted. Only what it alone had is lost."""
         copied, lost = self._store(_SECOND), self._store(_SECOND)
         self._wait_until_published(_SECOND, reader=_FIRST)
         self._expect_hits(_FIRST, copied, holder=_SECOND)
-        self._counts[_SECOND] = self._engines.pop(_SECOND).send("stats")
-        self._cluster.kubelet.power_off(_SECOND.name)
-        self._kubectl("delete", "node", _SECOND.name)
+        self._remove(_SECOND)
         self._expect_hits(_FIRST, copied, holder=_FIRST)
         loaded = self._engines[_FIRST].send(f"load {lost}")
         check(not loaded["prompts"], f"a second host had the prompts: {loaded}")
+
+    def replace_hosts(self) -> None:
+        """All hosts are lost. New ones, with empty drives and state, read every pin of the run."""
+        unpinned = self._store(_FIRST)
+        for host in list(self._engines):
+            self._remove(host)
+        for host in (gpu_host(3), gpu_host(4)):
+            self._cluster.kubelet.add_host(host)
+            self._start_engine(host)
+            self._store(host)
+            self._expect_pins(host, self._pins)
+            loaded = self._engines[host].send(f"load {unpinned}")
+            check(not loaded["prompts"], f"prompts without a pin outlived their host: {loaded}")
+
+    def _remove(self, host: Host) -> None:
+        self._counts[host] = self._engines.pop(host).send("stats")
+        self._cluster.kubelet.power_off(host.name)
+        self._kubectl("delete", "node", host.name)
+
+    def _pin(self, host: Host) -> int:
+        batch = self._store(host)
+        pinned = self._engines[host].send(f"pin {batch}")
+        check(pinned["prompts"] == engine.BATCH_PROMPTS, f"{host.name} pinned {pinned}")
+        self._pins.append(batch)
+        return batch
+
+    def _expect_pins(self, host: Host, batches: Iterable[int]) -> None:
+        for batch in batches:
+            prompts = self._engines[host].send(f"load {batch}")["prompts"]
+            self._pin_counts["pins_read"] += prompts
+            self._pin_counts["pins_lost"] += engine.BATCH_PROMPTS - prompts
+        check(not self._pin_counts["pins_lost"], f"on {host.name}: {self._pin_counts}")
 
     def _start_engine(self, host: Host) -> None:
         name = f"engine-{host.name}"
@@ -197,6 +270,10 @@ class HostNodes(Scenario):
             connection.sendall(f"GET /metrics HTTP/1.1\r\n{headers}\r\n\r\n".encode())
             lines = connection.makefile().readlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+
+
+def _count_ended(workers: Iterable[PodWorker]) -> int:
+    return sum(bool(worker.exit_codes) for worker in workers)
 
 
 def complete(holder: Host) -> Object:

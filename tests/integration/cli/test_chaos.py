@@ -97,12 +97,13 @@ def test_faults_of_drives_lose_nothing(scenario, tmp_path):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("disk_bytes", [0, 1 << 30])
-@pytest.mark.parametrize("scenario", ["host-kill", "host-pause", "host-partition"])
+@pytest.mark.parametrize("scenario", ["host-kill", "host-pause", "host-partition", "zone-kill"])
 @pytest.mark.release
-def test_no_deleted_block_returns_from_a_host_node(scenario, disk_bytes, tmp_path):
+def test_faults_of_hosts_keep_pins_and_deletes(scenario, disk_bytes, tmp_path):
     report = run_on_local_cluster(SCENARIOS[scenario], RunPlan(20.0, 1, tmp_path), 1, disk_bytes)
     assert not [one for one in report.criteria if one.at_least and not one.passed]
     assert report.measured["wrong_bytes"] == report.measured["deletes_undone"] == 0, report.troubles
+    assert (report.measured["pins_read"], report.measured["survivor_misses"]) == (24, 0)
 
 
 @pytest.mark.timeout(400)

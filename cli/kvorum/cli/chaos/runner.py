@@ -31,9 +31,11 @@ from kvorum.cli.chaos.workloads.eventual import (
     policy_of,
 )
 from kvorum.cli.chaos.workloads.eventual import NAMESPACE as PROMPTS
+from kvorum.cli.chaos.workloads.hosts import NAMESPACE as ON_HOSTS
 from kvorum.cli.chaos.workloads.hosts import HostWorkload
 from kvorum.cli.chaos.workloads.strong import NAMESPACE as STRONG
 from kvorum.cli.chaos.workloads.strong import StrongWorkload
+from kvorum.cli.chaos.workloads.survivors import SurvivorWorkload
 from kvorum.cli.errors import FileError, UnsupportedError, UsageError
 from kvorum.cli.local.cluster import LocalSettings
 from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
@@ -45,7 +47,7 @@ from kvorum.placement import DEFAULT_TENANT
 from kvorum.placement.credentials import ANONYMOUS, Credential, effective, token_digest
 
 NAMESPACES: Final = (STRONG, PROMPTS)
-"""The namespaces that a run creates."""
+"""The namespaces that every run creates."""
 
 CONNECT_S: Final = 60.0
 SETTLE_S: Final = 90.0
@@ -57,6 +59,10 @@ _AFTER: Final = 0.4
 _STRONG_REST_S: Final = 0.05
 _POLL_S: Final = 0.5
 _WRITE_S: Final = 5.0
+_PINS_S: Final = 10.0
+"""How long the reads of pins are retried."""
+_CLIENT_HOSTS_PER_ZONE: Final = 2
+_HOST_LIMITS: Final = {"pins_lost": 0, "survivor_misses": 0}
 
 _MEMORY_BYTES: Final = 128 << 20
 _FULL_MEMORY_BYTES: Final = 2 << 20
@@ -121,6 +127,7 @@ class ScenarioRun:
         self._scenario = scenario
         self._target = target
         self._plan = plan
+        self._factory = factory
         self._zones = factory.zones
         self._begun = 0.0
         self._timeline = Timeline()
@@ -143,13 +150,21 @@ class ScenarioRun:
         self._writers = ZoneClients(factory, PROMPTS, policy_of(factory), _WRITE_S)
         self._conflicts = ConflictWorkload(self._writers, self._prompts.marker)
         self._burst = BurstWorkload(self._writers, plan.blocks)
-        hosts = [host.name for host in target.hosts]
-        has_drives = (
+        by_zone = [[one.name for one in target.hosts if one.zone == zone] for zone in self._zones]
+        hosts = [name for names in by_zone for name in names[:_CLIENT_HOSTS_PER_ZONE]]
+        self._has_drives = (
             isinstance(target, LocalTargetCluster) and target.cluster.settings.disk_bytes > 0
         )
         self._hosts = HostWorkload(
-            factory, hosts, self._timeline, self._now_s, plan.seed, has_drives=has_drives
+            factory,
+            hosts,
+            self._timeline,
+            self._now_s,
+            plan.seed,
+            has_drives=self._has_drives,
+            members=[member.name for member in target.members],
         )
+        self._survivors = SurvivorWorkload(self._hosts.clients, self._timeline)
         policy = NamespacePolicy(tier="strong")
         self._watcher = factory.client(STRONG, policy, "", None, CONNECT_S)
         self._monitor = StatusMonitor(self._watcher, self._now_s)
@@ -170,6 +185,7 @@ class ScenarioRun:
                 await self._prompts.start(CONNECT_S)
                 await self._writers.start(CONNECT_S)
                 await self._hosts.start(CONNECT_S)
+                await self._survivors.start()
                 if await self._restored() is None:
                     raise DeadlineError("the replicas did not converge before the fault")
                 return await self._work()
@@ -198,6 +214,16 @@ class ScenarioRun:
     def _confirm(self) -> None:
         self._timeline.confirmed += 1
 
+    async def _check_pins(self) -> None:
+        await self._survivors.check_pins(RetryWindow(self._now_s, self._now_s() + _PINS_S))
+
+    async def _serving_hosts(self) -> set[str]:
+        if not self._target.hosts:
+            return set()
+        factory = self._factory
+        async with AsyncAdmin(factory.endpoints, token=factory.token, tls=factory.tls) as admin:
+            return {host.name for host in await admin.hosts() if not host.problem}
+
     def _now_s(self) -> float:
         return time.monotonic() - self._begun
 
@@ -212,6 +238,7 @@ class ScenarioRun:
                 group.create_task(self._prompts.run(stop, self._plan.total_s)),
                 group.create_task(self._conflicts.run(stop, self._plan.total_s)),
                 group.create_task(self._hosts.run(stop, self._plan.total_s)),
+                group.create_task(self._survivors.run(stop)),
                 group.create_task(self._monitor.watch(stop)),
             ]
             try:
@@ -246,6 +273,7 @@ class ScenarioRun:
         on_hosts = await self._hosts.audit(RetryWindow(self._now_s, self._now_s() + SETTLE_S))
         return {
             **on_hosts,
+            **await self._survivors.audit(RetryWindow(self._now_s, self._now_s() + _PINS_S)),
             "blocks_lost": lost + conflicts.lost,
             "blocks_stored": self._prompts.stored + self._burst.stored + conflicts.keys,
             "keys_contested": conflicts.keys,
@@ -271,6 +299,8 @@ class ScenarioRun:
             begin=lambda: timeline.injections.append(self._now_s()),
             down=self._down,
             confirm=self._confirm,
+            check_pins=self._check_pins,
+            serving_hosts=self._serving_hosts,
         )
         timeline.fault_s = self._now_s()
         burst = asyncio.create_task(self._burst.run(plan.span_s))
@@ -324,7 +354,7 @@ class ScenarioRun:
         audit = self._strong.auditor.history
         report, lost = await asyncio.to_thread(check_histories, histories, audit)
         timeline, tally = self._timeline, self._strong.tally
-        if self._target.hosts:  # the fault does not affect the members' reads
+        if Capability.HOSTS in self._scenario.needs:  # the members' reads are not affected
             timeline.readings = self._hosts.readings
         errors = Counter({f"strong: {code}": count for code, count in tally.failed.items()})
         before, during = (timeline.hit_ratio(phase) for phase in (Phase.BEFORE, Phase.DURING))
@@ -347,7 +377,7 @@ class ScenarioRun:
         }
         return ChaosReport(
             scenario=self._scenario.name,
-            limits=self._scenario.limits,
+            limits={**self._scenario.limits, **(_HOST_LIMITS if self._target.hosts else {})},
             measured=measured,
             timeline=timeline,
             errors=dict(sorted((errors + timeline.errors).items())),
@@ -362,19 +392,22 @@ class ScenarioRun:
 
     def _host_minimums(self) -> dict[str, float]:
         """Return the criteria which show that the paths of host nodes ran."""
-        target = self._target
-        if not isinstance(target, LocalTargetCluster) or not target.hosts:
+        hosts, survivors = len(self._hosts.clients), len(self._survivors.survivors())
+        if not hosts:
             return {}
-        intact = len(target.hosts)
-        if Capability.CRASHES in self._scenario.needs and not target.cluster.settings.disk_bytes:
-            intact -= 1
-        return {
+        minimums: dict[str, float] = {
             "local_hits": 1,
-            "remote_hits": 1,
-            "deletes_while_away": 1,
-            "hosts_audited": len(target.hosts),
-            "hosts_with_old_blocks": intact,
+            "remote_hits": min(hosts - 1, 1),
+            "survivor_hits": min(survivors, 1),
+            "pins_read": 1,
+            "hosts_audited": hosts,
         }
+        if Capability.HOSTS in self._scenario.needs:
+            minimums["deletes_while_away"] = 1
+        if isinstance(self._target, LocalTargetCluster):  # elsewhere, other traffic evicts them
+            loses_blocks = Capability.CRASHES in self._scenario.needs and not self._has_drives
+            minimums["hosts_with_old_blocks"] = survivors if loses_blocks else hosts
+        return minimums
 
 
 def check_machine(scenario: Scenario) -> None:
@@ -398,7 +431,8 @@ def run_on_local_cluster(
         directory=plan.directory,
         start_s=_START_S,
     )
-    with LocalTargetCluster(settings, scenario.needs) as target:
+    needs = scenario.needs | {Capability.HOSTS} if scenario.affects_hosts else scenario.needs
+    with LocalTargetCluster(settings, needs) as target:
         return asyncio.run(_run(scenario, target, plan, _Access(DEFAULT_TENANT)))
 
 
@@ -438,8 +472,11 @@ def run_on_release(
         async with api.connect(release.namespace) as kubernetes:
             async with AsyncAdmin(seeds, token=file.admin_token, tls=tls) as admin:
                 cluster_map, known = await admin.cluster_map(), await admin.credentials.all()
+                hosts = await admin.hosts() if scenario.affects_hosts else []
             access = _Access(_tenant(known, token), token, tls)
             target = await ReleaseTarget.find(kubernetes, release.name, file, cluster_map)
+            if hosts:
+                await target.include_hosts(hosts)
             return await _run(scenario, target, plan, access)
 
     return asyncio.run(connect_and_run())
@@ -471,13 +508,13 @@ async def _run(
         return await ScenarioRun(scenario, target, factory, plan).run()
     finally:
         if not isinstance(target, LocalTargetCluster):
-            await _clean(factory)
+            await _clean(factory, (*NAMESPACES, ON_HOSTS) if target.hosts else NAMESPACES)
 
 
-async def _clean(factory: ClientFactory) -> None:
+async def _clean(factory: ClientFactory, namespaces: Iterable[str]) -> None:
     """Delete the run's namespaces."""
     async with AsyncAdmin(factory.endpoints, token=factory.token, tls=factory.tls) as admin:
-        for namespace in NAMESPACES:
+        for namespace in namespaces:
             await admin.delete(factory.name(namespace))
 
 

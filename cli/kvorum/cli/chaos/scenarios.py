@@ -59,6 +59,8 @@ class FaultInjector:
         begin: records the start of an injection.
         down: records an outage of some nodes while it is entered.
         confirm: records that an injection had its effect.
+        check_pins: reads pinned prompts while hosts are down.
+        serving_hosts: returns the hosts that the members list as serving.
     """
 
     target: TargetCluster
@@ -69,6 +71,8 @@ class FaultInjector:
     begin: Callable[[], None]
     down: Callable[[Collection[str]], AbstractContextManager[None]]
     confirm: Callable[[], None]
+    check_pins: Callable[[], Awaitable[None]]
+    serving_hosts: Callable[[], Awaitable[set[str]]]
 
     @property
     def local(self) -> LocalTargetCluster:
@@ -102,8 +106,11 @@ class FaultInjector:
 
 
 async def zone_kill(fault: FaultInjector) -> None:
-    """Kill all nodes of a zone."""
-    await _kill_for_a_while(fault, fault.zone())
+    """Kill all members and host nodes of a zone."""
+    hosts = fault.target.hosts
+    zone = fault.rng.choice(hosts or fault.target.members).zone
+    names = fault.of_zone(zone) + [host.name for host in hosts if host.zone == zone]
+    await _kill_for_a_while(fault, names)
 
 
 async def leader_kill(fault: FaultInjector) -> None:
@@ -201,6 +208,7 @@ async def _pause(fault: FaultInjector, names: Collection[str], seconds: float) -
         try:
             _send(fault, names, signal.SIGSTOP)
             await asyncio.sleep(seconds)
+            await fault.check_pins()
             if all(is_stopped(fault.target.pid(name)) for name in names):
                 fault.confirm()
         finally:
@@ -346,6 +354,7 @@ async def host_kill(fault: FaultInjector) -> None:
     with fault.down([host.name]):
         async with fault.target.crashed([host.name]):
             await fault.hold()
+            await fault.check_pins()
             if await has_lease(host) is None:
                 fault.confirm()
 
@@ -366,6 +375,7 @@ async def host_partition(fault: FaultInjector) -> None:
         links.cut(there + [link[::-1] for link in there])
         with fault.down([host.name]):
             await asyncio.sleep(max(fault.span_s, _BEYOND_LEASE_S))
+            await fault.check_pins()
             if await has_lease(host) is False:
                 fault.confirm()
     finally:
@@ -409,8 +419,9 @@ async def _kill_for_a_while(fault: FaultInjector, names: Collection[str]) -> Non
     with fault.down(names):
         async with fault.target.crashed(names):
             await fault.hold()
-            nodes = await fault.watcher.status()
-            if not any(node.reachable for node in nodes if node.info.name in names):
+            await fault.check_pins()
+            running = {node.info.name for node in await fault.watcher.status() if node.reachable}
+            if running.union(await fault.serving_hosts()).isdisjoint(names):
                 fault.confirm()
 
 
@@ -445,6 +456,11 @@ class Scenario:
     act: Callable[[FaultInjector], Awaitable[None]]
     needs: frozenset[Capability]
     limits: Mapping[str, float] = field(default_factory=dict)
+
+    @property
+    def affects_hosts(self) -> bool:
+        """Whether it includes the cluster's host nodes. A test cluster then gets some."""
+        return Capability.HOSTS in self.needs or self.act is zone_kill
 
     @property
     def summary(self) -> str:

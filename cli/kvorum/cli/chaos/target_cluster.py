@@ -22,7 +22,6 @@ from kvorum.placement import ClusterFile, Member
 
 T = TypeVar("T")
 
-HOSTS: Final = 3
 DISK_BYTES: Final = 512 << 20
 _DRIVE_SPARE_BYTES: Final = 4 << 30
 """Room on a loop drive for the state, and for the space that a cold tier leaves free."""
@@ -50,7 +49,7 @@ class Capability(enum.StrEnum):
     CLOCKS = "clocks"
     """Skewing a node's clock."""
     HOSTS = "hosts"
-    """Adding host nodes."""
+    """Adding a host node in each zone."""
 
 
 class TargetCluster:
@@ -78,7 +77,7 @@ class TargetCluster:
 
     @property
     def hosts(self) -> tuple[Member, ...]:
-        """The host nodes that were started for the run."""
+        """The host nodes that a fault can affect, each in a zone of the members."""
         return ()
 
     def pid(self, name: str) -> int:
@@ -126,8 +125,9 @@ class LocalTargetCluster(TargetCluster):
                 self._clock = ClockOffset(directory / "clock", create=True)
             stack.enter_context(self.cluster)
             # Added afterwards, so that the members keep their arenas and disks.
-            for _ in range(HOSTS if Capability.HOSTS in self._needs else 0):
-                self.cluster.add_host()
+            if Capability.HOSTS in self._needs:
+                for zone in sorted({member.zone for member in self.cluster.members}):
+                    self.cluster.add_host(zone)
             super().__init__(ClusterFile.parse(self.cluster.cluster_file.read_text("utf-8")))
             self._stack = stack.pop_all()
         return self

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import socket
 import time
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NoReturn, Self
 
-from kvorum.autoscaler.kubernetes.objects import CLUSTER_LABEL, Pod, node_labels
+from kvorum.autoscaler.kubernetes.objects import CLUSTER_LABEL, COMPONENT_LABEL, Pod, node_labels
 from kvorum.cli.chaos.target_cluster import Capability, TargetCluster
 from kvorum.cli.errors import UsageError
+from kvorum.client.admin.hosts import HostInfo
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.placement import ClusterFile, ClusterMap, Member, split_address
 
@@ -24,7 +26,7 @@ _RETURN_S: Final = 600.0
 
 
 class ReleaseTarget(TargetCluster):
-    """The cache pods that have `labels`. Each pod has the name of its member."""
+    """The pods that have `labels`. A member has its pod's name, and a host node its Node's."""
 
     abilities = frozenset({Capability.CRASHES})
 
@@ -34,6 +36,19 @@ class ReleaseTarget(TargetCluster):
         self.file, self.map = file, cluster_map
         self._api = api
         self._labels = labels
+        self._host_labels = {**labels, COMPONENT_LABEL: "host"}
+        self._hosts: tuple[Member, ...] = ()
+
+    @property
+    def hosts(self) -> tuple[Member, ...]:
+        """See `TargetCluster`."""
+        return self._hosts
+
+    async def include_hosts(self, hosts: Sequence[HostInfo]) -> None:
+        """Add those of the cluster's hosts that serve, and are pods of the release."""
+        ready = {pod.node_name for pod in await self._api.pods(self._host_labels) if pod.is_ready}
+        own = [host for host in hosts if host.name in ready and not host.problem]
+        self._hosts = assign_zones(own, sorted(self.map.zones))
 
     @classmethod
     async def find(
@@ -82,12 +97,15 @@ class ReleaseTarget(TargetCluster):
                 )
             await asyncio.sleep(_POLL_S)
 
-    async def _pods(self, names: Collection[str]) -> list[Pod]:
-        return [pod for pod in await self._api.pods(self._labels) if pod.name in names]
+    async def _pods(self, names: Collection[str]) -> dict[str, Pod]:
+        pods = {pod.name: pod for pod in await self._api.pods(self._labels)}
+        if self._hosts:
+            pods |= {pod.node_name: pod for pod in await self._api.pods(self._host_labels)}
+        return {name: pod for name, pod in pods.items() if name in names}
 
     async def _delete(self, names: Collection[str]) -> None:
         async with asyncio.TaskGroup() as group:
-            for pod in await self._pods(names):
+            for pod in (await self._pods(names)).values():
                 group.create_task(self._api.delete_pod(pod.name, grace_s=0))
 
     async def _keep_deleted(self, names: Collection[str]) -> NoReturn:
@@ -99,10 +117,25 @@ class ReleaseTarget(TargetCluster):
                 pass  # the scenario checks that the nodes stayed down
 
     async def _not_started(self, names: Collection[str]) -> list[str]:
-        started: set[str] = set()
-        with contextlib.suppress(UnavailableError):
-            started = {pod.name for pod in await self._pods(names) if pod.is_started}
-        return sorted(set(names) - started)
+        try:
+            pods = await self._pods(names)
+        except UnavailableError:
+            return sorted(names)
+        # A host without a pod may have been scaled in.
+        absent = [name for name in names if name not in pods and self.map.has_member(name)]
+        return sorted(absent + [name for name, pod in pods.items() if not pod.is_started])
+
+
+def assign_zones(hosts: Sequence[HostInfo], zones: Sequence[str]) -> tuple[Member, ...]:
+    """Return the hosts, with those outside the members' `zones` divided among these.
+
+    The members' zones may be only names, and Kubernetes may not give a pod its Node's zone.
+    """
+    spare = itertools.cycle(zones)
+    return tuple(
+        Member(host.name, host.zone if host.zone in zones else next(spare), 0, host.address)
+        for host in hosts
+    )
 
 
 async def _addresses(member: Member) -> set[str]:

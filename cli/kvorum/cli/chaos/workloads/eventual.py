@@ -194,7 +194,7 @@ class EventualWorkload:
 
 def policy_of(factory: ClientFactory) -> NamespacePolicy:
     """Return the policy of the prompts' namespace."""
-    return NamespacePolicy(replicas=min(REPLICAS, len(factory.zones)))
+    return NamespacePolicy(replicas=min(REPLICAS, len(factory.zones)), locality="spread")
 
 
 def tokens_of(number: int) -> list[int]:

@@ -111,6 +111,7 @@ class HostWorkload:
     """One client on each host node. An outage of any of `members` counts as a lost quorum.
 
     Attributes:
+        clients: by host.
         readings: reads of the prompts that exist.
         returned: a description for each deleted or overwritten prompt that was served too late.
     """
@@ -128,8 +129,8 @@ class HostWorkload:
     ) -> None:
         self.readings: list[ReadSample] = []
         self.returned: dict[int, str] = {}
-        policy = NamespacePolicy(locality=Locality.HOST)
-        self._clients = {
+        policy = NamespacePolicy(locality=Locality.HOST, host_lease_s=HOST_LEASE_S_DEFAULT)
+        self.clients = {
             host: factory.client(NAMESPACE, policy, "", None, _CALL_S, host=host) for host in hosts
         }
         self._timeline = timeline
@@ -147,11 +148,11 @@ class HostWorkload:
 
     async def start(self, timeout_s: float) -> None:
         """Connect, and store the first prompts; raise `UnavailableError` if that fails."""
-        for host, client in self._clients.items():
+        for host, client in self.clients.items():
             await client.connect(timeout_s)
             if not await self.store_untouched(host):
                 raise UnavailableError(f"cannot store on {host}: {dict(self._timeline.errors)}")
-        for host in itertools.islice(itertools.cycle(self._clients), _PROMPTS):
+        for host in itertools.islice(itertools.cycle(self.clients), _PROMPTS):
             await self._add(host)
 
     async def store_untouched(self, host: str) -> bool:
@@ -170,14 +171,14 @@ class HostWorkload:
 
     async def close(self) -> None:
         """Disconnect."""
-        for client in self._clients.values():
+        for client in self.clients.values():
             await client.close()
 
     async def run(self, over: asyncio.Event, duration_s: float) -> None:
         """Read, store, overwrite and delete on every host until `over` is set."""
-        rest_s = len(self._clients) * max(duration_s / _ROUNDS_MAX, _ROUND_S_MIN)
+        rest_s = len(self.clients) * max(duration_s / _ROUNDS_MAX, _ROUND_S_MIN)
         async with asyncio.TaskGroup() as group:
-            for host in self._clients:
+            for host in self.clients:
                 group.create_task(self._replace_prompts(host, over, rest_s))
                 group.create_task(self._read_prompts(host, over))
 
@@ -200,7 +201,7 @@ class HostWorkload:
 
     def _home(self, host: str) -> str:
         """Return the node that a host's client uses now; empty for the members."""
-        meta = self._clients[host].operations.meta
+        meta = self.clients[host].operations.meta
         return meta.home.name if meta is not None and meta.home is not None else ""
 
     async def _add(self, host: str) -> bool:
@@ -222,7 +223,7 @@ class HostWorkload:
         version, home, begin_s = prompt.versions, self._home(host), self._now_s()
         prompt.versions += 1
         payloads = [prompt.payload(version, index) for index in range(_BLOCKS)]
-        result = await self._clients[host].store(
+        result = await self.clients[host].store(
             prompt.tokens, payloads, overwrite=overwrite, deadline_s=_CALL_S
         )
         self._timeline.errors.update(f"host store: {error.code.name}" for error in result.errors)
@@ -247,7 +248,7 @@ class HostWorkload:
     async def _delete(self, host: str, prompt: _Prompt) -> None:
         begin_s, unconfirmed = self._now_s(), set[str]()
         try:
-            await self._clients[host].use().delete(token_array(prompt.tokens), None, 0, unconfirmed)
+            await self.clients[host].use().delete(token_array(prompt.tokens), None, 0, unconfirmed)
         except KvorumError as error:  # the outcome is unknown
             self._timeline.errors[f"host delete: {error.code.name}"] += 1
             return
@@ -269,7 +270,7 @@ class HostWorkload:
 
     async def _read(self, host: str, prompt: _Prompt) -> ReadSample:
         """Look a prompt up, fetch it, and check both its bytes and that it may exist."""
-        client, at_s, home = self._clients[host], self._now_s(), self._home(host)
+        client, at_s, home = self.clients[host], self._now_s(), self._home(host)
         hit = await client.lookup(prompt.tokens, budget_s=LOOKUP_S)
         self._check_hit(prompt, hit, at_s)
         fetched = await client.fetch(hit, deadline_s=FETCH_S) if hit else None
@@ -319,7 +320,7 @@ class HostWorkload:
     async def audit(self, retry_window: RetryWindow) -> Counter[str]:
         """Read all prompts on every host, once its client is back there; return the counts."""
         async with asyncio.TaskGroup() as group:
-            for host in self._clients:
+            for host in self.clients:
                 group.create_task(self._audit_host(host, retry_window))
         return self._counts
 
