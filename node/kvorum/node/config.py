@@ -191,7 +191,7 @@ class NodeConfig:
         scrub_max: bytes per second for background checksum verification, with at most one pass per
             half hour; 0 disables scrubbing.
         drain_s: time at shutdown for saving the blocks that only this node's memory holds, to its
-            disk or to peers.
+            disk or to peers. A host node serves them to other hosts meanwhile.
         cross_zone_price: price of 1 GB between zones, such as 0.02; 0 for that of the cluster
             file. `kvorum prices` overrides both. See docs/design/zones.md.
         auto_replicas: copies of each block in a new namespace with the locality "auto", as engines

@@ -14,6 +14,7 @@ from kvorum.client.cluster.home import SOCKET_DIRECTORY
 from kvorum.client.options import Transport
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.disk_status import drive_faults
+from kvorum.core.host_status import LEAVING
 from kvorum.placement import Member
 
 _NAMED_MAX: Final = 5
@@ -28,6 +29,7 @@ async def check_hosts(rpc: RpcClient, hosts: Sequence[HostInfo], timeout_s: floa
     troubles = [
         f"{host.name}: {text}"
         for host in hosts
+        if host.problem != LEAVING
         for text in ([host.problem] if host.problem else drive_faults(host.counters))
     ]
     reports = finding(
