@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final, Self
 
 import numpy as np
 
 from kvorum.autoscaler.control import ControlSettings
-from kvorum.autoscaler.model import MissRatioCurve
+from kvorum.autoscaler.model import HostTraffic, MissRatioCurve
 from kvorum.core.settings import (
     NUMBER,
     check_fields,
     require,
     setting,
 )
+
+if TYPE_CHECKING:
+    from kvorum.autoscaler.signals import Reading
 
 _GIB: Final = 1 << 30
 
@@ -53,7 +56,7 @@ class Estimate:
     Attributes:
         shards: the size.
         load: demand over rated capacity.
-        hit_ratio: from the miss-ratio curve; None without a curve.
+        hit_ratio: from the miss-ratio curve and the hosts' lookups; None without either.
         throughput: share of the demand that is served within `scale_out_load`.
         cost_per_hour: alpha * nodes + beta * GiB of arena + the traffic between zones.
         performance: gamma * hit ratio + delta * throughput.
@@ -74,11 +77,13 @@ class CostModel:
     Attributes:
         settings: the weights.
         control: the limits of the size, and the load at which the controller scales out.
-        curve: the miss-ratio curve; without one, only throughput counts.
+        curve: the members' miss-ratio curve; without it and `hosts`, only throughput counts.
         demand: as in `Observation.demand`.
         shard_bytes: arena bytes of all the nodes of one shard.
         zones: nodes per shard.
         transfer_per_hour: the cost of the traffic between zones, at any size.
+        hosts: the lookups at host nodes; None in a cluster without any.
+        shards_needed: the fewest that hold the directory and the pins.
     """
 
     settings: CostSettings
@@ -88,6 +93,25 @@ class CostModel:
     shard_bytes: float
     zones: int = 3
     transfer_per_hour: float = 0.0
+    hosts: HostTraffic | None = None
+    shards_needed: int = 1
+
+    @classmethod
+    def measured(
+        cls, settings: CostSettings, control: ControlSettings, reading: Reading, zones: int
+    ) -> Self:
+        """Return the model of a reading that has a demand."""
+        return cls(
+            settings=settings,
+            control=control,
+            curve=reading.curve,
+            demand=reading.demand or 0.0,
+            shard_bytes=reading.arena_bytes * zones,
+            zones=zones,
+            transfer_per_hour=reading.transfer_per_hour,
+            hosts=reading.hosts,
+            shards_needed=reading.floor.shards,
+        )
 
     def estimate(self, shards: int) -> Estimate:
         """Return the values at `shards`, which is at least 1."""
@@ -97,6 +121,9 @@ class CostModel:
         if curve is not None and curve.capacity_bytes:
             sizes, misses = (0.0, *curve.capacity_bytes), (1.0, *curve.miss_ratio)
             hit_ratio = 1 - float(np.interp(capacity, sizes, misses))
+        if self.hosts is not None and self.hosts.share:
+            share = 1.0 if hit_ratio is None else self.hosts.share
+            hit_ratio = share * self.hosts.hit_ratio(shards) + (1 - share) * (hit_ratio or 0.0)
         load = self.demand / shards
         throughput = min(1.0, self.control.scale_out_load / load) if load else 1.0
         cost = self.transfer_per_hour + settings.compute_per_node_hour * shards * self.zones
@@ -112,6 +139,18 @@ class CostModel:
         """
         return _elasticity(self.estimate(shards), self.estimate(shards + 1))
 
+    def is_marginal_low(self, shards: int) -> bool:
+        """Return whether to warn that another shard would add little.
+
+        That is normal for members that have room for the directory. So with host nodes, there must
+        also be a surplus that the controller would remove.
+        """
+        if self.hosts is not None:
+            needed = max(self.shards_needed, math.ceil(self.demand / self.control.target_load))
+            if shards - needed < self.control.scale_in_margin * shards:
+                return False
+        return self.marginal(shards) < self.settings.marginal_min
+
     def recommended(self) -> int:
         """Return the size that best trades performance against cost, within the limits.
 
@@ -120,7 +159,7 @@ class CostModel:
         """
         control = self.control
         carrying = math.floor(self.demand / control.scale_out_load) + 1
-        fewest = min(control.shards_max, max(control.shards_min, carrying))
+        fewest = min(control.shards_max, max(control.shards_min, carrying, self.shards_needed))
         estimates = map(self.estimate, range(fewest, control.shards_max + 1))
         exponent = self.settings.marginal_min
         return max(estimates, key=lambda one: one.performance / one.cost_per_hour**exponent).shards

@@ -30,6 +30,7 @@ from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 _LOG: Final = logging.getLogger(__name__)
 
 HISTORY_POLICY: Final = "autoscaler/history"
+HOST_HISTORY_POLICY: Final = "autoscaler/host-history"
 DECISIONS_MAX: Final = 20
 """Decisions that are kept for the status page."""
 STEPS_MAX: Final = 6
@@ -37,6 +38,8 @@ STEPS_MAX: Final = 6
 _ERROR_CHARS_MAX: Final = 500
 _FIRST_INTERVAL_S: Final = 5.0
 _HISTORY_S: Final = 5.0
+_HOST_TOKENS_UNIT: Final = 1e6
+"""Keeps the hosts' tokens per second within the range of the stored history."""
 
 
 class ControlLoop:
@@ -62,6 +65,7 @@ class ControlLoop:
             else Resizer(admin, actuator, fence, settings.wait_max_s)
         )
         self._forecaster = Forecaster(settings.forecast)
+        self._host_forecaster: Forecaster | None = None
         self._controller = Controller(settings.control, self._forecaster)
         self._state = AutoscalerState()
         self._edges = 0
@@ -97,6 +101,10 @@ class ControlLoop:
         with _discarding("forecast history"):
             if history:
                 self._forecaster = Forecaster.from_bytes(history, settings.forecast)
+        history = await policies.get(HOST_HISTORY_POLICY)
+        with _discarding("forecast history of the hosts"):
+            if history:
+                self._host_forecaster = Forecaster.from_bytes(history, settings.forecast)
         self._controller = Controller(settings.control, self._forecaster)
         with _discarding("controller state"):
             if self._state.controller:
@@ -108,17 +116,36 @@ class ControlLoop:
         while True:
             if time.monotonic() >= refit_s:
                 refit_s = time.monotonic() + settings.refit_s
-                await asyncio.to_thread(self._forecaster.refit)
+                for forecaster in self._forecasters().values():
+                    await asyncio.to_thread(forecaster.refit)
             try:
                 await asyncio.sleep(settings.bucket_s)
             finally:
                 await self._store_history()
 
+    def _forecasters(self) -> dict[str, Forecaster]:
+        """Return the forecasters by the policy that stores their history."""
+        found = {HISTORY_POLICY: self._forecaster, HOST_HISTORY_POLICY: self._host_forecaster}
+        return {policy: one for policy, one in found.items() if one is not None}
+
+    def _forecast_host_peak(self, now_s: float, reading: Reading) -> bool:
+        """Record the hosts' lookups, and return whether they are about to rise.
+
+        The members' demand does not show that: full hosts fill the directory day and night.
+        """
+        if reading.hosts is None or not reading.signals["hosts"]:
+            return False
+        if self._host_forecaster is None:
+            self._host_forecaster = Forecaster(self._settings.forecast)
+        self._host_forecaster.observe(now_s, reading.hosts.tokens_per_s / _HOST_TOKENS_UNIT)
+        forecast, share = self._host_forecaster.forecast(), self._settings.control.warm_rise
+        return forecast is not None and forecast.rise > share * forecast.demand
+
     async def _store_history(self) -> None:
         try:
             async with asyncio.timeout(_HISTORY_S):
-                history = self._forecaster.to_bytes()
-                await self._admin.policies.set(HISTORY_POLICY, history, fence=self._fence)
+                for policy, forecaster in self._forecasters().items():
+                    await self._admin.policies.set(policy, forecaster.to_bytes(), fence=self._fence)
         except (KvorumError, TimeoutError) as error:
             _LOG.info("forecast history not stored: %r", error)
 
@@ -140,8 +167,12 @@ class ControlLoop:
                 zones=zones,
                 disk_fill=reading.signals["disk_fill"] or 0.0,
                 degraded=bool(reading.degraded),
+                offloadable=reading.offloadable,
+                floor=reading.floor,
             )
         )
+        if self._forecast_host_peak(now_s, reading):
+            decision = replace(decision, warm=True)
         self._record(now_s, decision)
         self._record_signals(reading, decision, counts.shards, zones)
         if decision.shards != counts.shards + counts.starting - counts.draining:
@@ -226,16 +257,11 @@ class ControlLoop:
         self, reading: Reading, decision: Decision, shards: int, zones: int
     ) -> None:
         settings, marginal = self._settings, None
+        self._state.is_marginal_low = False
         if reading.demand is not None:
-            marginal = CostModel(
-                settings=settings.cost,
-                control=settings.control,
-                curve=reading.curve,
-                demand=reading.demand,
-                shard_bytes=reading.arena_bytes * zones,
-                zones=zones,
-                transfer_per_hour=reading.transfer_per_hour,
-            ).marginal(shards)
+            model = CostModel.measured(settings.cost, settings.control, reading, zones)
+            marginal = model.marginal(shards)
+            self._state.is_marginal_low = model.is_marginal_low(shards)
         signals = {
             **reading.signals,
             "load": decision.load,
@@ -245,7 +271,6 @@ class ControlLoop:
         }
         self._state.signals.clear()
         self._state.signals.update({n: value for n, value in signals.items() if value is not None})
-        self._state.is_marginal_low = marginal is not None and marginal < settings.cost.marginal_min
 
     async def _store_goal(self, goal: Goal, step: Step) -> None:
         state = self._state

@@ -3,6 +3,41 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+
+class Floor(NamedTuple):
+    """The fewest shards that a scale-in may leave, and what needs them."""
+
+    shards: int
+    cause: str
+
+
+NO_FLOOR: Final = Floor(1, "")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostTraffic:
+    """The lookups at host nodes.
+
+    Attributes:
+        tokens_per_s: the looked-up tokens.
+        share: their share of the whole cluster's.
+        local_hit_ratio: the share of them that their own host had.
+        remote_hit_ratio: the share that other nodes would supply if the directory had room for all.
+        directory_shards: how many directories the hosts' blocks fill.
+    """
+
+    tokens_per_s: float = 0.0
+    share: float = 0.0
+    local_hit_ratio: float = 0.0
+    remote_hit_ratio: float = 0.0
+    directory_shards: float = 0.0
+
+    def hit_ratio(self, shards: int) -> float:
+        """Return the hosts' hit ratio with a directory of `shards`."""
+        listed = shards / max(self.directory_shards, shards)
+        return min(self.local_hit_ratio + self.remote_hit_ratio * listed, 1.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,6 +56,8 @@ class Observation:
         zones: nodes per shard. An edge node has the rated capacity of one node.
         disk_fill: used share of the strong tier's disk quota on the fullest node.
         degraded: a node is down or draining, or data is under-replicated.
+        offloadable: the part of `demand` that edge nodes can relieve; None for all of it.
+        floor: the shards that the directory and the pins need.
     """
 
     time_s: float
@@ -33,6 +70,8 @@ class Observation:
     zones: int = 3
     disk_fill: float = 0.0
     degraded: bool = False
+    offloadable: float | None = None
+    floor: Floor = NO_FLOOR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,6 +8,8 @@ from typing import Final
 
 _BUCKETS_PER_OCTAVE: Final = 8
 BUCKETS: Final = 64 * _BUCKETS_PER_OCTAVE
+HOST_GROWTH_MAX: Final = 4
+"""A host node measures distances up to this multiple of its cold tier."""
 
 
 def bucket_of(distance_bytes: float) -> int:

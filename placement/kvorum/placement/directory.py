@@ -28,6 +28,8 @@ ENTRY_BYTES: Final = 10
 _ID_BYTES: Final = 8
 _SLOT_SHIFT: Final = 50
 _SWEPT_SHARE: Final = 1 / 8
+_REFILL_BELOW: Final = 0.95
+"""A directory that is too small stays fuller than this, so it is not refilled again and again."""
 
 
 def location_ids(tenant: str, namespace: str, created: int, keys: Iterable[bytes]) -> list[int]:
@@ -143,6 +145,18 @@ class Directory:
             return [0] * len(ids)
         return self._table.each(ids, is_usable, earliest=earliest)
 
+    def take_refill(self) -> bool:
+        """Return True once after each overflow, as soon as there is room for dropped locations."""
+        if not self._last_number or not self._table.has_overflowed:
+            return False
+        if self.entries - self._closed_entries() >= _REFILL_BELOW * self.entries_max:
+            return False
+        self._table.has_overflowed = False
+        return True
+
+    def _closed_entries(self) -> int:
+        return int(self._table.counts.take(self._closed).sum())
+
     @property
     def needs_sweep(self) -> bool:
         """Whether closed listings take enough memory or numbers, or a pass has begun."""
@@ -150,7 +164,7 @@ class Directory:
             return False
         if self._next_row or len(self._closed) > HOSTS_MAX or self.entries >= self.entries_max:
             return True
-        return int(self._table.counts.take(self._closed).sum()) > _SWEPT_SHARE * self.entries
+        return self._closed_entries() > _SWEPT_SHARE * self.entries
 
     def sweep(self, entries_max: int) -> None:
         """Remove the entries of closed listings among up to about `entries_max` further ones."""

@@ -51,6 +51,7 @@ class LocationTable:
         rows: those in use.
         entries: the used cells.
         dropped: the locations that were lost for lack of room.
+        has_overflowed: set when a location is dropped because the whole table is full.
         counts: the used cells of each listing.
         is_closed: the listings whose cells may be cleared.
     """
@@ -63,6 +64,7 @@ class LocationTable:
         self._modulus = self.rows  # the rows at the end of the current doubling
         self.entries = 0
         self.dropped = 0
+        self.has_overflowed = False
         self.counts = np.zeros(_LISTING_NUMBERS, np.int64)
         self.is_closed = np.zeros(_LISTING_NUMBERS, np.bool_)
         self._entries_max = entries_max
@@ -89,6 +91,7 @@ class LocationTable:
                 rows, tags = rows[is_new], tags[is_new]
             rows, tags = self._append(listing, rows, tags)
             if (excess := self.entries - self._entries_max) > 0:
+                self.has_overflowed = True
                 # Chosen by tag, or the low rows would shrink in favour of the high ones.
                 self._drop_oldest(rows[tags.argsort()[:excess]])
 

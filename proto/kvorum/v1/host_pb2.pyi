@@ -13,6 +13,7 @@ from kvorum.v1 import cluster_pb2 as _cluster_pb2
 from kvorum.v1 import common_pb2 as _common_pb2
 from kvorum.v1 import edge_pb2 as _edge_pb2
 from kvorum.v1 import group_pb2 as _group_pb2
+from kvorum.v1 import load_pb2 as _load_pb2
 from kvorum.v1 import replication_pb2 as _replication_pb2
 from kvorum.v1 import usage_pb2 as _usage_pb2
 import builtins as _builtins
@@ -175,6 +176,7 @@ class HostReport(_message.Message):
     HTTP_URL_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
     HAS_DRIVES_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
     NAMESPACES_FIELD_NUMBER: _builtins.int
     boot_id: _builtins.str
@@ -198,6 +200,10 @@ class HostReport(_message.Message):
         """Its use of memory and disk, its hits and its traffic, by name."""
 
     @_builtins.property
+    def load(self) -> _load_pb2.GetLoadResponse:
+        """What the autoscaler reads from the members. Never in a `HostState`."""
+
+    @_builtins.property
     def drain(self) -> Global___DrainProgress:
         """Set while it leaves. `problem` then says so, too."""
 
@@ -216,12 +222,13 @@ class HostReport(_message.Message):
         http_url: _builtins.str = ...,
         counters: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         has_drives: _builtins.bool = ...,
+        load: _load_pb2.GetLoadResponse | None = ...,
         drain: Global___DrainProgress | None = ...,
         namespaces: _abc.Mapping[_builtins.str, _cluster_pb2.HostUsage] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain", "host", b"host"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["drain", b"drain", "host", b"host", "load", b"load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "namespaces", b"namespaces", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "counters", b"counters", "drain", b"drain", "has_drives", b"has_drives", "host", b"host", "http_url", b"http_url", "load", b"load", "namespaces", b"namespaces", "problem", b"problem", "unix_path", b"unix_path", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -699,6 +706,7 @@ class SyncResponse(_message.Message):
     LISTING_FIELD_NUMBER: _builtins.int
     HOSTS_VERSION_FIELD_NUMBER: _builtins.int
     TENANT_SALTS_FIELD_NUMBER: _builtins.int
+    REFILLS_FIELD_NUMBER: _builtins.int
     OTHER_HOSTS_FIELD_NUMBER: _builtins.int
     MUST_DRAIN_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
@@ -713,6 +721,10 @@ class SyncResponse(_message.Message):
     """The caller's listing that this member has; 0 for none."""
     hosts_version: _builtins.int
     """Changes whenever a host starts or stops serving."""
+    refills: _builtins.int
+    """Increases when the directory has room again after an overflow. The caller then adds all its
+    blocks to its listing once more.
+    """
     other_hosts: _builtins.int
     """The number of other hosts that serve clients."""
     must_drain: _builtins.bool
@@ -746,12 +758,13 @@ class SyncResponse(_message.Message):
         listing: _builtins.int = ...,
         hosts_version: _builtins.int = ...,
         tenant_salts: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        refills: _builtins.int = ...,
         other_hosts: _builtins.int = ...,
         must_drain: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "page", b"page"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster_ms", b"cluster_ms", "control", b"control", "hosts_version", b"hosts_version", "listing", b"listing", "must_drain", b"must_drain", "other_hosts", b"other_hosts", "page", b"page", "problem", b"problem", "revision", b"revision", "serial", b"serial", "tenant_salts", b"tenant_salts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster_ms", b"cluster_ms", "control", b"control", "hosts_version", b"hosts_version", "listing", b"listing", "must_drain", b"must_drain", "other_hosts", b"other_hosts", "page", b"page", "problem", b"problem", "refills", b"refills", "revision", b"revision", "serial", b"serial", "tenant_salts", b"tenant_salts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

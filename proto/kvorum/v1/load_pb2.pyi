@@ -49,6 +49,26 @@ class GetLoadResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class PinnedBytesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ANSWERER_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     UPTIME_S_FIELD_NUMBER: _builtins.int
@@ -63,6 +83,12 @@ class GetLoadResponse(_message.Message):
     DISK_FILL_FIELD_NUMBER: _builtins.int
     REUSE_FIELD_NUMBER: _builtins.int
     CROSS_ZONE_PRICE_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
+    HOST_BLOCKS_FIELD_NUMBER: _builtins.int
+    DIRECTORY_CAPACITY_FIELD_NUMBER: _builtins.int
+    PINNED_BYTES_FIELD_NUMBER: _builtins.int
+    PINNED_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    COLD_BYTES_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """Shard that it serves; 0 for an edge node."""
     uptime_s: _builtins.float
@@ -83,6 +109,14 @@ class GetLoadResponse(_message.Message):
     """Share of the strong tier's disk quota in use."""
     cross_zone_price: _builtins.float
     """Price of 1e9 bytes between zones; 0 if none is set."""
+    host_blocks: _builtins.int
+    """Blocks on all host nodes that a member knows, whether or not the directory has room for them."""
+    directory_capacity: _builtins.int
+    """Locations that fit in a member's directory; 0 in a cluster without host nodes."""
+    pinned_bytes_max: _builtins.int
+    """Its setting `pinned_max`, in bytes."""
+    cold_bytes: _builtins.int
+    """Bytes of a host node's cold tier."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node. A new incarnation means that the counters were reset."""
@@ -101,6 +135,14 @@ class GetLoadResponse(_message.Message):
     def reuse(self) -> Global___ReuseSample:
         """Its sample of the miss-ratio curve."""
 
+    @_builtins.property
+    def hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetLoadResponse]:
+        """From a member of shard 0: the latest reports of the connected host nodes, up to 6 MiB."""
+
+    @_builtins.property
+    def pinned_bytes(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """A member's pinned arena bytes by slot, including slots that are moving to or from it."""
+
     def __init__(
         self,
         *,
@@ -118,10 +160,16 @@ class GetLoadResponse(_message.Message):
         disk_fill: _builtins.float = ...,
         reuse: Global___ReuseSample | None = ...,
         cross_zone_price: _builtins.float = ...,
+        hosts: _abc.Iterable[Global___GetLoadResponse] | None = ...,
+        host_blocks: _builtins.int = ...,
+        directory_capacity: _builtins.int = ...,
+        pinned_bytes: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        pinned_bytes_max: _builtins.int = ...,
+        cold_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "counters", b"counters", "reuse", b"reuse"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "counters", b"counters", "cross_zone_price", b"cross_zone_price", "disk_fill", b"disk_fill", "durations", b"durations", "in_progress", b"in_progress", "missing_copies", b"missing_copies", "not_ready", b"not_ready", "replication_lag_s", b"replication_lag_s", "reuse", b"reuse", "shard", b"shard", "strong_under_replicated", b"strong_under_replicated", "uptime_s", b"uptime_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "arena_bytes", b"arena_bytes", "cold_bytes", b"cold_bytes", "counters", b"counters", "cross_zone_price", b"cross_zone_price", "directory_capacity", b"directory_capacity", "disk_fill", b"disk_fill", "durations", b"durations", "host_blocks", b"host_blocks", "hosts", b"hosts", "in_progress", b"in_progress", "missing_copies", b"missing_copies", "not_ready", b"not_ready", "pinned_bytes", b"pinned_bytes", "pinned_bytes_max", b"pinned_bytes_max", "replication_lag_s", b"replication_lag_s", "reuse", b"reuse", "shard", b"shard", "strong_under_replicated", b"strong_under_replicated", "uptime_s", b"uptime_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -153,12 +201,15 @@ class LoadCounters(_message.Message):
     STRONG_PAYLOADS_FIELD_NUMBER: _builtins.int
     FILL_BYTES_FIELD_NUMBER: _builtins.int
     FILL_REQUESTS_FIELD_NUMBER: _builtins.int
+    REMOTE_HIT_TOKENS_FIELD_NUMBER: _builtins.int
+    DIRECTORY_LOOKUPS_FIELD_NUMBER: _builtins.int
+    HOST_UPKEEP_CALLS_FIELD_NUMBER: _builtins.int
     bulk_cpu_s: _builtins.float
     """CPU time that the data process spent on bulk requests."""
     control_cpu_s: _builtins.float
     """CPU time of the control process."""
     sent_bytes: _builtins.int
-    """Bytes sent to clients on any transport, including shared memory."""
+    """Bytes sent to clients on any transport, including shared memory, and in fills."""
     received_bytes: _builtins.int
     """Bytes received from clients."""
     grpc_bytes: _builtins.int
@@ -193,6 +244,12 @@ class LoadCounters(_message.Message):
     """Bytes that an edge node read from cache nodes, which count them in `sent_bytes`."""
     fill_requests: _builtins.int
     """Lookups that missed at an edge node, which clients repeat at cache nodes."""
+    remote_hit_tokens: _builtins.int
+    """Those of a host node's `hit_tokens` that another node had."""
+    directory_lookups: _builtins.int
+    """Lookups in a member's directory."""
+    host_upkeep_calls: _builtins.int
+    """Host nodes' other calls on their streams, whose number does not fall with more shards."""
     def __init__(
         self,
         *,
@@ -216,10 +273,13 @@ class LoadCounters(_message.Message):
         strong_payloads: _builtins.int = ...,
         fill_bytes: _builtins.int = ...,
         fill_requests: _builtins.int = ...,
+        remote_hit_tokens: _builtins.int = ...,
+        directory_lookups: _builtins.int = ...,
+        host_upkeep_calls: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk_cpu_s", b"bulk_cpu_s", "control_cpu_s", b"control_cpu_s", "cross_zone_bytes", b"cross_zone_bytes", "errors", b"errors", "evicted_bytes", b"evicted_bytes", "evicted_misses", b"evicted_misses", "fill_bytes", b"fill_bytes", "fill_requests", b"fill_requests", "grpc_bytes", b"grpc_bytes", "grpc_requests", b"grpc_requests", "hit_tokens", b"hit_tokens", "missed_blocks", b"missed_blocks", "missed_tokens", b"missed_tokens", "peer_bytes", b"peer_bytes", "received_bytes", b"received_bytes", "recoded_bytes", b"recoded_bytes", "refused", b"refused", "saved_bytes", b"saved_bytes", "sent_bytes", b"sent_bytes", "strong_payloads", b"strong_payloads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk_cpu_s", b"bulk_cpu_s", "control_cpu_s", b"control_cpu_s", "cross_zone_bytes", b"cross_zone_bytes", "directory_lookups", b"directory_lookups", "errors", b"errors", "evicted_bytes", b"evicted_bytes", "evicted_misses", b"evicted_misses", "fill_bytes", b"fill_bytes", "fill_requests", b"fill_requests", "grpc_bytes", b"grpc_bytes", "grpc_requests", b"grpc_requests", "hit_tokens", b"hit_tokens", "host_upkeep_calls", b"host_upkeep_calls", "missed_blocks", b"missed_blocks", "missed_tokens", b"missed_tokens", "peer_bytes", b"peer_bytes", "received_bytes", b"received_bytes", "recoded_bytes", b"recoded_bytes", "refused", b"refused", "remote_hit_tokens", b"remote_hit_tokens", "saved_bytes", b"saved_bytes", "sent_bytes", b"sent_bytes", "strong_payloads", b"strong_payloads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

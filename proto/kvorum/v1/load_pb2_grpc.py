@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class LoadServiceStub(object):
-    """Served by cache nodes and edge nodes.
+    """Served by cache nodes and edge nodes. Host nodes send their reports to the members.
     """
 
     def __init__(self, channel):
@@ -43,7 +43,7 @@ class LoadServiceStub(object):
 
 
 class LoadServiceServicer(object):
-    """Served by cache nodes and edge nodes.
+    """Served by cache nodes and edge nodes. Host nodes send their reports to the members.
     """
 
     def GetLoad(self, request, context):
@@ -70,7 +70,7 @@ def add_LoadServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class LoadService(object):
-    """Served by cache nodes and edge nodes.
+    """Served by cache nodes and edge nodes. Host nodes send their reports to the members.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LoadServiceStub:
-    """Served by cache nodes and edge nodes."""
+    """Served by cache nodes and edge nodes. Host nodes send their reports to the members."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -38,14 +38,14 @@ class LoadServiceStub:
 
 @_typing.type_check_only
 class LoadServiceAsyncStub(LoadServiceStub):
-    """Served by cache nodes and edge nodes."""
+    """Served by cache nodes and edge nodes. Host nodes send their reports to the members."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetLoad: _aio.UnaryUnaryMultiCallable[_load_pb2.GetLoadRequest, _load_pb2.GetLoadResponse]  # type: ignore[assignment]
     """Returns this node's load report. Needs the admin token."""
 
 class LoadServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by cache nodes and edge nodes."""
+    """Served by cache nodes and edge nodes. Host nodes send their reports to the members."""
 
     @_abc_1.abstractmethod
     def GetLoad(

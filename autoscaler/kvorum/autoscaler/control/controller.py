@@ -100,15 +100,18 @@ class Controller:
             state.pid.integral = state.surplus_s = 0.0
 
         was_offloaded = self._offload() > 0
-        self._update_level(load, is_growing=sizing.shards > seen.shards or seen.is_rebalancing)
-        self._update_edges(demand, seen.zones)
+        offloadable = demand if seen.offloadable is None else seen.offloadable
+        served_load = offloadable / seen.shards
+        is_growing = sizing.shards > seen.shards or seen.is_rebalancing
+        self._update_level(load, served_load, is_growing=is_growing)
+        self._update_edges(offloadable, seen.zones)
         if was_offloaded != (self._offload() > 0):
             action = "take_back" if was_offloaded else "offload"
             change = "taking back the slots" if was_offloaded else "offloading"
             if seen.shards != _requested(seen):  # `sizing.reason` has another load
                 change += f" at a load of {load:.0%} of {_shards(seen.shards)}"
             sizing = _Sizing(sizing.shards, action, f"{change}; {sizing.reason}")
-        elif state.level == 3 and load < self._settings.take_back_load:
+        elif state.level == 3 and served_load < self._settings.take_back_load:
             reason = f"{sizing.reason}; level 3 ends in {state.take_back_wait_s:.0f} s"
             sizing = _Sizing(sizing.shards, sizing.action, reason)
         warm = forecast is not None and forecast.rise >= self._settings.warm_rise * seen.shards
@@ -184,6 +187,9 @@ class Controller:
         stored = math.ceil(seen.disk_fill * seen.shards / DISK_FILL_MAX)
         if stored > max(needed, settings.shards_min):
             needed, status = stored, f"{status}; the strong tier needs {_shards(stored)}"
+        if seen.floor.shards > max(needed, settings.shards_min):
+            needed = seen.floor.shards
+            status = f"{status}; {seen.floor.cause} needs {_shards(needed)}"
         # A request that the actuator has not fulfilled is withdrawn before any shard is drained.
         floor = max(settings.shards_min, seen.shards if seen.starting else 0)
         steps = (requested - needed) // settings.step_shards
@@ -198,12 +204,13 @@ class Controller:
             return _hold(seen, f"{status}; a scale-in is due in {wait_s:.0f} s")
         return _Sizing(shards, "scale_in", f"{status}; scaling in to {shards}")
 
-    def _update_level(self, load: float, *, is_growing: bool) -> None:
+    def _update_level(self, load: float, served_load: float, *, is_growing: bool) -> None:
         settings, state = self._settings, self._state
-        if load > settings.offload_load:
+        may_take_back = served_load < settings.take_back_load and state.take_back_wait_s == 0
+        if served_load > settings.offload_load:
             state.level = 3
             state.take_back_wait_s = settings.offload_cooldown_s
-        elif state.level < 3 or (load < settings.take_back_load and state.take_back_wait_s == 0):
+        elif state.level < 3 or may_take_back:
             threshold = settings.scale_out_load * (_LEVEL_HYSTERESIS if state.level > 1 else 1)
             state.level = 2 if is_growing or load >= threshold else 1
 

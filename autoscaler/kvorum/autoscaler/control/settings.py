@@ -36,7 +36,8 @@ class ControlSettings:
         take_back_load: level 3 ends below this load.
         offload_share: share of the slots that are read at the edge at level 3.
         scale_in_margin: a scale-in needs a surplus of at least this share of the shards.
-        warm_rise: prefixes are warmed when the load is forecast to rise by this much.
+        warm_rise: prefixes are warmed when the load is forecast to rise by this much, or the
+            lookups at host nodes by this share of their forecast.
         gain: proportional gain.
         integral_s: integral time of the PID.
         derivative_s: derivative time of the PID; 0 disables the term.

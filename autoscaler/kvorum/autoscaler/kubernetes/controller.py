@@ -155,8 +155,12 @@ class ClusterController:
             self._cluster = await self._api.patch_cluster(self._cluster, patch)
         report.shards, wanted = shards, self._cluster.spec.shards
         fill = (reading.signals["disk_fill"] or 0.0) * shards / wanted
-        if wanted < shards and fill > DISK_FILL_MAX and not survey.observed.batches:
+        problem = ""
+        if fill > DISK_FILL_MAX:
             problem = f"the strong tier would fill {fill:.0%} of its disk space"
+        elif wanted < reading.floor.shards:
+            problem = f"{reading.floor.cause} needs {reading.floor.shards} shards"
+        if wanted < shards and problem and not survey.observed.batches:
             return await self._resizer.survey(self._goal(), problem)
         return survey
 

@@ -19,24 +19,33 @@ SIGNALS: Final = (
         "load",
         "ratio",
         "Demand over the rated capacity of the shards that own slots: the largest of the next "
-        "three.",
+        "three and, with host nodes, of `directory_fill` and `pin_fill`.",
         "level and scaling",
     ),
-    Signal("cpu_load", "ratio", "CPU spent on requests over `rated_cpu_cores`.", "load"),
     Signal(
-        "bandwidth_load", "ratio", "Bytes exchanged with clients over `rated_bytes_per_s`.", "load"
+        "cpu_load",
+        "ratio",
+        "CPU that members and edges spend on requests and directory lookups, over "
+        "`rated_cpu_cores`.",
+        "load",
+    ),
+    Signal(
+        "bandwidth_load",
+        "ratio",
+        "Bytes that they exchange with clients and host nodes, over `rated_bytes_per_s`.",
+        "load",
     ),
     Signal(
         "working_set_pressure",
         "ratio",
-        "Memory that reaches `hit_goal` on the miss-ratio curve, over the size of the arenas.",
+        "Memory that reaches `hit_goal` on the miss-ratio curve, over the members' arenas.",
         "load",
     ),
     Signal(
         "refused_share",
         "ratio",
         "Share of the requests refused for overload; not for a quota or a full arena.",
-        "load: raises `cpu_load` and `bandwidth_load`",
+        "load: at members and edges, it raises `cpu_load` and `bandwidth_load`",
     ),
     Signal("qps_surge", "ratio", "Requests per second over their moving average; 1 is steady."),
     Signal(
@@ -49,7 +58,9 @@ SIGNALS: Final = (
         "ratio",
         "Mean over largest client traffic of the shards that own slots; 1 is even.",
     ),
-    Signal("edge_share", "ratio", "Share of the bytes sent to clients that edge nodes sent."),
+    Signal(
+        "edge_share", "ratio", "Share of the bytes read from members and edges that edges sent."
+    ),
     Signal("latency_p99", "seconds", "99th percentile of the duration of data requests."),
     Signal(
         "queue_depth",
@@ -91,5 +102,28 @@ SIGNALS: Final = (
         "ratio",
         "Performance that one more shard would add, per added cost.",
         "cost alert",
+    ),
+    Signal(
+        "directory_fill",
+        "ratio",
+        "Blocks on host nodes over the locations that the shards have room for; may exceed 1.",
+        "load, and scale-in guard",
+    ),
+    Signal(
+        "pin_fill",
+        "ratio",
+        "Pinned bytes over the members' `pinned_max`, in the fullest zone.",
+        "load with host nodes, and scale-in guard",
+    ),
+    Signal("hosts", "nodes", "Host nodes whose load reports are included."),
+    Signal(
+        "host_memory_gain",
+        "ratio",
+        "Share of the hosts' looked-up tokens that twice the memory would turn into local hits.",
+    ),
+    Signal(
+        "host_disk_gain",
+        "ratio",
+        "The same for twice the disk; for a host without drives, four times its memory.",
     ),
 )

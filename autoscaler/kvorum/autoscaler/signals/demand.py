@@ -1,4 +1,4 @@
-"""Computes the CPU and bandwidth that clients demand, whichever nodes serve them."""
+"""Computes the CPU and bandwidth that clients demand, whichever members or edges serve them."""
 
 from __future__ import annotations
 
@@ -18,32 +18,41 @@ class Demand(NamedTuple):
 
     Attributes:
         cpu_cores: of all data processes or of all control processes, whichever is more.
+        serving_cores: the same without the lookups in the directory.
+        read_bytes_per_s: the part of `bytes_per_s` that is sent to clients and host nodes.
     """
 
     cpu_cores: float
     bytes_per_s: float
     requests_per_s: float
+    serving_cores: float
+    read_bytes_per_s: float
 
 
 def estimate_demand(nodes: Collection[Interval], edges: Collection[Interval], zones: int) -> Demand:
     """Return the demand on cache nodes and edge nodes together."""
     core, edge = total(one.rates for one in nodes), total(one.rates for one in edges)
-    bulk_cores = control_cores = bytes_per_s = 0.0
+    bulk_cores = control_cores = bytes_per_s = sent_bytes_per_s = 0.0
     for one in (*nodes, *edges):
-        cores, node_bytes_per_s, growth = _offered(one)
+        cores, node_bytes_per_s, node_sent_per_s, growth = _offered(one)
         bulk_cores += cores
         control_cores += max(one.rates.control_cpu_s - _IDLE_CORES, 0.0) * growth
         bytes_per_s += node_bytes_per_s
+        sent_bytes_per_s += node_sent_per_s
     both = total((core, edge))
+    client_share, directory_share = _control_shares(both, zones)
+    filled_bytes = min(edge.fill_bytes, core.sent_bytes)
     return Demand(
-        max(bulk_cores, control_cores * _client_share(both, zones)),
-        bytes_per_s - min(edge.fill_bytes, core.sent_bytes),
+        max(bulk_cores, control_cores * (client_share + directory_share)),
+        bytes_per_s - filled_bytes,
         max(both.requests - min(edge.fill_requests, core.requests), both.refused),
+        max(bulk_cores, control_cores * client_share),
+        sent_bytes_per_s - filled_bytes,
     )
 
 
-def _offered(one: Interval) -> tuple[float, float, float]:
-    """Return a node's bulk CPU and bytes with the refused requests, and offered over served.
+def _offered(one: Interval) -> tuple[float, float, float, float]:
+    """Return a node's bulk CPU, bytes and sent bytes with refusals, and offered over served.
 
     A refused request costs as much as the average served one: of this interval or, if none was
     served, of the node's lifetime.
@@ -55,17 +64,22 @@ def _offered(one: Interval) -> tuple[float, float, float]:
     return (
         rates.bulk_cpu_s + more * sample.bulk_cpu_s,
         rates.client_bytes + more * sample.client_bytes,
+        rates.sent_bytes + more * sample.sent_bytes,
         1 + more if is_serving else 1.0,
     )
 
 
-def _client_share(rates: Rates, zones: int) -> float:
-    """Return the share of the control processes' work that clients cause.
+def _control_shares(rates: Rates, zones: int) -> tuple[float, float]:
+    """Return the shares of the control processes' work for clients, and for directory lookups.
 
     Peer traffic beyond the replicas of the current stores is migration or repair. Like the fills of
-    edge nodes, it costs the sender and the receiver.
+    edge nodes, it costs the sender and the receiver. The polls and publications of host nodes are
+    no demand either: every new member would get as many.
     """
     calls = rates.grpc_bytes + _CALL_BYTES * rates.grpc_requests
     replicated = min(rates.peer_bytes, rates.received_bytes * (zones - 1))
-    work = calls + 2 * (rates.peer_bytes + rates.fill_bytes)
-    return (calls + 2 * replicated) / work if work else 0.0
+    lookups, upkeep = _CALL_BYTES * rates.directory_lookups, _CALL_BYTES * rates.host_upkeep_calls
+    work = calls + lookups + upkeep + 2 * (rates.peer_bytes + rates.fill_bytes)
+    if not work:
+        return 0.0, 0.0
+    return (calls + 2 * replicated) / work, lookups / work

@@ -8,10 +8,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from kvorum.autoscaler.model import MissRatioCurve
+from kvorum.autoscaler.model import NO_FLOOR, Floor, HostTraffic, MissRatioCurve
 from kvorum.autoscaler.signals.catalog import SIGNALS
 from kvorum.autoscaler.signals.demand import Demand, estimate_demand
+from kvorum.autoscaler.signals.hosts import HostGrowth, growth_signals, host_growth, host_reports
 from kvorum.autoscaler.signals.rates import Interval, RateTracker, total
+from kvorum.autoscaler.signals.room import Pins, directory_shards, scale_in_floor
 from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.autoscaler.signals.working_set import ReuseHistogram
 from kvorum.core import limits
@@ -27,8 +29,9 @@ if TYPE_CHECKING:
 Signals: TypeAlias = dict[str, float | None]
 
 _NAMES: Final = tuple(signal.name for signal in SIGNALS)
-_EDGE_PREFIX: Final = "edge/"
 _AVERAGE_QPS_MIN: Final = 1.0
+_READ_SHARE_MIN: Final = 0.1
+"""With host nodes, members whose traffic has a smaller share of reads are not offloaded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,10 +42,14 @@ class Reading:
         signals: all signals by name. Those of the forecast and the cost model are None.
         demand: in units of one shard's rated capacity.
         degraded: why the cluster must not be scaled in; empty if it is healthy.
-        curve: the miss-ratio curve.
+        curve: the members' miss-ratio curve.
         arena_bytes: mean arena size of a node; 0 if no node responded.
         requests_per_s: data requests of clients, refused ones included.
         transfer_per_hour: the cost of the traffic between zones.
+        offloadable: see `Observation`.
+        floor: see `Observation`.
+        hosts: the lookups at host nodes; None in a cluster without any.
+        host_growth: what larger hosts would gain.
     """
 
     signals: Mapping[str, float | None] = field(default_factory=lambda: dict.fromkeys(_NAMES))
@@ -52,6 +59,24 @@ class Reading:
     arena_bytes: int = 0
     requests_per_s: float | None = None
     transfer_per_hour: float = 0.0
+    offloadable: float | None = None
+    floor: Floor = NO_FLOOR
+    hosts: HostTraffic | None = None
+    host_growth: tuple[HostGrowth, ...] = ()
+
+
+class _HeldRates:
+    """The rates of edges or hosts. A registered one serves, so its last rates cover a gap."""
+
+    def __init__(self, stale_s: float) -> None:
+        self._tracker = RateTracker(stale_s)
+        self._latest: dict[str, Interval] = {}
+
+    def update(self, now_s: float, reports: Mapping[str, Report]) -> Collection[Interval]:
+        """Return the latest interval of each of these nodes that has one."""
+        known = self._latest | self._tracker.update(now_s, _responses(reports))
+        self._latest = {name: known[name] for name in reports if name in known}
+        return self._latest.values()
 
 
 class SignalEstimator:
@@ -60,7 +85,8 @@ class SignalEstimator:
     def __init__(self, settings: SignalSettings) -> None:
         self._settings = settings
         self._tracker = RateTracker(settings.stale_s)
-        self._edges: dict[str, Interval] = {}
+        self._edges = _HeldRates(settings.stale_s)
+        self._hosts = _HeldRates(settings.stale_s)
         self._average_qps: tuple[float, float] | None = None  # with its time
         self._under_replicated_since_s = math.inf
 
@@ -68,16 +94,18 @@ class SignalEstimator:
         """Return the signals at `now_s`."""
         slots, zones = cluster.map.slots.counts(), len(cluster.map.zones)
         needed = [one for one in cluster.map.members if one.shard == 0 or slots.get(one.shard)]
-        responses = _responses(cluster.nodes, "")
-        reports = [responses[one.name] for one in needed if one.name in responses]
-        of_edges = _responses(cluster.edges, _EDGE_PREFIX)
-        intervals = self._tracker.update(now_s, responses | of_edges)
-        nodes = {name: one for name, one in intervals.items() if name in responses}
-        # A registered edge is serving clients, so its last rates stand in for a late report.
-        known, names = self._edges | intervals, (_EDGE_PREFIX + name for name in cluster.edges)
-        self._edges = {name: known[name] for name in names if name in known}
-        edges = self._edges.values()
-        signals: Signals = dict.fromkeys(_NAMES) | _gauges(reports)
+        responses, of_edges = _responses(cluster.nodes), _responses(cluster.edges)
+        by_member = {one: responses[one.name] for one in needed if one.name in responses}
+        reports = by_member.values()
+        of_hosts = host_reports(reports)
+        nodes = self._tracker.update(now_s, responses)
+        edges, hosts = self._edges.update(now_s, cluster.edges), self._hosts.update(now_s, of_hosts)
+        directory, pins = directory_shards(reports), Pins(cluster.map.slots, by_member)
+        filled = {"directory_fill": directory, "pin_fill": pins.shards()}
+        stored = {name: part for name, part in filled.items() if part is not None}
+        growth = host_growth(of_hosts.values())
+        signals: Signals = dict.fromkeys(_NAMES) | _gauges(reports, of_hosts.values())
+        signals |= growth_signals(growth)
         problems = [
             *_node_problems(needed, cluster.nodes),
             *self._replication_problems(now_s, reports, nodes.values()),
@@ -88,17 +116,23 @@ class SignalEstimator:
         arena_bytes = sum(report.arena_bytes for report in reports) // max(len(reports), 1)
         owners = [one for one in needed if slots.get(one.shard)]
         measured = [one for one in owners if one.name in nodes]
-        demand = requests_per_s = None
+        demand = requests_per_s = offloadable = host_traffic = None
         if 2 * len(measured) > len(owners) and arena_bytes:
             # Clients of a dead node fail over within its shard, so only whole shards are missing.
             coverage = sum(slots[shard] for shard in {one.shard for one in measured}) / limits.SLOTS
             served = estimate_demand(nodes.values(), edges, zones)
             offered = Demand._make(value / coverage for value in served)
             parts = self._shards_needed(offered, zones, reuse, arena_bytes)
-            demand, requests_per_s = max(parts.values()), offered.requests_per_s
-            shards = len({one.shard for one in owners})
-            signals |= {name: part / shards for name, part in (parts | {"load": demand}).items()}
-            signals |= _traffic(nodes.values(), edges)
+            demand, shards = max(parts.values()), len({one.shard for one in owners})
+            requests_per_s = offered.requests_per_s + sum(one.rates.requests for one in hosts)
+            if directory is not None:
+                demand = max(demand, *stored.values())
+                offloadable = self._offloadable(offered, zones, parts)
+                host_traffic = _host_traffic(nodes.values(), edges, hosts, directory, shards)
+                signals["hosts"] = len(hosts)
+            parts |= {**stored, "load": demand}
+            signals |= {name: part / shards for name, part in parts.items()}
+            signals |= _traffic(nodes.values(), edges, hosts)
             signals["shard_balance"] = _balance(measured, nodes)
             signals["qps_surge"] = self._surge(now_s, requests_per_s)
         price = _largest(report.cross_zone_price for report in reports)
@@ -111,7 +145,18 @@ class SignalEstimator:
             arena_bytes=arena_bytes,
             requests_per_s=requests_per_s,
             transfer_per_hour=(signals["cross_zone_rate"] or 0.0) * 3_600 / GB * (price or 0.0),
+            offloadable=offloadable,
+            floor=scale_in_floor(directory, pins),
+            hosts=host_traffic,
+            host_growth=growth,
         )
+
+    def _offloadable(self, offered: Demand, zones: int, parts: Mapping[str, float]) -> float:
+        """Return the demand without the directory and the room for pins, which no edge takes."""
+        if offered.read_bytes_per_s <= _READ_SHARE_MIN * offered.bytes_per_s:
+            return 0.0
+        cpu = offered.serving_cores / (zones * self._settings.rated_cpu_cores)
+        return max(cpu, parts["bandwidth_load"], parts["working_set_pressure"])
 
     def _shards_needed(
         self, offered: Demand, zones: int, reuse: ReuseHistogram, arena_bytes: int
@@ -148,8 +193,8 @@ class SignalEstimator:
             yield f"{blocks} strong-tier blocks are under-replicated"
 
 
-def _responses(reports: Mapping[str, Report], prefix: str) -> dict[str, GetLoadResponse]:
-    return {prefix + name: one for name, one in reports.items() if not isinstance(one, KvorumError)}
+def _responses(reports: Mapping[str, Report]) -> dict[str, GetLoadResponse]:
+    return {name: one for name, one in reports.items() if not isinstance(one, KvorumError)}
 
 
 def _recent_hits(report: GetLoadResponse) -> float:
@@ -177,36 +222,58 @@ def _strong_under_replicated(reports: Iterable[GetLoadResponse]) -> int:
     return blocks.total()
 
 
-def _gauges(reports: Collection[GetLoadResponse]) -> Signals:
+def _gauges(reports: Collection[GetLoadResponse], hosts: Iterable[GetLoadResponse]) -> Signals:
     if not reports:
         return {}
     missing_copies = sum(report.missing_copies for report in reports)
     return {
-        "queue_depth": _largest(report.in_progress for report in reports),
+        "queue_depth": _largest(report.in_progress for report in (*reports, *hosts)),
         "replication_lag": _largest(report.replication_lag_s for report in reports),
         "disk_fill": _largest(report.disk_fill for report in reports),
         "under_replicated": missing_copies + _strong_under_replicated(reports),
     }
 
 
-def _traffic(nodes: Collection[Interval], edges: Collection[Interval]) -> Signals:
+def _traffic(
+    nodes: Collection[Interval], edges: Collection[Interval], hosts: Collection[Interval]
+) -> Signals:
     core, edge = total(one.rates for one in nodes), total(one.rates for one in edges)
-    both = total((core, edge))
-    durations = zip(*(one.durations for one in (*nodes, *edges)), strict=True)
+    holders = total((core, *(one.rates for one in hosts)))
+    whole = total((holders, edge))
+    durations = zip(*(one.durations for one in (*nodes, *edges, *hosts)), strict=True)
     client_bytes = max(core.sent_bytes - edge.fill_bytes, 0.0) + edge.sent_bytes
-    # A miss at an edge node is looked up again in the core, which decides whether it is one.
-    hit_tokens = core.hit_tokens + edge.hit_tokens
     return {
-        "refused_share": _ratio(both.refused, max(both.requests, both.refused)),
-        "token_hit_ratio": _ratio(hit_tokens, hit_tokens + core.missed_tokens),
+        "refused_share": _ratio(whole.refused, max(whole.requests, whole.refused)),
+        # A miss at an edge node is looked up again in the core, which decides whether it is one.
+        "token_hit_ratio": _ratio(whole.hit_tokens, whole.hit_tokens + holders.missed_tokens),
         "edge_share": _ratio(edge.sent_bytes, client_bytes),
         "latency_p99": Histogram(list(map(sum, durations))).quantile_s(0.99) or None,
-        "error_rate": both.errors,
-        "eviction_rate": core.evicted_bytes,
-        "evicted_miss_share": _ratio(core.evicted_misses, core.missed_blocks),
-        "cross_zone_rate": both.cross_zone_bytes,
-        "codec_gain": _ratio(core.saved_bytes, core.recoded_bytes),
+        "error_rate": whole.errors,
+        "eviction_rate": holders.evicted_bytes,
+        "evicted_miss_share": _ratio(holders.evicted_misses, holders.missed_blocks),
+        "cross_zone_rate": whole.cross_zone_bytes,
+        "codec_gain": _ratio(holders.saved_bytes, holders.recoded_bytes),
     }
+
+
+def _host_traffic(
+    nodes: Iterable[Interval],
+    edges: Iterable[Interval],
+    hosts: Iterable[Interval],
+    directory: float,
+    shards: int,
+) -> HostTraffic:
+    core, edge, host = (total(one.rates for one in group) for group in (nodes, edges, hosts))
+    tokens = host.hit_tokens + host.missed_tokens
+    if not tokens:
+        return HostTraffic(directory_shards=directory)
+    return HostTraffic(
+        tokens_per_s=tokens,
+        share=tokens / (tokens + core.hit_tokens + core.missed_tokens + edge.hit_tokens),
+        local_hit_ratio=max(host.hit_tokens - host.remote_hit_tokens, 0.0) / tokens,
+        remote_hit_ratio=host.remote_hit_tokens / tokens * max(directory / shards, 1.0),
+        directory_shards=directory,
+    )
 
 
 def _balance(members: Iterable[Member], nodes: Mapping[str, Interval]) -> float | None:

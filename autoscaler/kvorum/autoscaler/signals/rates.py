@@ -34,6 +34,9 @@ class Rates(NamedTuple):
     strong_payloads: float
     fill_bytes: float
     fill_requests: float
+    remote_hit_tokens: float
+    directory_lookups: float
+    host_upkeep_calls: float
     requests: float
 
     @property

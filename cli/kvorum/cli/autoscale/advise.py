@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvorum.autoscaler.cost import CostModel
-from kvorum.autoscaler.signals import SignalSource
+from kvorum.autoscaler.signals import Reading, SignalSource
 from kvorum.cli.autoscale.options import read_settings, settings_flags
 from kvorum.cli.options import Connection, admin_options, connection_options, run_admin
 from kvorum.cli.output import Table, common_options, format_count, format_size, print_result
@@ -55,12 +55,15 @@ def command(
 ) -> None:
     """Show hit ratio and cost against shard count, and recommend a size.
 
+    With host nodes, also show what more memory or disk on them would gain.
     Settings that are not given are those of the autoscaler that ran last.
     """
     state = decode_state(run_admin(connection, lambda admin: admin.policies.get(STATE_POLICY)))
     stored = json.loads(state.settings) if state is not None and state.settings else None
     settings = read_settings(settings_file, assignments, defaults=stored)
-    model, shards = run_admin(connection, lambda admin: _measure(admin, settings, window_s))
+    model, shards, reading = run_admin(
+        connection, lambda admin: _measure(admin, settings, window_s)
+    )
     rated = settings.signals
     result = advice(model, shards) | {
         "rated_bytes_per_s": rated.rated_bytes_per_s,
@@ -68,14 +71,20 @@ def command(
     }
     bandwidth = format_size(round(rated.rated_bytes_per_s))
     rating = f"A node is rated for {bandwidth}/s and {rated.rated_cpu_cores:g} cores."
-    print_result(as_json, result, f"{rating}\n\n{describe(result)}")
+    text = f"{rating}\n\n{describe(result)}"
+    if reading.hosts is not None:
+        result["directory_fill"] = reading.signals["directory_fill"]
+        result["pin_fill"] = reading.signals["pin_fill"]
+        result["host_growth"] = [one._asdict() for one in reading.host_growth]
+        text += f"\n\n{_describe_hosts(reading)}"
+    print_result(as_json, result, text)
     if plot:
         draw(result, plot)
 
 
 async def _measure(
     admin: AsyncAdmin, settings: AutoscalerSettings, window_s: float
-) -> tuple[CostModel, int]:
+) -> tuple[CostModel, int, Reading]:
     cluster = await admin.load.collect(settings.signals.timeout_s)
     source = SignalSource(admin, settings.signals)
     await source.read(time.monotonic())
@@ -83,17 +92,25 @@ async def _measure(
     reading = await source.read(time.monotonic())
     if reading.demand is None:
         raise UnavailableError(f"cannot measure the demand: {reading.degraded or 'no reports'}")
-    zones = len(cluster.map.zones)
-    model = CostModel(
-        settings=settings.cost,
-        control=settings.control,
-        curve=reading.curve,
-        demand=reading.demand,
-        shard_bytes=reading.arena_bytes * zones,
-        zones=zones,
-        transfer_per_hour=reading.transfer_per_hour,
-    )
-    return model, sum(slots > 0 for slots in cluster.map.slots.counts().values())
+    model = CostModel.measured(settings.cost, settings.control, reading, len(cluster.map.zones))
+    return model, sum(slots > 0 for slots in cluster.map.slots.counts().values()), reading
+
+
+def _describe_hosts(reading: Reading) -> str:
+    directory, pins = reading.signals["directory_fill"] or 0, reading.signals["pin_fill"] or 0
+    fill = f"The directory is {directory:.0%} full, and the members' room for pins {pins:.0%}."
+    if not reading.host_growth:
+        return f"{fill}\nToo few blocks were reused to estimate the gain of larger host nodes."
+    rows: list[tuple[str, ...]] = [
+        (
+            f"{format_size(one.bytes_per_host)} of {one.resource}",
+            f"+{one.hit_gain:.1%}",
+            f"{one.from_disk:.1%}" if one.resource == "memory" else "-",
+        )
+        for one in reading.host_growth
+    ]
+    columns = ("each host with", "local hit ratio", "from memory instead of disk")
+    return f"{fill}\n\n{Table('', columns, rows, columns[:1]).plain()}"
 
 
 def advice(model: CostModel, shards: int) -> dict[str, Any]:
@@ -104,12 +121,12 @@ def advice(model: CostModel, shards: int) -> dict[str, Any]:
     stride = -(-largest // _EVEN_SIZES_MAX)
     sizes.update(range(stride, largest + 1, stride))
     warnings = []
-    if marginal < model.settings.marginal_min:
+    if model.is_marginal_low(shards):
         warnings.append(
             f"marginal performance per cost is {marginal:.2f}, below "
             f"{model.settings.marginal_min:g}: another shard would add little"
         )
-    if model.curve is None:
+    if model.estimate(shards).hit_ratio is None:
         warnings.append("too few lookups for a miss-ratio curve: only throughput is counted")
     return {
         "shards": shards,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -97,6 +97,14 @@ def reset(*, connection: Connection, as_json: bool) -> None:
     )
 
 
+def _host_lines(signals: Mapping[str, float]) -> list[str]:
+    if "host_memory_gain" not in signals:
+        return []
+    memory, disk = signals["host_memory_gain"], signals["host_disk_gain"]
+    gains = f"+{memory:.1%} with twice the memory, +{disk:.1%} with more disk"
+    return [f"local hit ratio of the hosts: {gains}; see `kvorum autoscale advise`"]
+
+
 def _described(state: AutoscalerState) -> str:
     age_s = max(time.time() - state.unix_s, 0)
     stopped = ": it is not running" if age_s > 4 * state.interval_s + 15 else ""
@@ -106,6 +114,7 @@ def _described(state: AutoscalerState) -> str:
         f"desired: shards {state.shards}, edge nodes {state.edges}, offload {state.offload:.0%}",
         *([f"resize: {state.progress}"] if state.progress else []),
         *([f"error: {state.error}"] if state.error else []),
+        *_host_lines(state.signals),
         "signals:",
         *(f"  {name:<30} {value:.4g}" for name, value in sorted(state.signals.items())),
         "decisions:" if state.decisions else "no decisions yet",

@@ -16,11 +16,12 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.tally import COUNT_MAX
 from kvorum.node.clock import Clock
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement.directory import HOSTS_MAX, Directory
-from kvorum.v1 import host_pb2
+from kvorum.v1 import host_pb2, load_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -33,6 +34,8 @@ PUBLICATIONS_PER_S_MAX: Final = 100
 _POLLS_PER_S_MAX: Final = 1_000
 """Likewise, while there are changes."""
 _PAUSE_S_MAX: Final = 5.0
+_LOADS_BYTES_MAX: Final = 6 << 20
+"""Of the hosts' load reports in one message. Each takes about 1 KiB."""
 _CHECK_S: Final = 1.0
 _SWEEP_ENTRIES: Final = 131_072
 _SWEEP_PAUSE_S: Final = 0.005
@@ -79,6 +82,9 @@ class HostRegistry:
     Attributes:
         hosts: by name.
         listed: those with a listing, by its number in `directory`.
+        refills: how often the hosts had to add their blocks again after an overflow.
+        lookups: searches of the directory.
+        upkeep_calls: all other calls on the hosts' streams.
         serial: counts the calls of `notify`, from 1.
         revision: the control revision that hosts must have before they confirm `serial`.
         on_first_host: called when the first host of this run registers.
@@ -92,6 +98,9 @@ class HostRegistry:
         self.directory = Directory(directory_bytes)
         self.hosts: dict[str, HostEntry] = {}
         self.listed: dict[int, HostEntry] = {}
+        self.refills = 0
+        self.lookups = 0
+        self.upkeep_calls = 0
         self.serial = 1
         self.revision = 0
         self.roster: Callable[[], Iterable[str]] = tuple
@@ -144,6 +153,26 @@ class HostRegistry:
             "directory_capacity": self.directory.entries_max,
             "directory_dropped": self.directory.dropped,
         }
+
+    def add_load(self, report: load_pb2.GetLoadResponse, *, with_hosts: bool) -> None:
+        """Add the directory's load to this member's report, and optionally the hosts' reports."""
+        if not self.expects_hosts:
+            return
+        entries = self.hosts.values()
+        # The directory's own count stops at its capacity, and dips while hosts list their blocks.
+        blocks = sum(entry.report.counters.get("blocks", 0) for entry in entries)
+        report.host_blocks = min(blocks, COUNT_MAX)
+        report.directory_capacity = self.directory.entries_max
+        report.counters.directory_lookups = self.lookups
+        report.counters.host_upkeep_calls = self.upkeep_calls
+        if not with_hosts:
+            return
+        left_bytes = _LOADS_BYTES_MAX
+        for entry in entries:
+            size_bytes = entry.report.load.ByteSize()
+            if entry.is_up and 0 < size_bytes <= left_bytes:
+                left_bytes -= size_bytes
+                report.hosts.append(entry.report.load)
 
     def find(self, host: host_pb2.Host) -> HostEntry | None:
         """Return the entry of this run of a host."""
@@ -226,6 +255,7 @@ class HostRegistry:
         ]
         for state in states:
             state.report.ClearField("namespaces")  # any tenant may list the hosts
+            state.report.ClearField("load")
         return states
 
     def choose(self, seed: str, zone: str, count: int) -> list[HostEntry]:
@@ -283,10 +313,13 @@ class HostRegistry:
     # Upkeep
 
     async def run(self) -> NoReturn:
-        """Expire silent hosts and sweep the directory, until cancelled."""
+        """Expire silent hosts, and sweep and refill the directory, until cancelled."""
         await self._has_hosts.wait()
         while True:
             self.expire(self._running_s())
+            if self.directory.take_refill():
+                _LOG.info("refilling the directory: locations=%d", self.directory.entries)
+                self.refills += 1
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_S):
                     while self.directory.needs_sweep:

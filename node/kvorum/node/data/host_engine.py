@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby, islice
 from typing import Final
 
@@ -103,8 +103,12 @@ class HostEngine(LeasedEngine):
         self._granted_ms = {record.id: record.policy.host_lease_ms for record in records}
 
     def _add_tally(self, event: AddTally) -> None:
-        self._lookups.add_tally(event)
-        self._count("remote_hit_blocks", event.tally.edge_blocks)
+        # An edge counts the tokens that it finds, but the holder of a remote hit does not.
+        remote_blocks = event.tally.edge_blocks
+        self._lookups.add_tally(AddTally(event.namespace, replace(event.tally, edge_blocks=0)))
+        self._count("remote_hit_blocks", remote_blocks)
+        if (record := self.namespace(event.namespace)) is not None:
+            self._count("remote_hit_tokens", remote_blocks * record.fingerprint.block_tokens)
 
     def _drop_older(self, event: DropOlder) -> bool:
         if event.clock != ANY_CLOCK:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError, KvorumError
+from kvorum.core.reuse import HOST_GROWTH_MAX
 from kvorum.core.tuning import Tuning
 from kvorum.node.arena import Arena
 from kvorum.node.bulk.requests.calls import CallRelay
@@ -536,10 +537,13 @@ class DataProcess:
 
 def _build_engine(settings: DataSettings) -> Engine:
     kind: type[Engine] = Engine
+    reuse_bytes_max = 0
     if settings.is_edge:
         kind = EdgeEngine
     elif settings.is_host:
         kind = HostEngine
+        if settings.cold_dirs:
+            reuse_bytes_max = HOST_GROWTH_MAX * settings.cold_bytes_max
     return kind(
         EngineSettings(
             capacity_bytes=settings.capacity_bytes,
@@ -547,6 +551,7 @@ def _build_engine(settings: DataSettings) -> Engine:
             index_bytes_max=settings.index_bytes_max,
             pinned_bytes_max=settings.pinned_bytes_max,
             eviction=settings.eviction,
+            reuse_bytes_max=reuse_bytes_max,
         )
     )
 

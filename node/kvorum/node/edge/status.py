@@ -101,6 +101,7 @@ class BaseStatus(abc.ABC):
     def __init__(self, sources: StatusSources) -> None:
         self._node, self._child, self._resources, self._view, self._certificates = sources
         self._driver = sources.child.driver
+        self._meter = LoadMeter(self._driver, self._node.admission, self._node.lifecycle)
 
     @abc.abstractmethod
     def _problems(self) -> Mapping[str, bool]:
@@ -217,7 +218,6 @@ class EdgeStatus(BaseStatus):
         super().__init__(sources)
         self._mirror = mirror
         self._link = link
-        self._meter = LoadMeter(self._driver, self._node.admission, self._node.lifecycle)
 
     async def GetLoad(
         self, request: load_pb2.GetLoadRequest, context: Context
@@ -226,8 +226,10 @@ class EdgeStatus(BaseStatus):
         self._node.authorizer.observer(request.context, context, admin=True)
         report = await self._meter.report()
         report.not_ready = "; ".join(self.checks().not_ready)
-        report.counters.fill_bytes = self._mirror.counters["edge_filled_bytes"]
-        report.counters.fill_requests = (await self._driver.status()).counters["edge_misses"]
+        counters = (await self._status()).counters
+        report.counters.fill_bytes = counters["edge_filled_bytes"]
+        report.counters.fill_requests = counters["edge_misses"]
+        report.counters.sent_bytes += counters.get("host_fill_bytes", 0)
         return report
 
     def _problems(self) -> Mapping[str, bool]:

@@ -42,7 +42,7 @@ from kvorum.node.engine.events.cluster import (
     SetLastUse,
     SetMirroredSlots,
 )
-from kvorum.node.engine.events.load import AddTally
+from kvorum.node.engine.events.load import AddTally, GetPinnedBytes
 from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, SetColdCapacity
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
@@ -327,6 +327,7 @@ class Engine:
             DescribeReplicas: self._replicas.describe,
             DropOverwritten: self._replicas.drop_overwritten,
             events.Pin: admin.pin,
+            GetPinnedBytes: pins.bytes_by_slot,
             events.ListPins: pins.page,
             events.MergePins: pins.merge,
             RestorePins: pins.restore,

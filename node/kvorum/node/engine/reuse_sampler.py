@@ -19,11 +19,10 @@ from kvorum.core import limits
 from kvorum.core.reuse import ReuseSample, bucket_of
 from kvorum.node.engine.index.namespaces import Namespace
 
-_ENTRIES_PER_ARENA: Final = 512
 ENTRIES_MAX: Final = 4_096
 """Sampled blocks, resident or evicted, at about 300 bytes each."""
 ARENAS_MAX: Final = 8
-"""Longest reuse distance that is measured, in arenas."""
+"""Longest reuse distance that is measured, in arenas, unless `depth_bytes_min` is longer."""
 HALF_LIFE_MS: Final = 300_000
 FRESH_MS: Final = 10_000
 """A block that is older on arrival comes from a repair or a migration, not from a client."""
@@ -44,9 +43,9 @@ class _Entry:
 class ReuseSampler:
     """Counts looked-up tokens and samples their reuse distances."""
 
-    def __init__(self, capacity_bytes: int) -> None:
-        self._unit_bytes = max(capacity_bytes // _ENTRIES_PER_ARENA, 1)
-        self._depth_bytes_max = capacity_bytes * ARENAS_MAX
+    def __init__(self, capacity_bytes: int, depth_bytes_min: int = 0) -> None:
+        self._depth_bytes_max = max(capacity_bytes * ARENAS_MAX, depth_bytes_min)
+        self._unit_bytes = max(self._depth_bytes_max // ENTRIES_MAX, 1)
         self._owned = b"\x01" * limits.SLOTS
         self._scale = 1.0
         self._entries: dict[bytes, _Entry] = {}

@@ -54,6 +54,7 @@ class EngineSettings:
         clock_ahead_ms_max: how far a peer's clock may be ahead before its writes are rejected.
         evictions_max: blocks that one event may evict, which bounds its duration.
         tick_items_max: blocks, staged writes, leases and tombstones that one tick may expire, each.
+        reuse_bytes_max: reuse distance that is measured even if it exceeds eight arenas.
     """
 
     capacity_bytes: int
@@ -71,6 +72,7 @@ class EngineSettings:
     clock_ahead_ms_max: int = setting(AHEAD_MS_MAX, INTEGER, 0)
     evictions_max: int = setting(8_192, INTEGER, 1)
     tick_items_max: int = setting(1_024, INTEGER, 1)
+    reuse_bytes_max: int = setting(0, INTEGER, 0)
 
     def __post_init__(self) -> None:
         self.validate()

@@ -98,7 +98,7 @@ class State:
         self.rows = BlockTable()
         self.slot_reads = SlotReadCounter()
         self.parts = PartTable(Allocator(settings.capacity_bytes))
-        self.reuse = ReuseSampler(settings.capacity_bytes)
+        self.reuse = ReuseSampler(settings.capacity_bytes, settings.reuse_bytes_max)
         self.context = context = EngineContext(
             self.rows,
             self.parts,

@@ -13,12 +13,17 @@ from kvorum.node.ipc.messages import SetTuning
 _LOG: Final = logging.getLogger(__name__)
 
 
-async def apply_tuning(driver: EngineClient, value: bytes) -> None:
-    """Apply the value of the tuning policy. An invalid one restores the node's own settings."""
+def decode_tuning(value: bytes) -> Tuning:
+    """Parse the value of the tuning policy. An invalid one restores the node's own settings."""
     try:
-        tuning = Tuning.decode(value)
+        return Tuning.decode(value)
     except InvalidArgumentError as error:
         _LOG.warning("ignoring the tuning: %s", error)
-        tuning = Tuning()
+        return Tuning()
+
+
+async def apply_tuning(driver: EngineClient, value: bytes) -> None:
+    """Apply the value of the tuning policy."""
+    tuning = decode_tuning(value)
     await driver.apply(SetTuning(tuning))
     _LOG.info("tuning applied: %s", tuning)

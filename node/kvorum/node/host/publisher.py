@@ -32,15 +32,22 @@ _TAKE_PAUSE_S: Final = 0.01
 class _Outbox:
     """What one member lacks.
 
+    A *pass* sends all of the host's blocks, page by page. A listing begins with one. Further
+    passes correct it in place, so that lookups keep finding the locations that are already right.
+
     Attributes:
         is_present: the changes since its listing began, by id.
         is_started: whether the member has accepted that listing.
-        next_page: where the listing continues; None once it is complete.
+        next_page: where the pass continues; None once it is complete.
+        needs_pass: whether another pass must follow.
+        departed: slots that the member has lost, and whose locations it may still have.
+        refills: the member's latest `SyncResponse.refills`.
     """
 
     def __init__(self, listing: int) -> None:
         self.overwrites: deque[Replicate] = deque(maxlen=PENDING_MAX)
         self.changed = asyncio.Event()
+        self.refills = 0
         self.restart(listing)
 
     def restart(self, listing: int) -> None:
@@ -49,7 +56,27 @@ class _Outbox:
         self.is_present: dict[int, bool] = {}
         self.is_started = False
         self.next_page: int | None = 0
+        self.needs_pass = False
+        self.departed: set[int] = set()
         self.changed.set()
+
+    def request_pass(self) -> None:
+        """Send all blocks again, after the current pass."""
+        if self.is_started:  # otherwise the first page is still to come
+            self.needs_pass = True
+            self.changed.set()
+
+    def advance(self, next_page: int | None) -> None:
+        """Record that the member has accepted the pages before `next_page`."""
+        self.is_started = True
+        self.next_page = next_page
+        if next_page is not None:
+            return
+        if self.needs_pass:
+            self.needs_pass = False
+            self.next_page = 0
+        else:
+            self.departed.clear()
 
 
 class Publisher:
@@ -63,11 +90,16 @@ class Publisher:
         self._outboxes: dict[Member, _Outbox] = {}
         self._slots = control.map.slots
 
-    def check_listing(self, member: Member, listing: int) -> None:
-        """Contact a member that reports another listing, as after its restart."""
+    def check_listing(self, member: Member, response: host_pb2.SyncResponse) -> None:
+        """Contact a member that has another listing, as after its restart, or lacks locations."""
         outbox = self._outboxes.get(member)
-        if outbox is not None and listing != outbox.listing:
+        if outbox is None:
+            return
+        if response.listing != outbox.listing:
             outbox.changed.set()
+        elif response.refills != outbox.refills:
+            outbox.request_pass()
+        outbox.refills = response.refills
 
     async def collect(self) -> NoReturn:
         """Distribute the data process's changes to the outboxes, until cancelled."""
@@ -85,12 +117,17 @@ class Publisher:
     def _follow_slots(self, slots: SlotMap) -> None:
         if slots is self._slots:
             return
-        pairs = set(zip(self._slots.owners, slots.owners, strict=True))
-        changed = {shard for pair in pairs if pair[0] != pair[1] for shard in pair}
+        departed: dict[int, list[int]] = {}  # of each shard that has lost or gained slots
+        for slot, (source, target) in enumerate(zip(self._slots.owners, slots.owners, strict=True)):
+            if source != target:
+                departed.setdefault(source, []).append(slot)
+                departed.setdefault(target, [])
         self._slots = slots
         for member, outbox in self._outboxes.items():
-            if member.shard in changed:
-                outbox.restart(next(self._listings))
+            if member.shard in departed:
+                lost = outbox.departed.union(departed[member.shard])
+                outbox.departed = {slot for slot in lost if slots.owners[slot] != member.shard}
+                outbox.request_pass()
 
     def _distribute(self, changes: LocationChanges) -> None:
         owners, by_shard = self._slots.owners, defaultdict[int, dict[int, bool]](dict)
@@ -99,6 +136,9 @@ class Publisher:
                 by_shard[owners[location_slot(block_id)]][block_id] = is_present
         for member, outbox in self._outboxes.items():
             outbox.is_present.update(by_shard[member.shard])
+            if outbox.departed:  # the pass will not list a block that is gone
+                gone = (x for x in changes.removed if location_slot(x) in outbox.departed)
+                outbox.is_present.update(dict.fromkeys(gone, False))
             outbox.overwrites += [x for x in changes.overwrites if owners[x.slot] == member.shard]
             if changes.has_overflowed or len(outbox.is_present) > PENDING_MAX:
                 outbox.restart(next(self._listings))
@@ -129,16 +169,21 @@ class Publisher:
         listing, next_page = outbox.listing, outbox.next_page
         changes = dict(itertools.islice(outbox.is_present.items(), IDS_MAX // 2))
         overwrites = list(itertools.islice(outbox.overwrites, limits.BATCH_ITEMS_MAX))
-        added = [block_id for block_id, is_present in changes.items() if is_present]
+        present = [block_id for block_id, is_present in changes.items() if is_present]
+        removed = [block_id for block_id, is_present in changes.items() if not is_present]
         # The page is newer than `changes`. The first request has none: the member may be down.
         if next_page is not None and outbox.is_started:
             ids, next_page = await self._driver.apply(ListLocations(next_page))
-            added += [x for x in ids if self._slots.owners[location_slot(x)] == member.shard]
+            present += ids
+        owners = self._slots.owners
+        added = [x for x in present if owners[location_slot(x)] == member.shard]
+        if outbox.departed:
+            removed += [x for x in present if location_slot(x) in outbox.departed]
         request = host_pb2.PublishRequest(
             listing=listing,
             is_first=not outbox.is_started,
             is_complete=next_page is None,
-            removed=pack_ids(x for x, is_present in changes.items() if not is_present),
+            removed=pack_ids(removed),
             added=pack_ids(added),
             overwrites=map(_overwrite_message, overwrites),
         )
@@ -150,8 +195,7 @@ class Publisher:
         if response.listing != listing:
             outbox.restart(next(self._listings))
         elif outbox.listing == listing:
-            outbox.is_started = True
-            outbox.next_page = next_page
+            outbox.advance(next_page)
             for block_id, is_present in changes.items():
                 if outbox.is_present[block_id] is is_present:
                     del outbox.is_present[block_id]

@@ -13,6 +13,7 @@ import grpc
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.host_status import LEAVING
+from kvorum.core.tuning import TUNING_POLICY
 from kvorum.node.cluster.channels import request_context
 from kvorum.node.cluster.host_changes import OutboxSender, change_messages
 from kvorum.node.edge.base import NonVotingNode, Services, unary
@@ -29,6 +30,7 @@ from kvorum.node.host.remote_blocks import RemoteBlocks
 from kvorum.node.host.service import HostBlocks, HostFills
 from kvorum.node.host.state import claim_state
 from kvorum.node.host.status import HostStatus
+from kvorum.node.host.tuning import HostTuning
 from kvorum.node.host.usage import UsageRelay
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import EndWrites, SetDraining
@@ -79,6 +81,9 @@ class HostNode(NonVotingNode):
         self._status = HostStatus(sources, host, self._changes, self._counters)
         self._hosts_versions: dict[str, int] = {}
         self._map_changed = asyncio.Event()
+        tuning = HostTuning(self._driver, self._status.load)
+        control.view.watch_policy(TUNING_POLICY, tuning.on_policy)
+        self._workers.append(tuning.run)
         control.on_map = self._on_map
         self._workers += [self._publisher.collect, self._outbox.run, peers.run, self._pins.run]
         return self._status, self._services()
@@ -144,7 +149,7 @@ class HostNode(NonVotingNode):
     def _on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
         if response.must_drain:
             self._drain.begin()
-        self._publisher.check_listing(member, response.listing)
+        self._publisher.check_listing(member, response)
         if self._hosts_versions.get(member.name) != response.hosts_version:
             self._hosts_versions[member.name] = response.hosts_version
             self._pins.check_soon()

@@ -29,7 +29,7 @@ from kvorum.node.metrics.catalog import SHARED_METRICS, Snapshot
 from kvorum.node.reporting.endpoint import block_tokens_of, cold_disk_bytes, scrape
 from kvorum.node.service.cluster import namespace_status
 from kvorum.system.exposition import Metric, families
-from kvorum.v1 import cluster_pb2, host_pb2
+from kvorum.v1 import cluster_pb2, host_pb2, load_pb2
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 
 _REPORT_S: Final = 1.0
@@ -101,6 +101,7 @@ class HostStatus(BaseStatus):
             self._reported_s = time.monotonic()
             status = await self._status()
             self._report_namespaces((await self._driver.status()).namespaces)
+            await self._report_load(status.counters)
             self._report.version = status.version
             self._report.http_url = status.http_url
             counters = self._report.counters
@@ -113,6 +114,16 @@ class HostStatus(BaseStatus):
         report = host_pb2.HostReport(problem="; ".join(self.not_serving())[:_PROBLEM_CHARS_MAX])
         report.MergeFrom(self._report)
         return report
+
+    def load(self) -> load_pb2.GetLoadResponse:
+        """Return the load in the latest report."""
+        return self._report.load
+
+    async def _report_load(self, counters: Mapping[str, int]) -> None:
+        load = await self._meter.report(own_calls=0)
+        load.counters.sent_bytes += counters.get("sent_bytes", 0)  # to other nodes
+        load.cold_bytes = counters.get("cold_capacity_bytes", 0)
+        self._report.load.CopyFrom(load)
 
     def _report_namespaces(self, uses: Iterable[NamespaceUsage]) -> None:
         self._report.namespaces.clear()

@@ -25,7 +25,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed, ListVersions
-from kvorum.node.engine.events.load import AddTally
+from kvorum.node.engine.events.load import AddTally, GetPinnedBytes
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc import change_messages, host_messages
 from kvorum.node.ipc import mirror_messages as edge
@@ -238,6 +238,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     ListMostUsed,
     ListVersions,
     AddTally,
+    GetPinnedBytes,
     TakeSnapshot,
     PullReplicas,
     WritePayloads,

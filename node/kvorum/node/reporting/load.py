@@ -1,4 +1,4 @@
-"""Builds the part of a load report that cache nodes and edge nodes have in common."""
+"""Builds the part of a load report that all kinds of node have in common."""
 
 from __future__ import annotations
 
@@ -25,8 +25,11 @@ class LoadMeter:
         self._started_s = time.monotonic()
         self._startup_cpu_s = time.process_time()
 
-    async def report(self) -> load_pb2.GetLoadResponse:
-        """Return a report without readiness, replication and fills."""
+    async def report(self, own_calls: int = 1) -> load_pb2.GetLoadResponse:
+        """Return a report without readiness, replication and fills.
+
+        `own_calls` of the calls in progress are for this report, and are not counted.
+        """
         driver, admission, calls = self._driver, self._admission, self._admission.stats
         status, reuse = await driver.status(), await driver.apply(GetReuse())
         timings = await driver.apply(GetTimings())
@@ -52,6 +55,7 @@ class LoadMeter:
             refused=total("bulk_overloaded", "bulk_refused") + sum(one.refused for one in limits),
             errors=total(*bulk_errors) + calls.errors.total() + resp.errors.total(),
             hit_tokens=total("hit_tokens") + calls.hit_tokens,
+            remote_hit_tokens=total("remote_hit_tokens"),
             missed_tokens=total("missed_tokens") + calls.missed_tokens,
             missed_blocks=sum(status.misses.values()) + calls.miss_reasons.total(),
             evicted_misses=status.misses.get(Miss.EVICTED, 0),
@@ -59,6 +63,7 @@ class LoadMeter:
             recoded_bytes=total("warm_recoded_bytes"),
             saved_bytes=total("warm_saved_bytes"),
         )
+        other_calls = int(admission.calls.active) - own_calls
         return load_pb2.GetLoadResponse(
             answerer=self._lifecycle.answerer(),
             shard=self._lifecycle.identity.member.shard,
@@ -66,6 +71,6 @@ class LoadMeter:
             counters=counters,
             durations=Histogram.merged((requests, *timings.requests.values())).counts,
             arena_bytes=status.arena_bytes,
-            in_progress=int(admission.calls.active) - 1 + status.open_reads + status.open_writes,
+            in_progress=other_calls + status.open_reads + status.open_writes,
             reuse=load_pb2.ReuseSample(**asdict(reuse)),
         )

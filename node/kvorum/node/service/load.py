@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from kvorum.node.engine.events.load import GetPinnedBytes
+from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.reporting.load import LoadMeter
@@ -24,6 +26,8 @@ class LoadService(load_pb2_grpc.LoadServiceServicer):
     ) -> None:
         self._authorizer = node.authorizer
         self._meter = LoadMeter(node.driver, node.admission, node.lifecycle)
+        self._driver = node.driver
+        self._hosts = node.control.hosts
         self._prices = node.prices
         self._health = health
         self._replicator = replicator
@@ -42,8 +46,11 @@ class LoadService(load_pb2_grpc.LoadServiceServicer):
         report.strong_under_replicated = count("strong_under_replicated", 0)
         report.disk_fill = count("strong_payload_bytes", 0) / count("strong_payload_bytes_max", 1)
         report.cross_zone_price = self._prices.current.cross_zone_price
+        by_slot, report.pinned_bytes_max = await self._driver.apply(GetPinnedBytes())
+        report.pinned_bytes.update(by_slot)
+        self._hosts.add_load(report, with_hosts=report.shard == CONTROL_SHARD)
         totals = report.counters
         totals.peer_bytes = sum(peer.payload_bytes for peer in peers) + count("moved_bytes", 0)
-        totals.sent_bytes += count("edge_fill_bytes", 0)
+        totals.sent_bytes += count("edge_fill_bytes", 0) + count("host_fill_bytes", 0)
         totals.strong_payloads = count("strong_payloads", 0) + count("strong_payloads_collected", 0)
         return report

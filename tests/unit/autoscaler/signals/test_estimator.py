@@ -60,13 +60,21 @@ def read(*arguments, times_s=(100, 110), **rates):
     return [estimator.update(at, load(at, *arguments, **rates)) for at in times_s][-1]
 
 
-def test_there_are_22_signals_and_the_nodes_provide_19():
+def test_members_provide_all_signals_but_those_of_the_models_and_the_hosts():
     counters = dict.fromkeys(Rates._fields[:-1], 10)
-    signals = read(**counters).signals
+    signals = read(gauges={"pinned_bytes_max": 1}, **counters).signals
     assert list(signals) == [signal.name for signal in SIGNALS]
-    assert len(signals) == 22
+    assert len(signals) == 27
     unknown = [name for name, value in signals.items() if value is None]
-    assert unknown == ["forecast", "forecast_error", "marginal_performance_per_cost"]
+    assert unknown == [
+        "forecast",
+        "forecast_error",
+        "marginal_performance_per_cost",
+        "directory_fill",
+        "hosts",
+        "host_memory_gain",
+        "host_disk_gain",
+    ]
     assert list(counters) == [field.name for field in LoadCounters.DESCRIPTOR.fields]
 
 

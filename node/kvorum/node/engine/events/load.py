@@ -23,6 +23,11 @@ class GetReuse(Event[ReuseSample]):
 
 
 @dataclass(frozen=True, slots=True)
+class GetPinnedBytes(Event[tuple[dict[int, int], int]]):
+    """Return the pinned arena bytes by slot, and their limit."""
+
+
+@dataclass(frozen=True, slots=True)
 class SetSampledSlots(Event[None]):
     """Set the slots whose lookups all reach this shard: one byte per slot, 1 or 0."""
 

@@ -6,23 +6,46 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
 
+import numpy as np
+
 from kvorum.core import limits
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events import PINS_MAX, ListPins, MergePins, PinMark, PinPage, PinResults
+from kvorum.node.engine.events.load import GetPinnedBytes
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.pins import RestorePins
+from kvorum.node.engine.index.table import COLD, LIVE
 from kvorum.node.engine.state import State
 
 
 class PinHandler:
-    """Handles `ListPins`, `MergePins` and `RestorePins`."""
+    """Handles `GetPinnedBytes`, `ListPins`, `MergePins` and `RestorePins`."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
         self._pins = state.pins
         self._quotas = state.reservations.quotas
         self._clock = state.clock
+        self._rows = state.rows
+        self._store = state.store
+        self._retention = state.retention
+        self._bytes_max = state.settings.pinned_bytes_max
+
+    def bytes_by_slot(self, _: GetPinnedBytes) -> tuple[dict[int, int], int]:
+        """Divide the pinned bytes among the slots, as if a namespace's blocks had one size."""
+        table, pinned_bytes = self._rows, self._retention.pinned_bytes
+        if not pinned_bytes:
+            return {}, self._bytes_max
+        rows = np.flatnonzero(table.all_pins)
+        rows = rows[table.all_flags[rows] & (LIVE | COLD) == LIVE]
+        found = np.unique(table.all_ns_id[rows], return_index=True, return_inverse=True)
+        firsts, namespace_of_row = found[1:]
+        sizes = np.array([self._store.arena_bytes(row) for row in rows[firsts].tolist()])
+        weights = np.bincount(table.all_slot[rows], sizes[namespace_of_row])
+        slots = np.flatnonzero(weights)
+        shares = np.rint(weights[slots] * pinned_bytes / weights.sum()).astype(np.int64)
+        return dict(zip(slots.tolist(), shares.tolist(), strict=True)), self._bytes_max
 
     def page(self, event: ListPins) -> PinPage:
         """Return the next pins and unpins."""

@@ -78,6 +78,7 @@ class HostDirectory:
 
     def locate(self, request: host_pb2.LocateRequest) -> host_pb2.LocateResponse:
         """Return holders of blocks."""
+        self._registry.lookups += 1
         ids = unpack_ids(request.ids, "ids")
         check_count(ids, limits.LOOKUP_BLOCKS_MAX, "ids")
         any_zone = request.any_zone or self._node.prices.current.is_fetch_cheaper

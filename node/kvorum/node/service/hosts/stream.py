@@ -98,6 +98,8 @@ class HostStream:
 
     async def _start(self, call: host_pb2.HostCall) -> None:
         kind = call.WhichOneof("request")
+        if kind != "locate":
+            self._registry.upkeep_calls += 1
         if kind == "locate" or (kind == "publish" and not call.publish.overwrites):
             await self._answer(call)
             return
@@ -201,6 +203,7 @@ class HostStream:
         response.other_hosts = registry.serving - entry.is_serving
         response.must_drain = entry.must_drain
         response.listing = entry.listing
+        response.refills = registry.refills
         response.hosts_version = registry.version
         return response
 
