@@ -74,7 +74,8 @@ def test_a_stopped_host_serves_pulls_and_applies_deletes_until_requests_end(flee
         assert states(fleet) == ["up"]
 
 
-def test_a_drained_host_stays_until_it_is_stopped(fleet):
+def test_a_drained_host_stays_until_it_is_stopped(fleet, monkeypatch):
+    monkeypatch.setattr("kvorum.client.cluster.refresher._REFRESH_S", 1.0)
     prompt = prompt_of(20, 4)
     with fleet.engines(0, 1) as (own, other):
         store(own, prompt)
@@ -99,6 +100,18 @@ def test_a_drained_host_stays_until_it_is_stopped(fleet):
         eventually(lambda: all(fleet.member_counters("hosts_failed_searches")))
         fleet.cluster.process("host-0").terminate()
         assert exit_reason(fleet, "host-0") == "no other host serves"
+
+
+def test_a_second_signal_ends_the_drain(fleet):
+    prompt, process = prompt_of(20, 5), fleet.cluster.process("host-0")
+    with fleet.engines(0, 1) as (own, other):
+        store(own, prompt)
+        wait_found(other, prompt)
+        process.terminate()
+        eventually(lambda: states(fleet) == ["leaving", "up"])
+        process.terminate()
+        eventually(lambda: not holders(other, prompt) and not process.running)
+        assert states(fleet) == ["up"]
 
 
 def test_a_host_without_blocks_does_not_wait(fleet):
