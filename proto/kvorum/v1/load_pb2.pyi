@@ -204,6 +204,7 @@ class LoadCounters(_message.Message):
     REMOTE_HIT_TOKENS_FIELD_NUMBER: _builtins.int
     DIRECTORY_LOOKUPS_FIELD_NUMBER: _builtins.int
     HOST_UPKEEP_CALLS_FIELD_NUMBER: _builtins.int
+    GRPC_SENT_BYTES_FIELD_NUMBER: _builtins.int
     bulk_cpu_s: _builtins.float
     """CPU time that the data process spent on bulk requests."""
     control_cpu_s: _builtins.float
@@ -250,6 +251,8 @@ class LoadCounters(_message.Message):
     """Lookups in a member's directory."""
     host_upkeep_calls: _builtins.int
     """Host nodes' other calls on their streams, whose number does not fall with more shards."""
+    grpc_sent_bytes: _builtins.int
+    """The part of `sent_bytes` that used gRPC or RESP, as the strong tier and named values do."""
     def __init__(
         self,
         *,
@@ -276,10 +279,11 @@ class LoadCounters(_message.Message):
         remote_hit_tokens: _builtins.int = ...,
         directory_lookups: _builtins.int = ...,
         host_upkeep_calls: _builtins.int = ...,
+        grpc_sent_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk_cpu_s", b"bulk_cpu_s", "control_cpu_s", b"control_cpu_s", "cross_zone_bytes", b"cross_zone_bytes", "directory_lookups", b"directory_lookups", "errors", b"errors", "evicted_bytes", b"evicted_bytes", "evicted_misses", b"evicted_misses", "fill_bytes", b"fill_bytes", "fill_requests", b"fill_requests", "grpc_bytes", b"grpc_bytes", "grpc_requests", b"grpc_requests", "hit_tokens", b"hit_tokens", "host_upkeep_calls", b"host_upkeep_calls", "missed_blocks", b"missed_blocks", "missed_tokens", b"missed_tokens", "peer_bytes", b"peer_bytes", "received_bytes", b"received_bytes", "recoded_bytes", b"recoded_bytes", "refused", b"refused", "remote_hit_tokens", b"remote_hit_tokens", "saved_bytes", b"saved_bytes", "sent_bytes", b"sent_bytes", "strong_payloads", b"strong_payloads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk_cpu_s", b"bulk_cpu_s", "control_cpu_s", b"control_cpu_s", "cross_zone_bytes", b"cross_zone_bytes", "directory_lookups", b"directory_lookups", "errors", b"errors", "evicted_bytes", b"evicted_bytes", "evicted_misses", b"evicted_misses", "fill_bytes", b"fill_bytes", "fill_requests", b"fill_requests", "grpc_bytes", b"grpc_bytes", "grpc_requests", b"grpc_requests", "grpc_sent_bytes", b"grpc_sent_bytes", "hit_tokens", b"hit_tokens", "host_upkeep_calls", b"host_upkeep_calls", "missed_blocks", b"missed_blocks", "missed_tokens", b"missed_tokens", "peer_bytes", b"peer_bytes", "received_bytes", b"received_bytes", "recoded_bytes", b"recoded_bytes", "refused", b"refused", "remote_hit_tokens", b"remote_hit_tokens", "saved_bytes", b"saved_bytes", "sent_bytes", b"sent_bytes", "strong_payloads", b"strong_payloads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

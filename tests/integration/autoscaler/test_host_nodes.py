@@ -4,7 +4,7 @@ import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -77,17 +77,17 @@ def wait_for_remote_hits(reader, wanted):
     note(f"remote hits are {share:.0%}")
 
 
-def overflow(fleet, writer, reader):
-    for prompt in prompts(BURST):
-        store(writer, prompt)
-    eventually(lambda: set(fleet.member_counters("directory_locations")) == {LOCATIONS_MAX})
-    share = eventually(lambda: remote_share(reader, prompts(KEPT)), holds=lambda found: found < 0.5)
-    note(f"the directory is full; remote hits of the oldest prompts are {share:.0%}")
-
-
-def end_burst(writer):
-    for prompt in prompts(BURST):
-        writer.delete(prompt.tokens)
+@contextmanager
+def overflow(fleet, reader):
+    """Overfill one directory from another namespace, yield a remote client of it, and empty it."""
+    with fleet.engines(0, 1, fingerprint=SMALL) as (writer, remote):
+        for prompt in prompts(BURST):
+            store(writer, prompt)
+        eventually(lambda: set(fleet.member_counters("directory_locations")) == {LOCATIONS_MAX})
+        share = eventually(lambda: remote_share(reader, prompts(KEPT)), holds=lambda got: got < 0.5)
+        note(f"the directory is full; remote hits of the oldest prompts are {share:.0%}")
+        yield remote
+        fleet.admin(lambda admin: admin.invalidate(writer.namespace), "alpha")
     note("the burst is deleted")
 
 
@@ -121,17 +121,17 @@ def test_a_shard_is_added_for_a_full_directory_and_removed_afterwards(tmp_path):
         wait_for_remote_hits(reader, kept)
         arguments = [f"--tls-{name}={path}" for name, path in fleet.tls_files.items()]
         arguments += [f"--set={one}" for one in QUICK]
-        with reading(writer, kept) as local_hits:
-            overflow(fleet, writer, reader)
-            end_burst(writer)
+        with reading(writer, kept) as local_hits, ExitStack() as stack:
+            with overflow(fleet, reader):
+                assert all(fleet.member_counters("directory_dropped"))
             wait_for_remote_hits(reader, kept)  # by a refill alone
-            overflow(fleet, writer, reader)
-            with Supervisor(fleet.cluster, arguments) as supervisor:
+            with overflow(fleet, reader) as burst_reader:
+                supervisor = stack.enter_context(Supervisor(fleet.cluster, arguments))
                 resized_to(fleet, supervisor, 2)
-                wait_for_remote_hits(reader, kept + burst)
-                end_burst(writer)
-                state = resized_to(fleet, supervisor, 1)
                 wait_for_remote_hits(reader, kept)
+                wait_for_remote_hits(burst_reader, burst)
+            state = resized_to(fleet, supervisor, 1)
+            wait_for_remote_hits(reader, kept)
         note(f"{sum(local_hits)} of {len(local_hits)} local reads hit")
         assert set(local_hits) == {True}
         assert [one.action for one in state.decisions if one.action != "level"] == [

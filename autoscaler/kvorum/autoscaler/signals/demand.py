@@ -19,7 +19,7 @@ class Demand(NamedTuple):
     Attributes:
         cpu_cores: of all data processes or of all control processes, whichever is more.
         serving_cores: the same without the lookups in the directory.
-        read_bytes_per_s: the part of `bytes_per_s` that is sent to clients and host nodes.
+        read_bytes_per_s: the part of `bytes_per_s` that clients and hosts read on the bulk plane.
     """
 
     cpu_cores: float
@@ -52,7 +52,7 @@ def estimate_demand(nodes: Collection[Interval], edges: Collection[Interval], zo
 
 
 def _offered(one: Interval) -> tuple[float, float, float, float]:
-    """Return a node's bulk CPU, bytes and sent bytes with refusals, and offered over served.
+    """Return a node's bulk CPU, bytes and bulk reads with refusals, and offered over served.
 
     A refused request costs as much as the average served one: of this interval or, if none was
     served, of the node's lifetime.
@@ -64,7 +64,7 @@ def _offered(one: Interval) -> tuple[float, float, float, float]:
     return (
         rates.bulk_cpu_s + more * sample.bulk_cpu_s,
         rates.client_bytes + more * sample.client_bytes,
-        rates.sent_bytes + more * sample.sent_bytes,
+        rates.bulk_sent_bytes + more * sample.bulk_sent_bytes,
         1 + more if is_serving else 1.0,
     )
 

@@ -31,7 +31,7 @@ Signals: TypeAlias = dict[str, float | None]
 _NAMES: Final = tuple(signal.name for signal in SIGNALS)
 _AVERAGE_QPS_MIN: Final = 1.0
 _READ_SHARE_MIN: Final = 0.1
-"""With host nodes, members whose traffic has a smaller share of reads are not offloaded."""
+"""With host nodes, members with a smaller share of bulk reads are not offloaded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

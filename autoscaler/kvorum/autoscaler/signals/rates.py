@@ -37,12 +37,18 @@ class Rates(NamedTuple):
     remote_hit_tokens: float
     directory_lookups: float
     host_upkeep_calls: float
+    grpc_sent_bytes: float
     requests: float
 
     @property
     def client_bytes(self) -> float:
         """Bytes exchanged with clients in both directions."""
         return self.sent_bytes + self.received_bytes
+
+    @property
+    def bulk_sent_bytes(self) -> float:
+        """Bytes that were read on the bulk plane, where edge nodes can take over."""
+        return self.sent_bytes - self.grpc_sent_bytes
 
 
 _COUNTERS: Final = attrgetter(*Rates._fields[:-1])

@@ -51,6 +51,7 @@ class LoadMeter:
             cross_zone_bytes=cross_zone_bytes(traffic),
             received_bytes=received + calls.received_bytes + resp.received_bytes,
             grpc_bytes=calls.sent_bytes + calls.received_bytes + resp_bytes,
+            grpc_sent_bytes=calls.sent_bytes + resp.sent_bytes,
             grpc_requests=sum(requests.counts),
             refused=total("bulk_overloaded", "bulk_refused") + sum(one.refused for one in limits),
             errors=total(*bulk_errors) + calls.errors.total() + resp.errors.total(),

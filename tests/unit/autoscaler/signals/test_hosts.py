@@ -84,6 +84,7 @@ def test_only_the_cpu_time_that_shards_divide_is_demand(shards):
         (2_000, {"sent_bytes": 10}, 2, 0),
         (0, {"directory_lookups": 900, "control_cpu_s": 1, "sent_bytes": 10}, 2, 0),
         (0, {"received_bytes": 2_000, "sent_bytes": 10}, 2, 0),
+        (0, {"sent_bytes": 2_000, "grpc_sent_bytes": 1_990}, 2, 0),
         (0, {"sent_bytes": 2_000}, 3, 3),
         (9_000, {"sent_bytes": 2_000}, 3, 3),
     ],
