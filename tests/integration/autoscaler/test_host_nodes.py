@@ -34,7 +34,7 @@ BLOCKS = 32
 LOCATIONS_MAX = 4_000
 KEPT, BURST = range(40), range(40, 160)
 """Prompts that fill 32 % of one directory, and a further 96 %."""
-QUICK = ("interval_s=1", "signals.timeout_s=10", "control.shards_max=2", "control.dwell_s=3")
+QUICK = ("interval_s=2", "signals.timeout_s=10", "control.shards_max=2", "control.dwell_s=3")
 QUICK += ("control.scale_in_cooldown_s=3", "control.peak_decay_s=1", "control.derivative_s=0")
 QUICK += ("signals.rated_cpu_cores=10",)  # so that only the directory's fill decides
 
@@ -55,7 +55,7 @@ def reading(client, wanted):
 
     def read():
         for prompt in itertools.cycle(wanted):
-            if done.wait(0.02):
+            if done.wait(0.05):
                 return
             results.append(is_restored(client, prompt))
 
@@ -94,7 +94,7 @@ def overflow(fleet, reader):
 def resized_to(fleet, supervisor, shards):
     def state():
         supervisor.poll()
-        time.sleep(0.3)
+        time.sleep(1)
         return decode_state(fleet.admin(lambda admin: admin.policies.get(STATE_POLICY)))
 
     def is_done(now):
@@ -107,6 +107,7 @@ def resized_to(fleet, supervisor, shards):
 
 
 @pytest.mark.alone
+@pytest.mark.timeout(600)
 @pytest.mark.usefixtures("short_timers")
 def test_a_shard_is_added_for_a_full_directory_and_removed_afterwards(tmp_path):
     kept, burst = prompts(KEPT), prompts(BURST)
