@@ -93,14 +93,14 @@ def by_urgency(hosts: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def host_totals(hosts: Sequence[dict[str, Any]]) -> dict[str, int]:
-    """Add up `host_status` results. Sizes are those of the hosts that serve."""
-    serving = [host for host in hosts if not host["problem"]]
-    disks = [host["disk"] for host in serving if host["disk"]]
+    """Add up `host_status` results. Sizes are those of the hosts that serve or are leaving."""
+    holders = [host for host in hosts if host["problem"] in (None, LEAVING)]
+    disks = [host["disk"] for host in holders if host["disk"]]
     return {
         "hosts": len(hosts),
-        "serving": len(serving),
+        "serving": sum(not host["problem"] for host in hosts),
         "with_drive_faults": sum(host["state"] == "drive fault" for host in hosts),
-        **{name: sum(host[name] for host in serving) for name in SIZES},
+        **{name: sum(host[name] for host in holders) for name in SIZES},
         **{name: sum(host[name] for host in hosts) for name in COUNTS},
         "disk_size_bytes": sum(disk["size_bytes"] for disk in disks),
         "disk_used_bytes": sum(disk["used_bytes"] for disk in disks),

@@ -76,10 +76,10 @@ def _row(name: str, state: str, hosts: Sequence[dict[str, Any]]) -> tuple[str, .
         _share(sums["local_hit_blocks"], looked_up),
         _share(sums["remote_hit_blocks"], looked_up),
         _share(sums["used_bytes"], sums["arena_bytes"]),
-        format_size(sums["arena_bytes"]) if sums["serving"] else "-",
+        format_size(sums["arena_bytes"]) if sums["arena_bytes"] else "-",
         _share(sums["disk_used_bytes"], sums["disk_size_bytes"]),
         format_size(sums["disk_size_bytes"]) if sums["disk_size_bytes"] else "-",
-        str(sums["blocks"]) if sums["serving"] else "-",
+        str(sums["blocks"]) if sums["arena_bytes"] else "-",
     )
 
 

@@ -250,9 +250,9 @@ function hostRow(host) {
   ];
 }
 
-// Hosts come and go, so one that is down is no fault of the cluster.
+// Hosts come and go, so one that leaves or is down is no fault of the cluster.
 function hostVerdict(hosts = []) {
-  const faulty = hosts.filter((host) => !["up", "down"].includes(host.state)).length;
+  const faulty = hosts.filter((host) => !["up", "leaving", "down"].includes(host.state)).length;
   return faulty ? badge(`${faulty} ${faulty === 1 ? "host needs" : "hosts need"} attention`, "warn") : "";
 }
 
