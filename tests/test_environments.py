@@ -37,7 +37,7 @@ SELECTION = (
     "tests/unit/offload/test_software.py",
     "tests/integration/cli/test_files.py::test_get_returns_the_bytes_of_a_stored_file",
     "tests/integration/cli/test_up.py::test_bad_flags_are_refused",
-    "tests/integration/client/test_codecs.py",
+    "tests/integration/localities/test_codecs.py",
     # These assert the transport, because a broken one falls back to gRPC.
     "tests/integration/client/test_environments.py",
     "tests/integration/node/test_tls.py",

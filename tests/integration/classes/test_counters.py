@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import replace
 
 from kvorum.cli import LocalCluster
-from kvorum.client import Client, MissReason, NamespacePolicy
+from kvorum.client import Client
 from kvorum.v1.zone_traffic import restored_bytes
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, store
@@ -65,23 +65,6 @@ def test_node_hits_and_misses_add_up_to_its_lookups(
     assert stats.lookup_blocks == asked
     assert stats.found_blocks == found
     assert stats.found_blocks + sum(stats.missing_blocks.values()) == asked
-
-
-def test_client_counters_add_up_on_three_zones(
-    cluster: LocalCluster, connect: Connect, name: str, seed: int
-) -> None:
-    """Goal: the client's numbers add up whatever nodes, hedges and retries did.
-
-    Method: a random workload on three zones; lookups and fetches balance to the unit.
-    """
-    client = connect(cluster.endpoints, name, policy=NamespacePolicy(replicas=2))
-    lookups, asked, found = run_workload(client, seed)
-    stats = client.stats
-    assert (stats.lookups, stats.lookup_blocks, stats.found_blocks) == (lookups, asked, found)
-    assert stats.lookups == stats.hits + sum(stats.misses.values())
-    assert stats.lookup_blocks == stats.found_blocks + sum(stats.missing_blocks.values())
-    assert stats.fetch_blocks == stats.fetched_blocks + sum(stats.unfetched_blocks.values())
-    assert set(stats.missing_blocks) <= {reason.name for reason in MissReason}
 
 
 def test_a_miss_at_two_replicas_and_a_shared_memory_read_count_once(

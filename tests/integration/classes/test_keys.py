@@ -12,7 +12,7 @@ from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.children import answer, child
 from tests.integration.support.lookup_process import KINDS
-from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import TIMEOUT_S, Prompt, store
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens, generator
 from tests.integration.support.wire import CALL_S, Block, Wire, request_context, typed
 
@@ -103,22 +103,3 @@ def test_node_and_client_compute_the_same_keys(wire: Wire, name: str, seed: int)
     for state in answer.blocks:
         state.ClearField("block")  # only a lookup by tokens returns the keys
     assert list(answer.blocks[:3]) == list(wire.lookup(scope, [b.key for b in blocks]).blocks)
-
-
-def test_changed_token_ends_the_hit_before_its_block(
-    cluster: LocalCluster, connect: Connect, name: str, seed: int
-) -> None:
-    """Goal: a key names the whole prefix. Method: change one token at many positions.
-
-    The hit ends with the block before the change, and its bytes are right.
-    """
-    prompt = Prompt.draw(6, seed)
-    client = connect(cluster.endpoints, name)
-    store(client, prompt)
-    positions = generator(seed, 1).integers(0, len(prompt.tokens), 12).tolist()
-    for position in [0, 15, 16, len(prompt.tokens) - 1, *positions]:
-        tokens = list(prompt.tokens)
-        tokens[position] ^= 1
-        fetched = load(client, tokens)
-        assert fetched.tokens == position // 16 * 16
-        assert fetched.tokens == 0 or same_kv(fetched, prompt)

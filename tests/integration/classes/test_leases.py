@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import Client, Hit, MissReason, NamespacePolicy, StoreOutcome
+from kvorum.client import Client, Hit, MissReason, StoreOutcome
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S
@@ -107,36 +107,6 @@ def test_touch_renews_a_lease(small: LocalCluster, connect: Connect, name: str, 
     overfill(client, seed)
     fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
     assert [bytes(block) for block in fetched.blocks] == payloads(seed)
-
-
-def test_a_lease_does_not_outlast_the_namespaces_ttl(
-    small: LocalCluster, connect: Connect, name: str, seed: int
-) -> None:
-    """Goal: the TTL overrides a lease, and the fetch reports EXPIRED."""
-    client = connect(small.endpoints, name, OPAQUE, policy=NamespacePolicy(ttl_s=0.5))
-    tokens = store(client, seed)
-    hit = client.lookup(tokens, budget_s=TIMEOUT_S, lease_s=60)
-    assert hit.lease_until is None or hit.lease_until <= time.monotonic() + 0.5
-    gone = eventually(
-        lambda: client.fetch(hit, deadline_s=TIMEOUT_S),
-        "the blocks expire",
-        holds=lambda fetched: not fetched,
-    )
-    assert (gone.reason, gone.blocks) == (MissReason.EXPIRED, [])
-    late = client.lookup(tokens, budget_s=TIMEOUT_S)
-    assert (late.tokens, late.reason) == (0, MissReason.EXPIRED)
-
-
-def test_lease_is_reported_by_stat_and_bounded(
-    small: LocalCluster, connect: Connect, name: str, seed: int
-) -> None:
-    """Goal: a lease is observable. Method: stat the blocks under a lease of 30 s."""
-    client = connect(small.endpoints, name, OPAQUE)
-    tokens = store(client, seed)
-    hit = found(client, tokens, lease_s=30)
-    assert hit.lease_until is not None
-    assert hit.lease_until - time.monotonic() <= 30
-    assert all(0 < stat.lease_s <= 30 for stat in client.stat(tokens))
 
 
 @pytest.mark.slow

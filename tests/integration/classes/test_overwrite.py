@@ -14,7 +14,7 @@ from kvorum.client import NamespacePolicy, StoreOutcome
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.parked_writer import Torn, parked
-from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
+from tests.integration.support.prompts import Prompt, load, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, generator
 from tests.integration.support.wire import Block, Scope, Wire, put_messages
@@ -255,23 +255,3 @@ def replica_state(address: str, name: str, prompt: Prompt) -> tuple[tuple[int, i
         scope = wire.open(name, TENSORS)
         blocks = scope.blocks(prompt.tokens, [b"", b""])
         return tuple((stat.group, stat.digest) for stat in wire.stat(scope, blocks))
-
-
-def test_an_overwrite_reaches_every_replica(
-    cluster: LocalCluster, connect: Connect, name: str, seed: int
-) -> None:
-    """Goal: no replica keeps the old group forever. Method: overwrite, then read every zone."""
-    policy = NamespacePolicy(replicas=3)
-    client = connect(cluster.endpoints, name, policy=policy)
-    old = Prompt.draw(3, seed)
-    new = old.other_kv(seed, 1)
-    store(client, old)
-    assert client.store(new.tokens, new.kv, deadline_s=TIMEOUT_S).already_stored == 3
-    assert same_kv(load(client, old.tokens), old)
-    assert store(client, new, overwrite=True).stored == 3
-    for zone in "abc":
-        reader = connect(cluster.endpoints, name, zone=zone, create=False)
-        eventually(
-            lambda: same_kv(load(reader, new.tokens), new),  # noqa: B023  # used at once
-            f"zone {zone} serves the new value",
-        )

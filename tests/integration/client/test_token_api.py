@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import Client, ClientSettings, KeyExtras, MediaHash, NamespacePolicy, Tier
+from kvorum.client import Client, KeyExtras, MediaHash, NamespacePolicy, Tier
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, namespace_pb2, namespace_pb2_grpc
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
@@ -39,21 +39,6 @@ def connected(endpoints, namespace, fingerprint=OPAQUE, **options):
 
 def read(client, tokens, extras=None):
     return b"".join(client.fetch(client.lookup(tokens, extras=extras, budget_s=30)).blocks)
-
-
-@pytest.mark.parametrize("transport", ["auto", "grpc"])
-def test_every_method_uses_the_extras(single, transport):
-    tokens = range(32)
-    cat, dog = (KeyExtras(media=[MediaHash(20, 4, name)]) for name in ("cat", "dog"))
-    with connected(single, transport, settings=ClientSettings(transport=transport)) as client:
-        client.store(tokens, [b"a", b"b"], extras="one")
-        assert client.pin(tokens) == 0
-        assert client.pin(tokens, extras="one") == client.unpin(tokens, extras="one") == 2
-        client.store(tokens, [b"c", b"d"], extras=cat)
-        found = [read(client, tokens, extras) for extras in ("one", "two", cat, dog, None)]
-        assert found == [b"ab", b"", b"cd", b"c", b"c"]
-        assert client.delete(tokens, extras="one") == 2
-        assert (read(client, tokens, "one"), read(client, tokens, cat)) == (b"", b"cd")
 
 
 def test_a_node_computes_the_same_keys_as_the_client(single):

@@ -4,8 +4,7 @@ import socket
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client.prompts import PinnedPrefixes, PromptStore
-from tests.integration.prompts.blocks import open_client
+from kvorum.client.prompts import PromptStore
 
 TIMEOUT_S = 20.0  # these tests must not see a miss because the machine is busy
 
@@ -33,19 +32,6 @@ def other_store(cluster, store):
     """Another worker's connection to the namespaces of `store`."""
     with PromptStore(cluster.endpoints, name=store.name, zone="b", timeout_s=TIMEOUT_S) as opened:
         yield opened
-
-
-@pytest.fixture
-def client(cluster):
-    """A client of a new KV namespace."""
-    with open_client(cluster) as opened:
-        opened.connect(TIMEOUT_S)
-        yield opened
-
-
-@pytest.fixture
-def pins(store, client):
-    return PinnedPrefixes(store, client)
 
 
 @pytest.fixture

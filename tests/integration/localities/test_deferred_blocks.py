@@ -1,14 +1,10 @@
 """Blocks that are gathered during their store reach real nodes by the fewest copies."""
 
-import secrets
 import threading
-from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import pytest
 
-from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import Client, ClientSettings, NamespacePolicy
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.transport.bulk import connection, put
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
@@ -19,24 +15,8 @@ from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def nodes():
-    with LocalCluster(LocalSettings(memory_bytes=128 * MIB)) as running:
-        yield running
-
-
-@contextmanager
-def connected(nodes, transport="auto", **policy):
-    with Client(
-        nodes.endpoints,
-        namespace=secrets.token_hex(4),
-        fingerprint=OPAQUE,
-        zone="a",
-        policy=NamespacePolicy(**policy),
-        settings=ClientSettings(transport=transport, stall_s=TIMEOUT_S),
-    ) as client:
-        client.connect(TIMEOUT_S)
-        yield client
+def connected(site, transport="auto", **policy):
+    return site.client(OPAQUE, policy=policy, settings={"transport": transport})
 
 
 class Pages:
@@ -72,16 +52,16 @@ class Pages:
     ("count", "block_bytes", "copies"),
     [(1, 100, [[0]]), (4, 5 * MIB, [[0, 1, 2], [3]]), (2, 20 * MIB, [[0], [1]])],
 )
-def test_blocks_go_straight_to_the_staging_area(nodes, count, block_bytes, copies):
+def test_blocks_go_straight_to_the_staging_area(site, count, block_bytes, copies):
     pages = Pages(count, block_bytes)
-    with connected(nodes) as client:
+    with connected(site) as client:
         pages.check_store(client)
         assert client.stats.stored_bytes_by_transport == {"shm": count * block_bytes}
     assert pages.copies == copies
 
 
 @pytest.mark.parametrize("has_node_checksums", [True, False], ids=["current node", "older node"])
-def test_only_one_side_computes_the_checksums(nodes, monkeypatch, has_node_checksums):
+def test_only_one_side_computes_the_checksums(site, monkeypatch, has_node_checksums):
     sent, pack_put = [], put.pack_put
 
     def record(items, *arguments):
@@ -92,32 +72,26 @@ def test_only_one_side_computes_the_checksums(nodes, monkeypatch, has_node_check
     if not has_node_checksums:
         monkeypatch.setattr(connection, "NODE_CHECKSUMS", 0)
     pages = Pages(3, MIB)
-    with connected(nodes) as client:
+    with connected(site) as client:
         pages.check_store(client)  # whose fetch verifies them
         assert client.store(pages.tokens, pages.deferred()).already_stored == 3
     assert [one == bytes(4) for one in sent] == [has_node_checksums] * 6
 
 
-def test_the_ranks_of_an_engine_store_their_parts(nodes):
-    fingerprint, namespace = replace(OPAQUE, tp_size=2), secrets.token_hex(4)
+def test_the_ranks_of_an_engine_store_their_parts(site):
     ranks = [Pages(3, 1_000), Pages(3, 2_000)]
-    with ExitStack() as stack:
-        options = {"namespace": namespace, "fingerprint": fingerprint, "zone": "a", "writer": "w"}
-        clients = [
-            stack.enter_context(Client(nodes.endpoints, part=at, **options)) for at in (0, 1)
-        ]
-        for client, pages in zip(clients, ranks, strict=True):
-            client.connect(TIMEOUT_S)
-            assert client.store(pages.tokens, pages.deferred(), deadline_s=TIMEOUT_S)
-        for client, pages in zip(clients, ranks, strict=True):
-            assert [bytes(block) for block in load(client, pages.tokens).blocks] == pages.data
-            assert pages.copies == [[0, 1, 2]]
+    clients = [site.client(replace(OPAQUE, tp_size=2), part=at, writer="w") for at in (0, 1)]
+    for client, pages in zip(clients, ranks, strict=True):
+        assert client.store(pages.tokens, pages.deferred(), deadline_s=TIMEOUT_S)
+    for client, pages in zip(clients, ranks, strict=True):
+        assert [bytes(block) for block in load(client, pages.tokens).blocks] == pages.data
+        assert pages.copies == [[0, 1, 2]]
 
 
-def test_positions_start_at_the_first_block(nodes):
+def test_positions_start_at_the_first_block(site):
     whole, tail = Pages(5, 1_000), Pages(3, 1_000)
     tail.data = whole.data[2:]
-    with connected(nodes) as client:
+    with connected(site) as client:
         assert client.store(whole.tokens[: 2 * OPAQUE.block_tokens], whole.data[:2])
         assert client.store(whole.tokens, tail.deferred(), first_block=2)
         assert [bytes(block) for block in load(client, whole.tokens).blocks] == whole.data
@@ -131,35 +105,35 @@ def test_positions_start_at_the_first_block(nodes):
     [{"transport": "tcp"}, {"transport": "unix"}, {"transport": "grpc"}, {"tier": "strong"}],
     ids=lambda options: next(iter(options.values())),
 )
-def test_other_routes_gather_once_in_the_callers_thread(nodes, options):
+def test_other_routes_gather_once_in_the_callers_thread(site, options):
     pages = Pages(5, 2 * MIB)  # enough to be striped
-    with connected(nodes, **options) as client:
+    with connected(site, **options) as client:
         pages.check_store(client)
     assert pages.copies == ["buffer"]
 
 
-def test_blocks_use_the_socket_while_staging_memory_is_full(nodes, monkeypatch):
+def test_blocks_use_the_socket_while_staging_memory_is_full(site, monkeypatch):
     def refuse(*_):
         raise OverloadedError("staging memory is full")
 
     monkeypatch.setattr(put.Connection, "open_stage", refuse)
     pages = Pages(3, MIB)
-    with connected(nodes) as client:
+    with connected(site) as client:
         pages.check_store(client)
     assert pages.copies == ["buffer"]
 
 
-def test_gathered_blocks_are_not_gathered_to_the_staging_area(nodes):
+def test_gathered_blocks_are_not_gathered_to_the_staging_area(site):
     """That may reuse the memory of the gathered blocks, which a retry would then send."""
     pages = Pages(3, 1_000)
     blocks = pages.deferred()
     assert blocks[2] == pages.data[2]
-    with connected(nodes) as client:
+    with connected(site) as client:
         pages.check_store(client, blocks)
     assert pages.copies == ["buffer"]
 
 
-def test_a_store_continues_when_its_connection_breaks(nodes, monkeypatch):
+def test_a_store_continues_when_its_connection_breaks(site, monkeypatch):
     commit = put._commit
 
     def break_second_batch(conn, *arguments):
@@ -169,19 +143,19 @@ def test_a_store_continues_when_its_connection_breaks(nodes, monkeypatch):
 
     monkeypatch.setattr(put, "_commit", break_second_batch)
     pages = Pages(4, 5 * MIB)
-    with connected(nodes) as client:
+    with connected(site) as client:
         assert client.store(pages.tokens, pages.deferred(), deadline_s=TIMEOUT_S)
         assert [bytes(block) for block in load(client, pages.tokens).blocks] == pages.data
     assert pages.copies == [[0, 1, 2], [3], "buffer"]
     assert pages.threads == {threading.current_thread()}
 
 
-def test_a_failed_gather_stores_nothing_and_leaves_the_client_usable(nodes):
+def test_a_failed_gather_stores_nothing_and_leaves_the_client_usable(site):
     def fail(*_):
         raise RuntimeError("device lost")
 
     pages = Pages(2, 1_000)
-    with connected(nodes) as client:
+    with connected(site) as client:
         with pytest.raises(RuntimeError, match="device lost"):
             client.store(pages.tokens, DeferredBlocks(2, 1_000, fail, fail))
         assert not client.lookup(pages.tokens, budget_s=TIMEOUT_S).tokens

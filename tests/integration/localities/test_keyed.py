@@ -27,14 +27,8 @@ MIB = 1 << 20
 _namespaces = itertools.count()
 
 
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(LocalSettings(memory_bytes=256 * MIB, drain_s=0.1)) as running:
-        yield running
-
-
 @pytest.fixture
-def open_store(cluster, monkeypatch):
+def open_at(monkeypatch):
     """Open stores of one namespace, with a lookup budget long enough for a busy machine."""
     namespace = f"keyed-{next(_namespaces)}"
     with ExitStack() as stack:
@@ -42,12 +36,25 @@ def open_store(cluster, monkeypatch):
         def opened(transport="auto", lookup_budget_s=10.0, **options):
             settings = functools.partial(ClientSettings, lookup_budget_s=lookup_budget_s)
             monkeypatch.setattr(connector_settings, "ClientSettings", settings)
-            options = {"endpoints": cluster.endpoints, "namespace": namespace} | options
+            options = {"namespace": namespace} | options
             options["transport"] = transport
             store = KeyedStore(ConnectorSettings.parse(options), keyed_fingerprint("m", "f"), 64)
             return stack.enter_context(closing(store))
 
         yield opened
+
+
+@pytest.fixture
+def open_store(site, open_at):
+    """Like `open_at`, in the shared cluster."""
+
+    def opened(transport="auto", **options):
+        placement = {"locality": site.locality, "zone": "a", "host": site.host("a")}
+        store = open_at(transport, endpoints=site.endpoints, **placement, **options)
+        site.check_route(store.client, "a")
+        return store
+
+    return opened
 
 
 @pytest.fixture
@@ -89,7 +96,7 @@ def wait_for_replicas(store, keys):
 
 @pytest.mark.parametrize("transport", ["shm", "tcp", "grpc"])
 def test_a_miss_does_not_hide_the_keys_after_it(open_store, transport):
-    writer, reader, keys = open_store(transport, zone="a"), open_store(transport), names(40)
+    writer, reader, keys = open_store(transport), open_store(transport), names(40)
     expected = [None] * 40
     expected[1::2] = fill(writer, keys[1::2], 5_000)
 
@@ -172,12 +179,12 @@ def test_the_prefix_of_a_prompt_ends_at_its_first_incomplete_value(open_store, t
 
 
 @pytest.mark.slow
-def test_eviction_takes_the_tail_of_a_prompt_first(open_store, monkeypatch):
+def test_eviction_takes_the_tail_of_a_prompt_first(open_at, monkeypatch):
     # Announcements are best effort: a node that is slow or lacks the namespace misses them.
     monkeypatch.setattr("kvorum.client.ops.planner.requests.QUIET_S", 10.0)
     settings = LocalSettings(zones=1, shards=2, memory_bytes=16 * MIB, drain_s=0.1)
     with LocalCluster(settings) as cluster:
-        store, data = open_store(endpoints=cluster.endpoints), bytes(MIB // 4)
+        store, data = open_at(endpoints=cluster.endpoints), bytes(MIB // 4)
         prompts = [[b"%d %d" % (prompt, at) for at in range(40)] for prompt in range(5)]
         store.client.connect(30)
         eventually(lambda: all(node.namespaces for node in store.client.status()), "the namespace")
@@ -266,18 +273,18 @@ def test_model_names_of_any_length_have_distinct_fingerprints():
     assert keyed_fingerprint("a" + "x" * 2_000, "f") != keyed_fingerprint("b" + "x" * 2_000, "f")
 
 
-def test_a_cluster_that_never_started_is_a_miss(open_store, monkeypatch):
+def test_a_cluster_that_never_started_is_a_miss(open_at, monkeypatch):
     monkeypatch.setattr(Client, "connect", functools.partialmethod(Client.connect, 0.1))
-    store = open_store(endpoints=f"127.0.0.1:{free_ports(1)[0]}")
+    store = open_at(endpoints=f"127.0.0.1:{free_ports(1)[0]}")
     assert store.put([value(b"k", b"a")]) == store.exists([b"k"]) == [False]
     assert read(store, [b"k"], 1) == [None]
     assert not store.delete([b"k"])
 
 
 @pytest.mark.slow
-def test_values_survive_a_hung_or_dead_zone_and_a_dead_cluster_is_a_miss(open_store):
+def test_values_survive_a_hung_or_dead_zone_and_a_dead_cluster_is_a_miss(open_at):
     with LocalCluster(LocalSettings(shards=2, memory_bytes=32 * MIB, drain_s=0.1)) as cluster:
-        store, keys = open_store(endpoints=cluster.endpoints, zone="a"), names(64)
+        store, keys = open_at(endpoints=cluster.endpoints, zone="a"), names(64)
         data = fill(store, keys, 20_000)
         wait_for_replicas(store, keys)
 
@@ -298,7 +305,7 @@ def test_values_survive_a_hung_or_dead_zone_and_a_dead_cluster_is_a_miss(open_st
 
 
 @pytest.mark.slow
-def test_a_tenant_fills_the_arena_twice_and_clears_it_over_tls(open_store, tmp_path):
+def test_a_tenant_fills_the_arena_twice_and_clears_it_over_tls(open_at, tmp_path):
     authority, pem, ca = trustme.CA(), tmp_path / "node.pem", tmp_path / "ca.pem"
     issued = authority.issue_cert("127.0.0.1", "kvorum-a-0")
     issued.private_key_and_cert_chain_pem.write_to_path(pem)
@@ -312,7 +319,7 @@ def test_a_tenant_fills_the_arena_twice_and_clears_it_over_tls(open_store, tmp_p
     )
     with LocalCluster(settings) as cluster:
         files = {"tls_ca": ca, "tls_cert": pem, "tls_key": pem, "token_file": token_file}
-        store = open_store("tcp", endpoints=cluster.endpoints, **files)
+        store = open_at("tcp", endpoints=cluster.endpoints, **files)
         for batch in range(16):
             keys = [b"%d %d" % (batch, at) for at in range(4)]
             assert fill(store, keys, MIB) == read(store, keys, MIB, cuts=(70_000,))

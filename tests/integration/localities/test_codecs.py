@@ -2,27 +2,24 @@
 
 Goal: lossless namespaces return every bit over every transport, whole and by layer; lossy ones are
 within their error and refused where the fingerprint does not name them; "auto" is observable.
-Method: one node process; a client for each policy and transport.
+Method: a client for each policy and transport.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import itertools
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import pytest
 
-from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import Client, ClientSettings, NamespacePolicy
+from kvorum.client import Client
 from kvorum.client.buffers.tensors import Array
 from kvorum.core import limits
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
-from tests.integration.support.clusters import MIB
+from tests.integration.localities.site import Site
 from tests.integration.support.values import draw_tokens
 
 pytestmark = pytest.mark.slow
@@ -34,13 +31,6 @@ MODEL = Fingerprint(
     cp_size=1, block_tokens=64, codec_class="lossless",
 )  # fmt: skip
 TOKENS = draw_tokens(64 * BLOCKS, 1)
-_names = itertools.count()
-
-
-@pytest.fixture(scope="module")
-def nodes() -> Iterator[LocalCluster]:
-    with LocalCluster(LocalSettings(zones=1, memory_bytes=64 * MIB)) as running:
-        yield running
 
 
 def smooth(seed: int = 1) -> Array:
@@ -49,33 +39,18 @@ def smooth(seed: int = 1) -> Array:
     return np.random.default_rng(seed).standard_normal(shape).astype(np.float16)
 
 
-def connect(
-    nodes: LocalCluster, codec: str, transport: str = "auto", name: str = "", **options: Any
-) -> Client:
+def connect(site: Site, codec: str, transport: str = "auto", **options: Any) -> Client:
     codec_class = codec if codec in ("int8", "mixed", "fp8") else "lossless"
-    calibration = options.pop("calibration", None)
-    settings = ClientSettings(
-        lookup_budget_s=20.0, stall_s=10.0, transport=transport, calibration=calibration
-    )
-    chosen: dict[str, Any] = {
-        "fingerprint": dataclasses.replace(MODEL, codec_class=codec_class),
-        "policy": NamespacePolicy(codec=codec),
-        "namespace": name or f"codecs-{next(_names)}",
-    }
-    client = Client(nodes.endpoints, zone="a", settings=settings, **(chosen | options))
-    try:
-        client.connect(timeout_s=20)
-    except BaseException:
-        client.close()
-        raise
-    return client
+    fingerprint = options.pop("fingerprint", dataclasses.replace(MODEL, codec_class=codec_class))
+    settings = {"transport": transport, **options}
+    return site.client(fingerprint, policy={"codec": codec}, settings=settings)
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("transport", ["grpc", "tcp", "shm"])
-def test_lossless_returns_every_bit(nodes: LocalCluster, transport: str) -> None:
+def test_lossless_returns_every_bit(site: Site, transport: str) -> None:
     kv = smooth()
-    with connect(nodes, "lossless", transport) as client:
+    with connect(site, "lossless", transport) as client:
         assert client.store(TOKENS, kv).stored == BLOCKS
         hit = client.lookup(TOKENS)
         fresh = client.fetch(hit)
@@ -95,33 +70,31 @@ def test_lossless_returns_every_bit(nodes: LocalCluster, transport: str) -> None
         assert stats.corrupt_blocks == 0
 
 
-def test_a_store_that_falls_back_to_grpc_is_encoded_once(nodes, monkeypatch):
+def test_a_store_that_falls_back_to_grpc_is_encoded_once(site, monkeypatch):
     kv = smooth()
     monkeypatch.setattr("kvorum.client.transport.bulk.store.BulkPut.run", lambda *_: None)
-    with connect(nodes, "lossless", "tcp") as client:
+    with connect(site, "lossless", "tcp") as client:
         assert client.store(TOKENS, kv).stored == BLOCKS
         assert client.stats.encoded_blocks == {"LOSSLESS": BLOCKS}
         assert client.fetch(client.lookup(TOKENS)).kv.tobytes() == kv.tobytes()
 
 
 @pytest.mark.parametrize("transport", ["grpc", "tcp"])
-def test_readers_decode_by_the_part_and_not_by_their_policy(
-    nodes: LocalCluster, transport: str
-) -> None:
-    kv, name = smooth(2), f"shared-{transport}"
-    with connect(nodes, "lossless", transport, name=name) as writer:
+def test_readers_decode_by_the_part_and_not_by_their_policy(site: Site, transport: str) -> None:
+    kv = smooth(2)
+    with connect(site, "lossless", transport) as writer:
         assert writer.store(TOKENS, kv).stored == BLOCKS
-    with connect(nodes, "raw", transport, name=name) as reader:
+    with connect(site, "raw", transport) as reader:
         fetched = reader.fetch(reader.lookup(TOKENS))
         assert fetched.kv is not None
         assert fetched.kv.tobytes() == kv.tobytes()
 
 
 @pytest.mark.parametrize(("codec", "error"), [("int8", 0.02), ("mixed", 0.02), ("fp8", 0.15)])
-def test_lossy_codecs_are_within_their_error(nodes: LocalCluster, codec: str, error: float) -> None:
+def test_lossy_codecs_are_within_their_error(site: Site, codec: str, error: float) -> None:
     kv = smooth(3)
     calibration = Calibration.choose("m", [[1.0, 0.5]] * 3, 0.5)
-    with connect(nodes, codec, calibration=calibration) as client:
+    with connect(site, codec, calibration=calibration) as client:
         assert client.store(TOKENS, kv).stored == BLOCKS
         fetched = client.fetch(client.lookup(TOKENS))
         assert fetched.kv is not None
@@ -130,22 +103,22 @@ def test_lossy_codecs_are_within_their_error(nodes: LocalCluster, codec: str, er
         assert exact == (codec == "mixed")
 
 
-def test_a_lossy_namespace_needs_a_fingerprint_that_names_it(nodes: LocalCluster) -> None:
+def test_a_lossy_namespace_needs_a_fingerprint_that_names_it(site: Site) -> None:
     with pytest.raises(FingerprintError) as caught:
-        connect(nodes, "int8", fingerprint=MODEL)
+        connect(site, "int8", fingerprint=MODEL)
     assert caught.value.field == "fingerprint.codec_class"
 
 
-def test_mixed_without_a_calibration_stores_nothing(nodes: LocalCluster) -> None:
-    with connect(nodes, "mixed") as client:
+def test_mixed_without_a_calibration_stores_nothing(site: Site) -> None:
+    with connect(site, "mixed") as client:
         result = client.store(TOKENS, smooth())
         assert result.stored == 0
         assert all(isinstance(block.error, InvalidArgumentError) for block in result.blocks)
 
 
-def test_auto_starts_raw_then_probes_and_reports_its_choices(nodes: LocalCluster) -> None:
+def test_auto_starts_raw_then_probes_and_reports_its_choices(site: Site) -> None:
     kv = smooth(4)
-    with connect(nodes, "auto") as client:
+    with connect(site, "auto") as client:
         for seed in range(4):
             tokens = draw_tokens(64 * BLOCKS, 10 + seed)
             assert client.store(tokens, kv).stored == BLOCKS
@@ -160,12 +133,12 @@ def test_auto_starts_raw_then_probes_and_reports_its_choices(nodes: LocalCluster
 
 @pytest.mark.parametrize("window_blocks", [1, 2])
 def test_a_long_store_is_encoded_piece_by_piece(
-    nodes: LocalCluster, window_blocks: int, monkeypatch: pytest.MonkeyPatch
+    site: Site, window_blocks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kv = smooth(5)
     monkeypatch.setattr(limits, "CODEC_STORE_BYTES", window_blocks * kv.nbytes // BLOCKS)
     tokens = draw_tokens(64 * BLOCKS, 30 + window_blocks)
-    with connect(nodes, "lossless") as client:
+    with connect(site, "lossless") as client:
         assert client.store(tokens, kv).stored == BLOCKS
         fetched = client.fetch(client.lookup(tokens))
         assert fetched.kv is not None

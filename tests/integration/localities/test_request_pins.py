@@ -8,7 +8,7 @@ from kvorum.client.engines.connector import request_pins
 from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.request_pins import PinLimits, RequestPins
 from kvorum.client.prompts import ConversationIndex
-from tests.integration.prompts.blocks import compute, pinned, present, text
+from tests.integration.localities.blocks import compute, pinned, present, text
 from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.slow

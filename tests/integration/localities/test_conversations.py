@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import Client, MissReason
+from kvorum.client import MissReason
 from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore, SharedContexts
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from tests.integration.prompts.blocks import BLOCK, compute, open_client, present, text
+from tests.integration.localities.blocks import BLOCK, compute, open_client, present, text
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import billed, flush
 from tests.integration.support.values import OPAQUE
@@ -50,8 +50,8 @@ def test_other_workers_list_and_prefetch_the_latest_turn(index, client, store, o
     assert other.prefetch("ann", "absent").reason is MissReason.NEVER_STORED
 
 
-def test_a_prefetch_is_not_billed(cluster, store):
-    with Client(cluster.endpoints, namespace=store.name, fingerprint=OPAQUE) as client:
+def test_a_prefetch_is_not_billed(site, cluster, store):
+    with site.client(OPAQUE, namespace=store.name) as client:
         assert not client.store(SYSTEM, [b"kv"] * 4).refused
         index = ConversationIndex(PinnedPrefixes(store, client))
         index.record("ann", "1", SYSTEM)
@@ -64,8 +64,8 @@ def test_a_prefetch_is_not_billed(cluster, store):
 
 
 @pytest.mark.parametrize("tier", ["eventual", "strong"])
-def test_deleting_a_user_keeps_what_another_one_shares(cluster, store, tier):
-    with open_client(cluster, tier) as client:
+def test_deleting_a_user_keeps_what_another_one_shares(site, store, tier):
+    with site.client(policy={"tier": tier}) as client:
         index = ConversationIndex(PinnedPrefixes(store, client))
         first = chat(index, client, "ann", "1", SYSTEM + text(2, 140))  # spans two segments
         edited = chat(index, client, "ann", "1", SYSTEM + text(2, 1) + text(3, 2))

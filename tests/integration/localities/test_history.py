@@ -7,17 +7,15 @@ shared history.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy
+from kvorum.client import AsyncClient, Client, ClientSettings
 from kvorum.client.history import Kind, Outcome, check, read_histories
 from kvorum.core.errors import InvalidArgumentError
-from tests.integration.support.clusters import MIB
+from tests.integration.localities.site import Site
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, same_kv
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS
@@ -27,27 +25,18 @@ pytestmark = pytest.mark.slow
 BLOCKS = 4
 
 
-@pytest.fixture(scope="module")
-def nodes() -> Iterator[LocalCluster]:
-    with LocalCluster(LocalSettings(zones=3, memory_bytes=64 * MIB)) as running:
-        yield running
-
-
-def arguments(nodes: LocalCluster, path: Path, transport: str) -> dict[str, object]:
-    return {
-        "endpoints": nodes.endpoints, "namespace": "history", "fingerprint": TENSORS, "zone": "a",
-        "policy": NamespacePolicy(replicas=3),
-        "settings": ClientSettings(history=str(path), transport=transport),
-    }  # fmt: skip
+def arguments(site: Site, path: Path, transport: str) -> dict[str, object]:
+    settings = {"history": str(path), "transport": transport}
+    return site.options(policy={"replicas": 3}, settings=settings)
 
 
 @pytest.mark.parametrize("transport", ["auto", "tcp", "grpc"])
 async def test_recorded_history_passes_the_checker(
-    nodes: LocalCluster, tmp_path: Path, transport: str
+    site: Site, tmp_path: Path, transport: str
 ) -> None:
     path = tmp_path / "history.jsonl"
     prompt = Prompt.draw(BLOCKS, ["auto", "tcp", "grpc"].index(transport), 4_711)
-    given = arguments(nodes, path, transport)
+    given = arguments(site, path, transport)
     with Client(**given) as client:  # type: ignore[arg-type]  # as above
         client.connect(TIMEOUT_S)
         assert client.store(prompt.tokens, prompt.kv).stored == BLOCKS
@@ -72,14 +61,12 @@ async def test_recorded_history_passes_the_checker(
     assert check(history.by_key).ok
 
 
-def test_readers_history_passes_only_together_with_the_writers(
-    nodes: LocalCluster, tmp_path: Path
-) -> None:
+def test_readers_history_passes_only_together_with_the_writers(site: Site, tmp_path: Path) -> None:
     prompt = Prompt.draw(BLOCKS, 9, 4_712)
-    with Client(**arguments(nodes, tmp_path / "w", "auto")) as writer:  # type: ignore[arg-type]
+    with Client(**arguments(site, tmp_path / "w", "auto")) as writer:  # type: ignore[arg-type]
         writer.connect(TIMEOUT_S)
         writer.store(prompt.tokens, prompt.kv, overwrite=True)
-    with Client(**arguments(nodes, tmp_path / "r", "auto")) as reader:  # type: ignore[arg-type]
+    with Client(**arguments(site, tmp_path / "r", "auto")) as reader:  # type: ignore[arg-type]
         reader.connect(TIMEOUT_S)
         whole = len(prompt.tokens)
         eventually(lambda: reader.lookup(prompt.tokens).tokens == whole, "the prompt is found")

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.client.prompts import ContextSettings, PinnedPrefixes, SharedContexts
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
-from tests.integration.prompts.blocks import BLOCK, compute, open_client, pinned, text
+from tests.integration.localities.blocks import BLOCK, compute, pinned, text
 from tests.integration.support.settling import eventually
 
 SYSTEM = text(1, 20)
@@ -216,9 +216,9 @@ def test_a_pin_expires_unless_it_is_renewed(pins, client):
     assert (pinned(client, first), pinned(client, second)) == (20, 22)
 
 
-def test_expired_pins_of_a_namespace_without_workers_are_released(cluster, pins, client, store):
+def test_expired_pins_of_a_namespace_without_workers_are_released(site, pins, client, store):
     pins.pin("a", compute(client, SYSTEM), ttl_s=0.001)
-    with open_client(cluster) as other:
+    with site.client(namespace="upgraded") as other:
         upgraded = PinnedPrefixes(store, other)
         upgraded.release_abandoned(1e4)
         assert pins.names() == {"a": len(SYSTEM)}

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import numpy as np
 import pytest
 
-from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, KvView
 from kvorum.core.errors import InvalidArgumentError, LeaseExpiredError
-from tests.integration.client.test_bulk_transports import BLOCKS, open_client
-from tests.integration.support.clusters import MIB, pid_of
+from tests.integration.localities.site import Site
+from tests.integration.support.clusters import pid_of
 from tests.integration.support.memory import flip_in_arena
 from tests.integration.support.prompts import Prompt
 from tests.integration.support.settling import eventually
@@ -19,16 +16,12 @@ from tests.integration.support.settling import eventually
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def nodes() -> Iterator[LocalCluster]:
-    with LocalCluster(LocalSettings(zones=2, memory_bytes=16 * MIB)) as running:
-        yield running
+BLOCKS = 6
 
 
 @pytest.fixture
-def client(nodes: LocalCluster) -> Iterator[Client]:
-    with open_client(nodes, "shm") as opened:
-        yield opened
+def client(site: Site) -> Client:
+    return site.client(policy={"replicas": 3}, settings={"transport": "shm"})
 
 
 def blocks_of(prompt: Prompt) -> list[bytes]:
@@ -126,27 +119,25 @@ def test_closed_views_are_released(client: Client) -> None:
         assert view.shared
 
 
-def test_view_of_a_corrupt_block_falls_back_to_another_replica(
-    nodes: LocalCluster, client: Client
-) -> None:
+def test_view_of_a_corrupt_block_falls_back_to_another_replica(site: Site, client: Client) -> None:
     prompt = Prompt.draw(BLOCKS, 8)
     client.store(prompt.tokens, prompt.kv)
     eventually(
         lambda: [len(stat.zones) for stat in client.stat(prompt.tokens)],
-        "every block is in both zones",
-        holds=lambda zones: min(zones) == 2,
+        "every block is in all zones",
+        holds=lambda zones: min(zones) == 3,
     )
     hit = client.lookup(prompt.tokens)
-    flip_in_arena(pid_of(nodes, "kvorum-a-0"), blocks_of(prompt)[2])
+    flip_in_arena(pid_of(site.cluster, "kvorum-a-0"), blocks_of(prompt)[2])
     with client.view(hit) as view:
         assert not view.shared
         assert [block.tobytes() for block in view.blocks] == blocks_of(prompt)
     assert client.stats.corrupt_blocks == client.stats.reported_blocks == 1
 
 
-def test_without_shared_memory_a_view_is_a_copy(nodes: LocalCluster) -> None:
+def test_without_shared_memory_a_view_is_a_copy(site: Site) -> None:
     prompt = Prompt.draw(BLOCKS, 9)
-    with open_client(nodes, "tcp") as client:
+    with site.client(settings={"transport": "tcp"}) as client:
         client.store(prompt.tokens, prompt.kv)
         with client.view(client.lookup(prompt.tokens), lease_s=0.01) as view:
             assert (view.shared, view.until) == (False, float("inf"))

@@ -11,14 +11,14 @@ from tests.integration.support.values import TENSORS
 BLOCK = TENSORS.block_tokens
 
 
-def open_client(cluster, tier="eventual", replicas=0, **options):
+def open_client(cluster, replicas=0):
+    """Return a client for a test that has a cluster of its own."""
     return Client(
         cluster.endpoints,
         namespace=f"kv-{secrets.token_hex(4)}",
         fingerprint=TENSORS,
-        policy=NamespacePolicy(tier=tier, replicas=replicas),
+        policy=NamespacePolicy(replicas=replicas),
         settings=ClientSettings(lookup_budget_s=10.0, call_deadline_s=20.0),
-        **options,
     )
 
 
@@ -27,10 +27,12 @@ def text(seed, blocks):
     return list(range(seed * 100_000, seed * 100_000 + blocks * BLOCK))
 
 
-def compute(client, tokens, extras=None, replicas=2):
+def compute(client, tokens, extras=None):
     """Store a prompt as an engine would, and wait for its replication."""
     kv = np.ones((TENSORS.layers, 2, TENSORS.kv_heads, len(tokens), TENSORS.head_size), np.float16)
     assert not client.store(tokens, kv, extras=extras).refused
+    policy = client.core.operations._target.policy
+    replicas = policy.replicas or 2
     eventually(
         lambda: all(len(stat.zones) >= replicas for stat in client.stat(tokens, extras=extras)),
         "its replicas",

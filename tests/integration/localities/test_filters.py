@@ -13,38 +13,19 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import Client, ClientSettings, MissReason, NamespacePolicy
+from kvorum.client import Client, MissReason
 from kvorum.core.bloom import Bloom
-from tests.integration.support.clusters import MIB
+from tests.integration.localities.site import Site
 from tests.integration.support.prompts import Prompt
 from tests.integration.support.settling import eventually
-from tests.integration.support.values import TENSORS
 
 pytestmark = pytest.mark.slow
 
 AGE_S = 4.0
 
 
-@pytest.fixture(scope="module")
-def nodes() -> Iterator[LocalCluster]:
-    """A cluster without injected faults."""
-    with LocalCluster(LocalSettings(zones=3, memory_bytes=64 * MIB)) as running:
-        yield running
-
-
-def open_client(nodes: LocalCluster, transport: str, age_s: float) -> Client:
-    settings = ClientSettings(lookup_budget_s=5.0, transport=transport, filter_age_s=age_s)
-    client = Client(
-        nodes.endpoints,
-        namespace="filters",
-        fingerprint=TENSORS,
-        zone="a",
-        policy=NamespacePolicy(replicas=2),
-        settings=settings,
-    )
-    client.connect(20)
-    return client
+def open_client(site: Site, transport: str, age_s: float) -> Client:
+    return site.client(settings={"transport": transport, "filter_age_s": age_s})
 
 
 def is_filtered(client: Client, prompt: Prompt) -> bool:
@@ -68,10 +49,10 @@ def fresh(client: Client, number: Iterator[int]) -> None:
 
 @pytest.mark.parametrize("transport", ["grpc", "auto"])
 def test_filtered_miss_sends_no_request_and_new_blocks_become_visible(
-    nodes: LocalCluster, transport: str
+    site: Site, transport: str
 ) -> None:
     number = numbers()
-    with open_client(nodes, transport, AGE_S) as reader, open_client(nodes, transport, 0) as writer:
+    with open_client(site, transport, AGE_S) as reader, open_client(site, transport, 0) as writer:
         assert not is_filtered(reader, Prompt.draw(2, 1, next(number)))  # it has no filter yet
         fresh(reader, number)
         own, others = Prompt.draw(2, 2, next(number)), Prompt.draw(2, 3, next(number))
@@ -87,9 +68,9 @@ def test_filtered_miss_sends_no_request_and_new_blocks_become_visible(
         assert stats.lookups == stats.hits + stats.misses.total()
 
 
-def test_false_positive_rate_is_below_one_in_a_thousand(nodes: LocalCluster) -> None:
+def test_false_positive_rate_is_below_one_in_a_thousand(site: Site) -> None:
     number = numbers()
-    with open_client(nodes, "auto", AGE_S) as client:
+    with open_client(site, "auto", AGE_S) as client:
         for _ in range(8):
             prompt = Prompt.draw(8, 4, next(number))
             assert client.store(prompt.tokens, prompt.kv)

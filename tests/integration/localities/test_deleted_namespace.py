@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
 
-from kvorum.client import AsyncAdmin, AsyncClient, AsyncNamedValues, MissReason, NamespacePolicy
+from kvorum.client import AsyncAdmin, AsyncClient, AsyncNamedValues, MissReason
 from kvorum.core.errors import NamespaceNotFoundError
-from tests.integration.client.conftest import LONG_TIMEOUTS, Case
-from tests.integration.node.rig import local_file, running
+from tests.integration.client.conftest import Case
+from tests.integration.localities.site import Site
 from tests.integration.support.values import OPAQUE
 
 pytestmark = pytest.mark.slow
@@ -17,26 +15,13 @@ pytestmark = pytest.mark.slow
 CASE = Case(2)
 
 
-@pytest.fixture
-async def address() -> AsyncIterator[str]:
-    async with running(local_file()) as [node]:
-        yield node.address
-
-
-def open_client(address: str, tier: str = "eventual", *, create: bool = True) -> AsyncClient:
-    return AsyncClient(
-        address,
-        namespace="n",
-        fingerprint=OPAQUE,
-        policy=NamespacePolicy(tier=tier),
-        create=create,
-        settings=LONG_TIMEOUTS,
-    )
+def open_client(site: Site, tier: str = "eventual", *, create: bool = True) -> AsyncClient:
+    return AsyncClient(**site.options(OPAQUE, namespace="n", policy={"tier": tier}, create=create))
 
 
 @pytest.mark.parametrize("tier", ["eventual", "strong"])
-async def test_only_a_write_creates_a_deleted_namespace_again(address: str, tier: str) -> None:
-    async with open_client(address, tier) as client, AsyncAdmin(address) as admin:
+async def test_only_a_write_creates_a_deleted_namespace_again(site: Site, tier: str) -> None:
+    async with open_client(site, tier) as client, AsyncAdmin(site.endpoints) as admin:
         await client.connect(20)
         values = AsyncNamedValues(client)
         await CASE.store(client)
@@ -62,10 +47,10 @@ async def test_only_a_write_creates_a_deleted_namespace_again(address: str, tier
         assert len(await admin.namespaces()) == 1
 
 
-async def test_client_that_may_not_create_reports_the_deletion(address: str) -> None:
-    async with open_client(address) as owner, AsyncAdmin(address) as admin:
+async def test_client_that_may_not_create_reports_the_deletion(site: Site) -> None:
+    async with open_client(site) as owner, AsyncAdmin(site.endpoints) as admin:
         await owner.connect(20)
-        async with open_client(address, create=False) as client:
+        async with open_client(site, create=False) as client:
             await client.connect(20)
             await admin.delete("n")
             with pytest.raises(NamespaceNotFoundError):

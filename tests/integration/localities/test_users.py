@@ -7,7 +7,7 @@ import pytest
 from kvorum.cli import LocalCluster
 from kvorum.client import prompts
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from tests.integration.prompts.blocks import compute, open_client, present, text
+from tests.integration.localities.blocks import compute, open_client, present, text
 from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.slow
@@ -15,9 +15,7 @@ pytestmark = pytest.mark.slow
 SAME = prompts.Embedder(lambda _: [1.0, 0.0], "constant")
 
 
-def test_every_feature_and_namespace_loses_only_that_users_data(
-    cluster, store, other_store, client
-):
+def test_every_feature_and_namespace_loses_only_that_users_data(site, store, other_store, client):
     calls = []
 
     @prompts.ToolCache(store).cached(600, name="orders", user="customer")
@@ -30,7 +28,7 @@ def test_every_feature_and_namespace_loses_only_that_users_data(
         return [cache.lookup("Why?", model="m", user=user).response, *images]
 
     features, users = prompts.ImageFeatures(store, "encoder"), (7, "bob", None)
-    with prompts.SemanticCache(store, SAME) as cache, open_client(cluster) as second:
+    with prompts.SemanticCache(store, SAME) as cache, site.client(namespace="second") as second:
         for user in users:
             orders(user)
             cache.put("Why?", str(user), model="m", user=user)
@@ -90,7 +88,7 @@ def test_reachable_conversations_are_deleted_although_others_are_not():
         prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
     ):
         index = prompts.ConversationIndex(prompts.PinnedPrefixes(store, client))
-        chats = [compute(client, text(number, 1), replicas=1) for number in range(16)]
+        chats = [compute(client, text(number, 1)) for number in range(16)]
         assert all(index.record("ann", str(at), tokens) for at, tokens in enumerate(chats))
         [zone] = client.stat(chats[-1])[0].zones
         reachable = [tokens for tokens in chats if zone not in client.stat(tokens)[0].zones]

@@ -1,0 +1,58 @@
+from fnmatch import fnmatchcase
+
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client.prompts import PinnedPrefixes
+from kvorum.core.setting_scopes import LOCALITIES
+from tests.integration.classes.conftest import seed
+from tests.integration.localities.exceptions import EXCEPTIONS
+from tests.integration.localities.site import Site
+from tests.integration.prompts.conftest import dead_store, other_store, store
+from tests.integration.support.usage import with_admin
+
+__all__ = ["dead_store", "other_store", "seed", "store"]
+
+
+@pytest.fixture(scope="package")
+def shared_cluster():
+    """Three zones and two host nodes; tests must not stop a node."""
+    settings = LocalSettings(hosts=2, drain_s=0.1, node_flags={"memory": "256MiB"})
+    with LocalCluster(settings) as running:
+        yield running
+
+
+@pytest.fixture
+def cluster(shared_cluster):
+    """The shared cluster. A test's namespaces are deleted, because each costs the nodes CPU."""
+
+    async def delete_namespaces(admin):
+        for namespace in await admin.namespaces():
+            await admin.delete(namespace.name)
+
+    yield shared_cluster
+    with_admin(shared_cluster.endpoints, None, delete_namespaces)
+
+
+@pytest.fixture(
+    params=[
+        pytest.param(one, marks=() if one == "spread" else pytest.mark.slow) for one in LOCALITIES
+    ]
+)
+def site(request, cluster):
+    test_id = f"{request.path.name}::{request.node.name}"
+    for pattern, localities, reason in EXCEPTIONS:
+        if request.param in localities and fnmatchcase(test_id, pattern):
+            pytest.skip(reason)
+    with Site(cluster, request.param) as opened:
+        yield opened
+
+
+@pytest.fixture
+def client(site):
+    return site.client()
+
+
+@pytest.fixture
+def pins(store, client):
+    return PinnedPrefixes(store, client)
