@@ -11,6 +11,7 @@ import pytest
 
 from kvorum.cli.commands.host import host_config
 from kvorum.cli.main import group
+from kvorum.core.setting_scopes import locality_warnings, role_warnings
 from kvorum.node.config import load_config
 
 GUIDE = (Path(__file__).parents[1] / "docs/guides/systemd.md").read_text()
@@ -42,4 +43,6 @@ def test_the_node_accepts_the_units_flags_and_drains_within_its_timeout(instance
     del flags["log_level"]
     config = load(flags, {}, settings)
     assert (config.name, config.bulk_port) == ("example", 7412)
+    role = "member" if instance == "node" else "host"
+    assert [*role_warnings(config, role), *locality_warnings(config, "host", role)] == []
     assert config.drain_s < 60 * int(unit_setting("TimeoutStopSec").removesuffix("min"))

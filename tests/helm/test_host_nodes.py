@@ -11,6 +11,7 @@ from deploy.helm.generate import CHART, DEPLOY
 from kvorum.autoscaler.kubernetes.objects import KNOWS_HOST_TOKEN
 from kvorum.cli.commands.host import host_config
 from kvorum.client.cluster.home import SOCKET_DIRECTORY
+from kvorum.core.setting_scopes import locality_warnings, role_warnings
 from kvorum.node.config import load_config
 from kvorum.node.memory_budget import RESIDENT_BYTES, bound_bytes, chart_arena_bytes, chart_cold_max
 from kvorum.placement.edges import EDGES_MAX
@@ -35,6 +36,17 @@ def objects():
 
 def config_of(objects):
     return host_config({}, environment(objects[HOSTS]), "")
+
+
+def test_the_charts_own_settings_give_no_warning():
+    features = {"edge.enabled": True, "node.coldTier.enabled": True}
+    objects = render(SITE | DRIVES | features, FILE)
+    for role, config in (
+        ("host", config_of(objects)),
+        ("member", load_config({}, environment(objects[MEMBERS], 1))),
+        ("edge", load_config({}, environment(objects["StatefulSet/kv-kvorum-edge"], 1))),
+    ):
+        assert [*role_warnings(config, role), *locality_warnings(config, "host", role)] == []
 
 
 def test_they_are_off_by_default_and_with_the_values_of_an_older_chart():

@@ -132,7 +132,7 @@ def test_default_settings_give_no_warning(site, caplog):
 
 def test_a_client_warns_once_about_what_its_locality_ignores(site, caplog):
     client = site.client(settings={"filter_age_s": 5}, policy={"host_lease_s": 60})
-    client.run(client.core.operations.refresher.refresh(TIMEOUT_S))
+    client.run(client.core.operations._refresher.refresh(TIMEOUT_S))
     named = [text.split()[1] for text in caplog.messages if text.startswith("setting ")]
     assert named == ["filter_age_s" if site.locality == "host" else "host_lease_s"]
 

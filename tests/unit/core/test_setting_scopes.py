@@ -37,9 +37,8 @@ def test_every_locality_is_classified():
     ],
 )
 def test_a_node_warns_once_about_each_changed_setting_that_it_ignores(role, names):
-    config = NodeConfig(
-        name="n", host_token_file="f", repair_s=1, drain_s=1, one_sided_transport="x"
-    )
+    given = {"host_token_file": "f", "repair_s": 1, "drain_s": 1, "one_sided_transport": "x"}
+    config = NodeConfig(name="n", **given)
     assert sorted(text.split()[1] for text in role_warnings(config, role)) == sorted(names)
 
 
