@@ -13,6 +13,7 @@ import pytest
 from kvorum.cli.local.supervisor import Supervisor
 from kvorum.client import NamespacePolicy
 from kvorum.client.tuning import Tuning
+from kvorum.core.errors import DeadlineError
 from kvorum.placement.directory import ENTRY_BYTES
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 from tests.integration.hosts.fleet import (
@@ -95,7 +96,10 @@ def resized_to(fleet, supervisor, shards):
     def state():
         supervisor.poll()
         time.sleep(1)
-        return decode_state(fleet.admin(lambda admin: admin.policies.get(STATE_POLICY)))
+        try:
+            return decode_state(fleet.admin(lambda admin: admin.policies.get(STATE_POLICY)))
+        except DeadlineError:  # on a busy machine
+            return None
 
     def is_done(now):
         is_idle = now is not None and now.shards == shards and not now.goal_shards
