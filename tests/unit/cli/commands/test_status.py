@@ -123,6 +123,7 @@ def test_json_report_sums_over_nodes_zones_and_namespaces() -> None:
     assert value["namespaces"] == [
         {
             "name": "files",
+            "host_blocks": 0,
             "blocks": 40,
             "used_bytes": GIB,
             "lookup_hits": 12,
