@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final
 
 import numpy as np
 
@@ -16,9 +16,6 @@ from kvorum.core.settings import (
     require,
     setting,
 )
-
-if TYPE_CHECKING:
-    from kvorum.autoscaler.signals import Reading
 
 _GIB: Final = 1 << 30
 
@@ -95,23 +92,6 @@ class CostModel:
     transfer_per_hour: float = 0.0
     hosts: HostTraffic | None = None
     shards_needed: int = 1
-
-    @classmethod
-    def measured(
-        cls, settings: CostSettings, control: ControlSettings, reading: Reading, zones: int
-    ) -> Self:
-        """Return the model of a reading that has a demand."""
-        return cls(
-            settings=settings,
-            control=control,
-            curve=reading.curve,
-            demand=reading.demand or 0.0,
-            shard_bytes=reading.arena_bytes * zones,
-            zones=zones,
-            transfer_per_hour=reading.transfer_per_hour,
-            hosts=reading.hosts,
-            shards_needed=reading.floor.shards,
-        )
 
     def estimate(self, shards: int) -> Estimate:
         """Return the values at `shards`, which is at least 1."""

@@ -14,7 +14,6 @@ from typing import Final, NoReturn
 from kvorum.autoscaler.actuators import Actuator
 from kvorum.autoscaler.actuators.kubernetes import DelegatingResizer, KubernetesActuator
 from kvorum.autoscaler.control import Controller
-from kvorum.autoscaler.cost import CostModel
 from kvorum.autoscaler.forecast import Forecaster
 from kvorum.autoscaler.model import Decision, Observation
 from kvorum.autoscaler.resize.resizer import Resizer, Survey
@@ -259,7 +258,7 @@ class ControlLoop:
         settings, marginal = self._settings, None
         self._state.is_marginal_low = False
         if reading.demand is not None:
-            model = CostModel.measured(settings.cost, settings.control, reading, zones)
+            model = reading.cost_model(settings.cost, settings.control, zones)
             marginal = model.marginal(shards)
             self._state.is_marginal_low = model.is_marginal_low(shards)
         signals = {

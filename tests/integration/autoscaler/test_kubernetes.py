@@ -80,6 +80,22 @@ async def test_a_new_installation_keeps_the_size_that_its_volumes_had(admin):
     assert (api.current.spec.shards, status.shards, status.nodes) == (2, 2, "2/2")
 
 
+async def test_a_scale_in_waits_while_the_directory_would_overflow(admin, monkeypatch):
+    collect = admin.load.collect
+
+    async def with_hosts(timeout_s):
+        load = await collect(timeout_s)
+        for report in load.nodes.values():
+            report.directory_capacity, report.host_blocks = 1_000, 1_100
+        return load
+
+    monkeypatch.setattr(admin.load, "collect", with_hosts)
+    api = FakeKubernetes("a", 2, shards=2)
+    await reconcile(api, admin, is_ready)
+    api.edit(shards=1)
+    assert "paused: the directory needs 2 shards" in (await reconcile(api, admin)).message
+
+
 async def test_rollout_precedes_scaling_and_skips_a_node_that_is_not_safe_to_stop(
     admin, monkeypatch
 ):

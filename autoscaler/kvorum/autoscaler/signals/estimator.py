@@ -8,6 +8,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from kvorum.autoscaler.control import ControlSettings
+from kvorum.autoscaler.cost import CostModel, CostSettings
 from kvorum.autoscaler.model import NO_FLOOR, Floor, HostTraffic, MissRatioCurve
 from kvorum.autoscaler.signals.catalog import SIGNALS
 from kvorum.autoscaler.signals.demand import Demand, estimate_demand
@@ -63,6 +65,20 @@ class Reading:
     floor: Floor = NO_FLOOR
     hosts: HostTraffic | None = None
     host_growth: tuple[HostGrowth, ...] = ()
+
+    def cost_model(self, settings: CostSettings, control: ControlSettings, zones: int) -> CostModel:
+        """Return the cost model of a reading that has a demand."""
+        return CostModel(
+            settings=settings,
+            control=control,
+            curve=self.curve,
+            demand=self.demand or 0.0,
+            shard_bytes=self.arena_bytes * zones,
+            zones=zones,
+            transfer_per_hour=self.transfer_per_hour,
+            hosts=self.hosts,
+            shards_needed=self.floor.shards,
+        )
 
 
 class _HeldRates:

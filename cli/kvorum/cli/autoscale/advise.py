@@ -92,7 +92,7 @@ async def _measure(
     reading = await source.read(time.monotonic())
     if reading.demand is None:
         raise UnavailableError(f"cannot measure the demand: {reading.degraded or 'no reports'}")
-    model = CostModel.measured(settings.cost, settings.control, reading, len(cluster.map.zones))
+    model = reading.cost_model(settings.cost, settings.control, len(cluster.map.zones))
     return model, sum(slots > 0 for slots in cluster.map.slots.counts().values()), reading
 
 

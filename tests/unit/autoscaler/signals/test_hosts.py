@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from kvorum.autoscaler.control import Controller, ControlSettings
-from kvorum.autoscaler.cost import CostModel, CostSettings
+from kvorum.autoscaler.cost import CostSettings
 from kvorum.autoscaler.loop import ControlLoop
 from kvorum.autoscaler.model import HostTraffic, Observation
 from kvorum.autoscaler.settings import AutoscalerSettings
@@ -138,7 +138,7 @@ def test_gain_of_larger_hosts(disk, distance, memory_gain, from_disk, disk_gain)
 
 def test_the_cost_model_counts_remote_hits_and_warns_only_of_a_surplus():
     reading = with_host(3, 1_500, hit_tokens=90, remote_hit_tokens=30, missed_tokens=10)
-    model = CostModel.measured(CostSettings(), CONTROL, reading, 3)
+    model = reading.cost_model(CostSettings(), CONTROL, 3)
     assert [model.estimate(size).hit_ratio for size in (1, 2)] == pytest.approx([0.8, 0.9])
     assert model.recommended() == 2
     assert [size for size in range(1, 6) if model.is_marginal_low(size)] == [4, 5]
