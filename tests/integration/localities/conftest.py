@@ -1,3 +1,4 @@
+import asyncio
 from fnmatch import fnmatchcase
 
 import pytest
@@ -13,6 +14,9 @@ from tests.integration.support.usage import with_admin
 
 __all__ = ["dead_store", "other_store", "seed", "store"]
 
+# "writer" shares most of its code with "local", so a nightly run is enough.
+MARKS = {"spread": (), "writer": (pytest.mark.slow, pytest.mark.release)}
+
 
 @pytest.fixture(scope="package")
 def shared_cluster():
@@ -27,17 +31,14 @@ def cluster(shared_cluster):
     """The shared cluster. A test's namespaces are deleted, because each costs the nodes CPU."""
 
     async def delete_namespaces(admin):
-        for namespace in await admin.namespaces():
-            await admin.delete(namespace.name)
+        await asyncio.gather(*(admin.delete(one.name) for one in await admin.namespaces()))
 
     yield shared_cluster
     with_admin(shared_cluster.endpoints, None, delete_namespaces)
 
 
 @pytest.fixture(
-    params=[
-        pytest.param(one, marks=() if one == "spread" else pytest.mark.slow) for one in LOCALITIES
-    ]
+    params=[pytest.param(one, marks=MARKS.get(one, pytest.mark.slow)) for one in LOCALITIES]
 )
 def site(request, cluster):
     test_id = f"{request.path.name}::{request.node.name}"
