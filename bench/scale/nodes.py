@@ -195,7 +195,9 @@ class Node:
             cast("Any", None),
         )
         strong = StrongBlocks(cast("Any", None), lifecycle, config.call_s_max)
-        self.cache = CacheService(context, CAPACITY_BYTES, strong, cast("Any", None))
+        self.cache = CacheService(
+            context, CAPACITY_BYTES, strong, cast("Any", None), cast("Any", None)
+        )
         self.cluster = ClusterService(
             context,
             self.membership,

@@ -4,6 +4,9 @@
 //
 // KV.bin holds the prompt's full blocks one after the other. The namespace must exist, with one
 // part per block and no codec. See docs/guides/grpc.md.
+//
+// A secured cluster needs the files that these variables name: KVORUM_TOKEN_FILE, KVORUM_TLS_CA,
+// KVORUM_TLS_CERT and KVORUM_TLS_KEY.
 "use strict";
 
 const fs = require("node:fs");
@@ -22,12 +25,18 @@ const api = grpc.loadPackageDefinition(
   ),
 ).kvorum.v1;
 
-const connect = (Service, address) =>
-  new Service(address, grpc.credentials.createInsecure(), { "grpc.enable_http_proxy": 0 });
+const fileOf = (variable) => (process.env[variable] ? fs.readFileSync(process.env[variable]) : null);
+const [ca, key, cert] = ["CA", "KEY", "CERT"].map((name) => fileOf(`KVORUM_TLS_${name}`));
+const tls = ca ? grpc.credentials.createSsl(ca, key, cert) : grpc.credentials.createInsecure();
+const metadata = new grpc.Metadata();
+const token = fileOf("KVORUM_TOKEN_FILE");
+if (token) metadata.set("authorization", `Bearer ${token.toString().trim()}`);
+
+const connect = (Service, address) => new Service(address, tls, { "grpc.enable_http_proxy": 0 });
 const options = () => ({ deadline: Date.now() + 30_000 });
 const call = (stub, method, request) =>
   new Promise((resolve, reject) => {
-    stub[method]({ context, ...request }, options(), (error, response) =>
+    stub[method]({ context, ...request }, metadata, options(), (error, response) =>
       error ? reject(error) : resolve(response),
     );
   });
@@ -44,7 +53,7 @@ function checksums(bytes, frameSizes) {
   return frameSizes.map((size) => crc32c(bytes.subarray(offset, (offset += size))));
 }
 
-// Returns the responses of all reachable nodes. Each node reports only the blocks that it holds.
+// Returns the responses of all reachable nodes. Each node reports only the blocks that it serves.
 async function lookup(members, request) {
   const results = await Promise.allSettled(
     members.map(async ({ address, shard }) => {
@@ -77,7 +86,7 @@ async function getFrom(node, namespace, index) {
   const request = { context, namespace, lease: node.lease, items: [{ block, group }] };
   const payloads = [];
   let header;
-  for await (const { chunks, payload } of node.stub.Get(request, options())) {
+  for await (const { chunks, payload } of node.stub.Get(request, metadata, options())) {
     header ??= chunks[0].header;
     if (header.miss !== PRESENT || chunks.some(({ aborted }) => aborted !== PRESENT)) return null;
     payloads.push(payload);
@@ -109,7 +118,7 @@ async function putBlock(nodes, namespace, index, bytes, frames) {
   }
   const { results } = await new Promise((resolve, reject) => {
     const done = (error, response) => (error ? reject(error) : resolve(response));
-    Readable.from(messages).pipe(node.stub.Put(options(), done));
+    Readable.from(messages).pipe(node.stub.Put(metadata, options(), done));
   });
   if (results[0].error) throw new Error(`block ${index} refused: ${results[0].error.message}`);
 }

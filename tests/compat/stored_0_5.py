@@ -138,9 +138,17 @@ def _assert_only_pin(client, node, pinned_bytes):
 
 def check_pins_of_the_host(cluster):
     with _client(cluster, "host") as client:
-        _assert_only_pin(
-            client, HOST, lambda: cluster.run_json("status")["hosts"][0]["pinned_bytes"]
-        )
+
+        def pinned_bytes():
+            return sum(node.pinned_bytes for node in client.status())
+
+        for number in (PINNED, UNPINNED):
+            _assert_restored(client, number, HOST)
+        # The host's pin has moved to two members, beside that of `check_pins_of_a_member`.
+        eventually(pinned_bytes, holds=lambda size: size == 3 * PROMPT_BYTES)
+        eventually(lambda: not cluster.run_json("status")["hosts"][0]["pinned_bytes"])
+        assert client.unpin(prompt(PINNED)[0]) == 2
+        eventually(pinned_bytes, holds=lambda size: size == PROMPT_BYTES)
 
 
 def check_pins_of_a_member(cluster):

@@ -121,7 +121,7 @@ class Authenticator:
         return self._authenticate(metadata)[1]
 
     def _authenticate(self, metadata: Metadata) -> tuple[Caller, str]:
-        token = _presented_token(metadata)
+        token = presented_token(metadata)
         digest = ANONYMOUS if token is None else token_digest(token)
         found = self._find(digest)
         if found is None and token is not None and "@" in token:
@@ -195,7 +195,8 @@ def credentials(token: str) -> tuple[tuple[str, str], ...]:
     return ((_HEADER, _SCHEME + token),)
 
 
-def _presented_token(metadata: Metadata) -> str | None:
+def presented_token(metadata: Metadata) -> str | None:
+    """Return a request's bearer token."""
     for key, value in metadata or ():
         if key == _HEADER:
             if not isinstance(value, str) or not value.startswith(_SCHEME):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import grpc.aio
+from google.protobuf.message import Message
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
@@ -45,6 +46,7 @@ from kvorum.node.service.bulk_sessions import BulkService
 from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
 from kvorum.node.service.edge import EdgeService
 from kvorum.node.service.groups import GroupService
+from kvorum.node.service.hosts.holder import MemberHolder
 from kvorum.node.service.hosts.service import DirectoryService
 from kvorum.node.service.load import LoadService
 from kvorum.node.service.membership import MembershipService
@@ -78,6 +80,7 @@ from kvorum.v1 import (
     frames,
     group_pb2,
     group_pb2_grpc,
+    host_pb2,
     host_pb2_grpc,
     load_pb2,
     load_pb2_grpc,
@@ -175,6 +178,7 @@ class ServerDependencies:
     channels: PeerChannels
     zone_copies: ZoneCopies
     mirror: HotMirror
+    holder: MemberHolder
 
 
 def make_server(
@@ -198,8 +202,12 @@ def make_server(
     batches = BatchService(authenticator, deps.node.admission, interceptor, handlers)
     batch_pb2_grpc.add_BatchServiceServicer_to_server(batches, generic)
     usage = UsageService(deps.node, deps.usage)
-    directory = DirectoryService(deps.node, usage, tls=config.tls)
+    directory = DirectoryService(deps.node, usage, deps.holder, tls=config.tls)
     host_pb2_grpc.add_DirectoryServiceServicer_to_server(directory, server)
+    pins = {"HoldPins": unary(deps.holder.HoldPins, host_pb2.HoldPinsRequest)}
+    server.add_generic_rpc_handlers(
+        [grpc.method_handlers_generic_handler("kvorum.v1.HostService", pins)]
+    )
     resp = RespService(deps.node.authorizer, deps.keys)
     resp.add_to(server)
     usage_pb2_grpc.add_UsageServiceServicer_to_server(usage, server)
@@ -210,6 +218,13 @@ def make_server(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
     return server, (*streaming, batches, resp, directory, audit)
+
+
+def unary(handler: Callable[..., Any], request: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
+    """Return the gRPC handler of a unary method."""
+    return grpc.unary_unary_rpc_method_handler(
+        handler, request.FromString, lambda response: response.SerializeToString()
+    )
 
 
 def listening_server(
@@ -254,7 +269,7 @@ def _add_services(
     )
     passages = PassageService(node.authorizer, deps.strong, deps.migration.throttle)
     strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
-    cache = CacheService(node, config.part_bytes_max, blocks, deps.zone_copies)
+    cache = CacheService(node, config.part_bytes_max, blocks, deps.zone_copies, deps.holder.reads)
     forwarded = ForwardedPuts(node.driver, child.driver.areas.find, cache.put_staged)
     child.driver.on_handover = forwarded.start
     with_payload = (
@@ -275,7 +290,7 @@ def _add_services(
         NamespaceService(node, deps.membership, config.auto_replicas, config.auto_host_lease_s),
         server,
     )
-    edges = EdgeService(node, deps.edges, tls=config.tls)
+    edges = EdgeService(node, deps.edges, deps.holder.changes.may_send, tls=config.tls)
     frames.serve_fill_frames(server, edges.Fill)
     edge_pb2_grpc.add_EdgeServiceServicer_to_server(edges, server)
     cluster = ClusterService(

@@ -12,7 +12,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from typing import Final, NoReturn
 
@@ -20,7 +20,7 @@ import grpc.aio
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.peer import Peer, rpc_errors
+from kvorum.node.cluster.peer import Peer
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     DropSlots,
@@ -30,67 +30,18 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.cluster import Block, Invalidate
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
-from kvorum.node.service.edge import block_messages
-from kvorum.node.service.replication import ReplicaStream
+from kvorum.node.service.edge import Filler, block_messages
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import edge_pb2
-from kvorum.v1.frames import fill_frames
 
 _LOG: Final = logging.getLogger(__name__)
 
 WANTED_MAX: Final = 16_384
 """Blocks that wait to be filled. Further misses are ignored."""
 FILL_BLOCKS_MAX: Final = 64
-FILL_S_MAX: Final = 30.0
 _BATCH_S: Final = 0.02
 """Pause between requests to a node, which batches them and bounds their rate."""
 _RETRY_S: Final = 0.25
-
-
-class Filler:
-    """Copies blocks from one node. `payload_channel` keeps payload from delaying other calls."""
-
-    def __init__(
-        self,
-        source: Member,
-        driver: EngineClient,
-        channels: PeerChannels,
-        payload_channel: grpc.aio.Channel,
-    ) -> None:
-        self._source = source
-        self._driver = driver
-        self._channels = channels
-        self._method = fill_frames(payload_channel)
-
-    async def fill(
-        self, request: edge_pb2.FillRequest, on_block: Callable[[int, int], None]
-    ) -> bool:
-        """Store the blocks that the source has; return False if this node has rejected one.
-
-        `on_block` is called with the position and the size of each that the source sends.
-
-        Raises:
-            KvorumError: the transfer failed.
-        """
-        peer = self._channels.bulk(self._source)
-        if peer is not None:
-            await peer.prepare_pulls()
-            request.pulls = peer.pull_source() is not None
-        stream = ReplicaStream(self._driver, quiet=True, peer=peer)
-        call = self._method(request, timeout=FILL_S_MAX, metadata=self._channels.metadata)
-        try:
-            with rpc_errors(self._source.name):
-                async for frame in call:
-                    await stream.receive(frame)
-                    for entry in frame.head.entries:
-                        size_bytes = sum(sum(part.frame_sizes) for part in entry.parts)
-                        on_block(entry.sequence - 1, size_bytes)
-                    if stream.pop_rejected():
-                        return False
-        finally:
-            call.cancel()
-            stream.abort()
-        return True
 
 
 class Source:

@@ -73,6 +73,7 @@ from kvorum.node.resp.store import KeyStore
 from kvorum.node.rpc.context import Authorizer, ServiceContext
 from kvorum.node.rpc.interceptor import Admission
 from kvorum.node.service.bulk_sessions import BulkService
+from kvorum.node.service.hosts.holder import MemberHolder
 from kvorum.node.strong.quotas import ArenaQuotas
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates
@@ -353,6 +354,7 @@ class Node:
         server, streaming = make_server(deps, self.address, child, self._probes.servicer)
         keyspace = Keyspace(deps.node, deps.keys, self._membership, self._channels)
         tls = self.certificates.files if self.certificates else None
+        self._workers["holder"] = deps.holder
         self._workers["resp"] = resp = RespServer(self._config, deps.node, keyspace, tls)
         await self.health.publish()
         name = self._lifecycle.identity.member.name
@@ -464,6 +466,7 @@ class Node:
             self._channels,
             self._zone_copies,
             self._mirror,
+            MemberHolder(self._config, node, self._membership, self._channels),
         )
 
     async def drain(self, timeout_s: float | None = None) -> int:

@@ -127,6 +127,8 @@ class Follower:
     def start_at(self, position: Position | None) -> None:
         """Set the position that the drives reflect, before any page is applied."""
         self.position = position
+        self._named.clear()
+        self._complete = -1
         self._unknown = 0 if position is None else position.number
 
     def has_lapsed(self, now_s: float) -> bool:

@@ -173,7 +173,7 @@ class EdgeBlocks(_message.Message):
     namespace: _builtins.str
     """Name of the namespace."""
     after_change: _builtins.int
-    """Between host nodes: the number of a change that the holder must have applied."""
+    """In a host namespace: the number of a change that the holder must have applied."""
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.BlockRef]:
         """The blocks."""
@@ -235,6 +235,7 @@ class FillRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     PULLS_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
     pulls: _builtins.bool
     """Whether the edge can read large blocks with a bulk PULL; see `ReplicateEntry.pulled`."""
     @_builtins.property
@@ -245,16 +246,21 @@ class FillRequest(_message.Message):
     def blocks(self) -> Global___EdgeBlocks:
         """The blocks, parents first."""
 
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """From a host to an edge: the only group of each block that the edge may send."""
+
     def __init__(
         self,
         *,
         context: _common_pb2.RequestContext | None = ...,
         blocks: Global___EdgeBlocks | None = ...,
         pulls: _builtins.bool = ...,
+        groups: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "pulls", b"pulls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "groups", b"groups", "pulls", b"pulls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

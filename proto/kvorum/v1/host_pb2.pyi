@@ -74,7 +74,9 @@ class _LocatePurposeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LocateP
     LOCATE_PURPOSE_EACH: _LocatePurpose.ValueType  # 1
     """Each block gets a holder."""
     LOCATE_PURPOSE_PIN: _LocatePurpose.ValueType  # 2
-    """Each block gets a host for a second pin: its earliest holder, or else the caller's usual choice."""
+    """For hosts of 0.5.0. Each block gets a node for a second pin: a member, unless that is excluded;
+    then its earliest holder, or else the caller's usual choice.
+    """
 
 class LocatePurpose(_LocatePurpose, metaclass=_LocatePurposeEnumTypeWrapper):
     """What a host needs locations for."""
@@ -84,7 +86,9 @@ LOCATE_PURPOSE_UNSPECIFIED: LocatePurpose.ValueType  # 0
 LOCATE_PURPOSE_EACH: LocatePurpose.ValueType  # 1
 """Each block gets a holder."""
 LOCATE_PURPOSE_PIN: LocatePurpose.ValueType  # 2
-"""Each block gets a host for a second pin: its earliest holder, or else the caller's usual choice."""
+"""For hosts of 0.5.0. Each block gets a node for a second pin: a member, unless that is excluded;
+then its earliest holder, or else the caller's usual choice.
+"""
 Global___LocatePurpose: _TypeAlias = LocatePurpose  # noqa: Y015
 
 @_typing.final
@@ -398,6 +402,7 @@ class HostCall(_message.Message):
     LEAVE_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     HOT_KEYS_FIELD_NUMBER: _builtins.int
+    DESCRIBE_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_FIELD_NUMBER: _builtins.int
     id: _builtins.int
@@ -431,6 +436,10 @@ class HostCall(_message.Message):
         """An engine's `UsageService.GetHotKeys`."""
 
     @_builtins.property
+    def describe(self) -> Global___DescribeRequest:
+        """Describes and leases the member's own blocks."""
+
+    @_builtins.property
     def report(self) -> Global___HostReport:
         """Replaces the host's report before its next `sync`. The result has only `sync.other_hosts`."""
 
@@ -445,14 +454,15 @@ class HostCall(_message.Message):
         leave: _builtins.bool = ...,
         usage: _usage_pb2.ReportUsageRequest | None = ...,
         hot_keys: _usage_pb2.GetHotKeysRequest | None = ...,
+        describe: Global___DescribeRequest | None = ...,
         report: Global___HostReport | None = ...,
         authorization: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hot_keys", b"hot_keys", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "report", b"report", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "hot_keys", b"hot_keys", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "report", b"report", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "hot_keys", b"hot_keys", "id", b"id", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "report", b"report", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "describe", b"describe", "hot_keys", b"hot_keys", "id", b"id", "leave", b"leave", "locate", b"locate", "log", b"log", "publish", b"publish", "report", b"report", "request", b"request", "sync", b"sync", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["sync", "publish", "locate", "log", "leave", "usage", "hot_keys", "report"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["sync", "publish", "locate", "log", "leave", "usage", "hot_keys", "describe", "report"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -470,6 +480,7 @@ class HostResult(_message.Message):
     LOCATE_FIELD_NUMBER: _builtins.int
     HOT_KEYS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    DESCRIBE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The call's ID."""
     @_builtins.property
@@ -492,6 +503,10 @@ class HostResult(_message.Message):
     def error(self) -> _common_pb2.ErrorDetail:
         """Why the call failed."""
 
+    @_builtins.property
+    def describe(self) -> Global___DescribeResponse:
+        """See `HostCall.describe`."""
+
     def __init__(
         self,
         *,
@@ -501,12 +516,13 @@ class HostResult(_message.Message):
         locate: Global___LocateResponse | None = ...,
         hot_keys: _usage_pb2.GetHotKeysResponse | None = ...,
         error: _common_pb2.ErrorDetail | None = ...,
+        describe: Global___DescribeResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "hot_keys", b"hot_keys", "locate", b"locate", "publish", b"publish", "response", b"response", "sync", b"sync"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "error", b"error", "hot_keys", b"hot_keys", "locate", b"locate", "publish", b"publish", "response", b"response", "sync", b"sync"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "hot_keys", b"hot_keys", "id", b"id", "locate", b"locate", "publish", b"publish", "response", b"response", "sync", b"sync"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "error", b"error", "hot_keys", b"hot_keys", "id", b"id", "locate", b"locate", "publish", b"publish", "response", b"response", "sync", b"sync"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["sync", "publish", "locate", "hot_keys", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["sync", "publish", "locate", "hot_keys", "error", "describe"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
@@ -704,7 +720,7 @@ class SyncResponse(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     CLUSTER_MS_FIELD_NUMBER: _builtins.int
     LISTING_FIELD_NUMBER: _builtins.int
-    HOSTS_VERSION_FIELD_NUMBER: _builtins.int
+    HELD_SLOTS_FIELD_NUMBER: _builtins.int
     TENANT_SALTS_FIELD_NUMBER: _builtins.int
     REFILLS_FIELD_NUMBER: _builtins.int
     OTHER_HOSTS_FIELD_NUMBER: _builtins.int
@@ -719,8 +735,10 @@ class SyncResponse(_message.Message):
     """Unix milliseconds with which this member stamps changes now."""
     listing: _builtins.int
     """The caller's listing that this member has; 0 for none."""
-    hosts_version: _builtins.int
-    """Changes whenever a host starts or stops serving."""
+    held_slots: _builtins.bytes
+    """A bit for each slot, from the first byte's lowest, set if the member may have blocks of host
+    namespaces in it; at most 2,048 bytes. Unset if it is unchanged on this stream.
+    """
     refills: _builtins.int
     """Increases when the directory has room again after an overflow. The caller then adds all its
     blocks to its listing once more.
@@ -756,17 +774,19 @@ class SyncResponse(_message.Message):
         problem: _builtins.str = ...,
         cluster_ms: _builtins.int = ...,
         listing: _builtins.int = ...,
-        hosts_version: _builtins.int = ...,
+        held_slots: _builtins.bytes | None = ...,
         tenant_salts: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         refills: _builtins.int = ...,
         other_hosts: _builtins.int = ...,
         must_drain: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "page", b"page"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_held_slots", b"_held_slots", "answerer", b"answerer", "held_slots", b"held_slots", "page", b"page"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster_ms", b"cluster_ms", "control", b"control", "hosts_version", b"hosts_version", "listing", b"listing", "must_drain", b"must_drain", "other_hosts", b"other_hosts", "page", b"page", "problem", b"problem", "refills", b"refills", "revision", b"revision", "serial", b"serial", "tenant_salts", b"tenant_salts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_held_slots", b"_held_slots", "answerer", b"answerer", "cluster_ms", b"cluster_ms", "control", b"control", "held_slots", b"held_slots", "listing", b"listing", "must_drain", b"must_drain", "other_hosts", b"other_hosts", "page", b"page", "problem", b"problem", "refills", b"refills", "revision", b"revision", "serial", b"serial", "tenant_salts", b"tenant_salts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__held_slots: _TypeAlias = _typing.Literal["held_slots"]  # noqa: Y015
+    _WhichOneofArgType__held_slots: _TypeAlias = _typing.Literal["_held_slots", b"_held_slots"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__held_slots) -> _WhichOneofReturnType__held_slots | None: ...
 
 Global___SyncResponse: _TypeAlias = SyncResponse  # noqa: Y015
 
@@ -827,6 +847,60 @@ class LogChangesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LogChangesResponse: _TypeAlias = LogChangesResponse  # noqa: Y015
+
+@_typing.final
+class ReadChangesRequest(_message.Message):
+    """Requests the changes after a position."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Protocol and map of the caller."""
+
+    @_builtins.property
+    def position(self) -> Global___LogPosition:
+        """Unset to start at the end."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        position: Global___LogPosition | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadChangesRequest: _TypeAlias = ReadChangesRequest  # noqa: Y015
+
+@_typing.final
+class ReadChangesResponse(_message.Message):
+    """The changes that the member has. They renew no lease."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PAGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def page(self) -> Global___LogPage:
+        """The next of them."""
+
+    def __init__(
+        self,
+        *,
+        page: Global___LogPage | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["page", b"page"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page", b"page"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadChangesResponse: _TypeAlias = ReadChangesResponse  # noqa: Y015
 
 @_typing.final
 class ChangeCursor(_message.Message):
@@ -1320,7 +1394,7 @@ Global___LookupRemoteRequest: _TypeAlias = LookupRemoteRequest  # noqa: Y015
 
 @_typing.final
 class RemoteRun(_message.Message):
-    """Consecutive blocks on one host."""
+    """Consecutive blocks on one host or member."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1328,7 +1402,7 @@ class RemoteRun(_message.Message):
     FIRST_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     host: _builtins.str
-    """Name of the host."""
+    """Its name."""
     first: _builtins.int
     """Position of the first block in the request's `keys`."""
     states: _builtins.bytes
@@ -1382,10 +1456,13 @@ class DescribeRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
+    TO_PIN_FIELD_NUMBER: _builtins.int
     created: _builtins.int
     """The caller's creation number of the namespace, which must be the host's too."""
     lease_ms: _builtins.int
     """Milliseconds for which to lease them, at most 60,000; 0 also counts no use."""
+    to_pin: _builtins.bool
+    """To a member: whether the caller needs `pinnable_bytes`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller, and the incarnation that it expects."""
@@ -1401,10 +1478,11 @@ class DescribeRequest(_message.Message):
         blocks: _edge_pb2.EdgeBlocks | None = ...,
         created: _builtins.int = ...,
         lease_ms: _builtins.int = ...,
+        to_pin: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "created", b"created", "lease_ms", b"lease_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "created", b"created", "lease_ms", b"lease_ms", "to_pin", b"to_pin"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1417,18 +1495,22 @@ class DescribeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     STATS_FIELD_NUMBER: _builtins.int
+    PINNABLE_BYTES_FIELD_NUMBER: _builtins.int
+    pinnable_bytes: _builtins.int
+    """With `to_pin`, the bytes that the member can still pin in the namespace."""
     @_builtins.property
     def stats(self) -> _containers.RepeatedCompositeFieldContainer[_cache_pb2.BlockStat]:
-        """One for each block."""
+        """One for each block; none if the node has not applied `after_change`."""
 
     def __init__(
         self,
         *,
         stats: _abc.Iterable[_cache_pb2.BlockStat] | None = ...,
+        pinnable_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pinnable_bytes", b"pinnable_bytes", "stats", b"stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1436,7 +1518,7 @@ Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
 
 @_typing.final
 class HoldPinsRequest(_message.Message):
-    """Pins that need a second holder."""
+    """A host's pins, for a member. Hosts of 0.5.0 also send them to a second host."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1445,8 +1527,11 @@ class HoldPinsRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
     MARKS_FIELD_NUMBER: _builtins.int
+    HAS_SLOTS_FIELD_NUMBER: _builtins.int
     created: _builtins.int
     """The caller's creation number of the namespace, which must be the host's too."""
+    has_slots: _builtins.bool
+    """Whether `blocks` have their slots, of which the receiver is a replica. False in 0.5.0."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller, and the incarnation that it expects."""
@@ -1471,10 +1556,11 @@ class HoldPinsRequest(_message.Message):
         blocks: _edge_pb2.EdgeBlocks | None = ...,
         created: _builtins.int = ...,
         marks: _abc.Iterable[_replication_pb2.PinMark] | None = ...,
+        has_slots: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "host", b"host"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "created", b"created", "host", b"host", "marks", b"marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "created", b"created", "has_slots", b"has_slots", "host", b"host", "marks", b"marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1489,7 +1575,7 @@ class HoldPinsResponse(_message.Message):
     REFUSED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions of the pins that the host does not hold, usually for lack of room."""
+        """Positions of the pins that the node does not hold, usually for lack of room."""
 
     def __init__(
         self,

@@ -45,6 +45,11 @@ class DirectoryServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_host__pb2.LogChangesRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_host__pb2.LogChangesResponse.FromString,
                 _registered_method=True)
+        self.ReadChanges = channel.unary_unary(
+                '/kvorum.v1.DirectoryService/ReadChanges',
+                request_serializer=kvorum_dot_v1_dot_host__pb2.ReadChangesRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_host__pb2.ReadChangesResponse.FromString,
+                _registered_method=True)
         self.PollChanges = channel.unary_unary(
                 '/kvorum.v1.DirectoryService/PollChanges',
                 request_serializer=kvorum_dot_v1_dot_host__pb2.PollChangesRequest.SerializeToString,
@@ -90,6 +95,13 @@ class DirectoryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadChanges(self, request, context):
+        """Reads the logs for such a member. It needs the peer token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PollChanges(self, request, context):
         """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds.
         """
@@ -105,7 +117,7 @@ class DirectoryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Locate(self, request, context):
-        """For hosts of 0.5.0: see `HostCall.locate`.
+        """For members, and hosts of 0.5.0: see `HostCall.locate`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -137,6 +149,11 @@ def add_DirectoryServiceServicer_to_server(servicer, server):
                     servicer.LogChanges,
                     request_deserializer=kvorum_dot_v1_dot_host__pb2.LogChangesRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_host__pb2.LogChangesResponse.SerializeToString,
+            ),
+            'ReadChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadChanges,
+                    request_deserializer=kvorum_dot_v1_dot_host__pb2.ReadChangesRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_host__pb2.ReadChangesResponse.SerializeToString,
             ),
             'PollChanges': grpc.unary_unary_rpc_method_handler(
                     servicer.PollChanges,
@@ -219,6 +236,33 @@ class DirectoryService(object):
             '/kvorum.v1.DirectoryService/LogChanges',
             kvorum_dot_v1_dot_host__pb2.LogChangesRequest.SerializeToString,
             kvorum_dot_v1_dot_host__pb2.LogChangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.DirectoryService/ReadChanges',
+            kvorum_dot_v1_dot_host__pb2.ReadChangesRequest.SerializeToString,
+            kvorum_dot_v1_dot_host__pb2.ReadChangesResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -366,7 +410,7 @@ class DirectoryService(object):
 
 
 class HostServiceStub(object):
-    """Served by host nodes.
+    """Served by host nodes. Members serve `HoldPins`.
     """
 
     def __init__(self, channel):
@@ -393,11 +437,11 @@ class HostServiceStub(object):
 
 
 class HostServiceServicer(object):
-    """Served by host nodes.
+    """Served by host nodes. Members serve `HoldPins`.
     """
 
     def LookupRemote(self, request, context):
-        """Continues a tenant's lookup on other hosts. `CacheService.Touch` with `copy` then gets the blocks.
+        """Continues a tenant's lookup on other nodes. `CacheService.Touch` with `copy` then gets the blocks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -444,7 +488,7 @@ def add_HostServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class HostService(object):
-    """Served by host nodes.
+    """Served by host nodes. Members serve `HoldPins`.
     """
 
     @staticmethod

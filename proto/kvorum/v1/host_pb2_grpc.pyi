@@ -37,12 +37,14 @@ class DirectoryServiceStub:
     """Carries all calls of one host. Their results arrive in any order."""
     LogChanges: _grpc.UnaryUnaryMultiCallable[_host_pb2.LogChangesRequest, _host_pb2.LogChangesResponse]
     """Logs changes for a member that is not in the control group. It needs the peer token."""
+    ReadChanges: _grpc.UnaryUnaryMultiCallable[_host_pb2.ReadChangesRequest, _host_pb2.ReadChangesResponse]
+    """Reads the logs for such a member. It needs the peer token."""
     PollChanges: _grpc.UnaryUnaryMultiCallable[_host_pb2.PollChangesRequest, _host_pb2.PollChangesResponse]
     """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds."""
     Publish: _grpc.UnaryUnaryMultiCallable[_host_pb2.PublishRequest, _host_pb2.PublishResponse]
     """For hosts of 0.5.0: see `HostCall.publish`."""
     Locate: _grpc.UnaryUnaryMultiCallable[_host_pb2.LocateRequest, _host_pb2.LocateResponse]
-    """For hosts of 0.5.0: see `HostCall.locate`."""
+    """For members, and hosts of 0.5.0: see `HostCall.locate`."""
     ListHosts: _grpc.UnaryUnaryMultiCallable[_host_pb2.ListHostsRequest, _host_pb2.ListHostsResponse]
     """Returns the hosts that this member knows. Any valid token is accepted."""
     DrainHost: _grpc.UnaryUnaryMultiCallable[_host_pb2.DrainHostRequest, _host_pb2.DrainHostResponse]
@@ -57,12 +59,14 @@ class DirectoryServiceAsyncStub(DirectoryServiceStub):
     """Carries all calls of one host. Their results arrive in any order."""
     LogChanges: _aio.UnaryUnaryMultiCallable[_host_pb2.LogChangesRequest, _host_pb2.LogChangesResponse]  # type: ignore[assignment]
     """Logs changes for a member that is not in the control group. It needs the peer token."""
+    ReadChanges: _aio.UnaryUnaryMultiCallable[_host_pb2.ReadChangesRequest, _host_pb2.ReadChangesResponse]  # type: ignore[assignment]
+    """Reads the logs for such a member. It needs the peer token."""
     PollChanges: _aio.UnaryUnaryMultiCallable[_host_pb2.PollChangesRequest, _host_pb2.PollChangesResponse]  # type: ignore[assignment]
     """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds."""
     Publish: _aio.UnaryUnaryMultiCallable[_host_pb2.PublishRequest, _host_pb2.PublishResponse]  # type: ignore[assignment]
     """For hosts of 0.5.0: see `HostCall.publish`."""
     Locate: _aio.UnaryUnaryMultiCallable[_host_pb2.LocateRequest, _host_pb2.LocateResponse]  # type: ignore[assignment]
-    """For hosts of 0.5.0: see `HostCall.locate`."""
+    """For members, and hosts of 0.5.0: see `HostCall.locate`."""
     ListHosts: _aio.UnaryUnaryMultiCallable[_host_pb2.ListHostsRequest, _host_pb2.ListHostsResponse]  # type: ignore[assignment]
     """Returns the hosts that this member knows. Any valid token is accepted."""
     DrainHost: _aio.UnaryUnaryMultiCallable[_host_pb2.DrainHostRequest, _host_pb2.DrainHostResponse]  # type: ignore[assignment]
@@ -88,6 +92,14 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         """Logs changes for a member that is not in the control group. It needs the peer token."""
 
     @_abc_1.abstractmethod
+    def ReadChanges(
+        self,
+        request: _host_pb2.ReadChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_host_pb2.ReadChangesResponse, _abc.Awaitable[_host_pb2.ReadChangesResponse]]:
+        """Reads the logs for such a member. It needs the peer token."""
+
+    @_abc_1.abstractmethod
     def PollChanges(
         self,
         request: _host_pb2.PollChangesRequest,
@@ -109,7 +121,7 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.LocateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.LocateResponse, _abc.Awaitable[_host_pb2.LocateResponse]]:
-        """For hosts of 0.5.0: see `HostCall.locate`."""
+        """For members, and hosts of 0.5.0: see `HostCall.locate`."""
 
     @_abc_1.abstractmethod
     def ListHosts(
@@ -130,14 +142,14 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
 def add_DirectoryServiceServicer_to_server(servicer: DirectoryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class HostServiceStub:
-    """Served by host nodes."""
+    """Served by host nodes. Members serve `HoldPins`."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> HostServiceAsyncStub: ...
     LookupRemote: _grpc.UnaryUnaryMultiCallable[_host_pb2.LookupRemoteRequest, _host_pb2.LookupRemoteResponse]
-    """Continues a tenant's lookup on other hosts. `CacheService.Touch` with `copy` then gets the blocks."""
+    """Continues a tenant's lookup on other nodes. `CacheService.Touch` with `copy` then gets the blocks."""
     Describe: _grpc.UnaryUnaryMultiCallable[_host_pb2.DescribeRequest, _host_pb2.DescribeResponse]
     """Describes and leases this host's own blocks. It needs the host or the peer token."""
     HoldPins: _grpc.UnaryUnaryMultiCallable[_host_pb2.HoldPinsRequest, _host_pb2.HoldPinsResponse]
@@ -145,18 +157,18 @@ class HostServiceStub:
 
 @_typing.type_check_only
 class HostServiceAsyncStub(HostServiceStub):
-    """Served by host nodes."""
+    """Served by host nodes. Members serve `HoldPins`."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     LookupRemote: _aio.UnaryUnaryMultiCallable[_host_pb2.LookupRemoteRequest, _host_pb2.LookupRemoteResponse]  # type: ignore[assignment]
-    """Continues a tenant's lookup on other hosts. `CacheService.Touch` with `copy` then gets the blocks."""
+    """Continues a tenant's lookup on other nodes. `CacheService.Touch` with `copy` then gets the blocks."""
     Describe: _aio.UnaryUnaryMultiCallable[_host_pb2.DescribeRequest, _host_pb2.DescribeResponse]  # type: ignore[assignment]
     """Describes and leases this host's own blocks. It needs the host or the peer token."""
     HoldPins: _aio.UnaryUnaryMultiCallable[_host_pb2.HoldPinsRequest, _host_pb2.HoldPinsResponse]  # type: ignore[assignment]
     """Pins blocks, and copies the absent ones from the caller. It needs the host or the peer token."""
 
 class HostServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by host nodes."""
+    """Served by host nodes. Members serve `HoldPins`."""
 
     @_abc_1.abstractmethod
     def LookupRemote(
@@ -164,7 +176,7 @@ class HostServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.LookupRemoteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.LookupRemoteResponse, _abc.Awaitable[_host_pb2.LookupRemoteResponse]]:
-        """Continues a tenant's lookup on other hosts. `CacheService.Touch` with `copy` then gets the blocks."""
+        """Continues a tenant's lookup on other nodes. `CacheService.Touch` with `copy` then gets the blocks."""
 
     @_abc_1.abstractmethod
     def Describe(

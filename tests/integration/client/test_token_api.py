@@ -13,6 +13,10 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, KeyExtras, MediaHash, NamespacePolicy, Tier
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, namespace_pb2, namespace_pb2_grpc
+from tests.integration.edge.test_edges import TOKENS
+from tests.integration.hosts.fleet import is_restored, new_fleet, prompt_of
+from tests.integration.support.prompts import store
+from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "nodejs"
@@ -114,3 +118,24 @@ def test_the_nodejs_example_exchanges_kv_with_python(
         example("put", "salt")
         assert example("get", "salt") == b"".join(data)
         assert read(client, tokens, "salt") == b"".join(data)
+
+
+@pytest.mark.slow
+@pytest.mark.release
+def test_the_nodejs_example_exchanges_kv_with_an_engine_on_a_host_node(node_modules, tmp_path):
+    first, second = prompt_of(40, 1), prompt_of(40, 2)
+    (tmp_path / "token").write_text(TOKENS["alpha"])
+    with new_fleet(tmp_path, hosts=1) as fleet, fleet.engines(0) as (engine,):
+        env = os.environ | {"NODE_PATH": str(node_modules), "KVORUM_TOKEN_FILE": "token"}
+        env |= {f"KVORUM_TLS_{name.upper()}": str(path) for name, path in fleet.tls_files.items()}
+
+        def example(verb, prompt):
+            (tmp_path / "tokens").write_text(json.dumps(prompt.tokens))
+            target = fleet.cluster.endpoints[0], engine.namespace
+            command = ["node", EXAMPLE / "kv.js", verb, *target, "tokens", "kv"]
+            return subprocess.check_output(command, cwd=tmp_path, env=env, timeout=100, text=True)
+
+        store(engine, first)
+        eventually(lambda: example("get", first) == "get: 40 of 40 blocks\n")
+        example("put", second)
+        eventually(lambda: is_restored(engine, replace(second, kv=first.kv)))

@@ -43,7 +43,7 @@ class Fleet(Site):
 
 
 @contextmanager
-def new_fleet(directory, **settings):
+def new_fleet(directory, member_flags=(), **settings):
     pki = directory / "pki"
     authority = Authority(pki)
     authority.create("local")
@@ -53,6 +53,8 @@ def new_fleet(directory, **settings):
         own = pki / "nodes" / name
         if not own.with_suffix(".pem").exists():
             authority.issue_node(name, ["127.0.0.1"], 3_600)
+        if "node" in command:
+            command = [*command, *(flag.format(name=name) for flag in member_flags)]
         return [*command, f"--tls-ca={pki}/ca.pem", f"--tls-cert={own}.pem", f"--tls-key={own}.key"]
 
     defaults = {"hosts": 3, "memory_bytes": 64 * MIB, "tenants": {"alpha": TOKENS["alpha"]}}

@@ -11,7 +11,6 @@ from kvorum.core.keys import KnownKeys
 from kvorum.node.cluster.hosts import DOWN_AFTER_S
 from tests.integration.edge.test_edges import TOKENS
 from tests.integration.hosts.fleet import (
-    BLOCK_BYTES,
     MIB,
     MODEL,
     holders,
@@ -164,19 +163,6 @@ def test_a_host_that_missed_more_deletes_than_the_logs_hold_discards_that_namesp
         wait_for_home(client, prompt, "host-0")
         assert holders(client, prompt) == holders(client, other) == []
         eventually(lambda: is_restored(unaffected, prompt))
-
-
-def test_a_pinned_prefix_survives_the_loss_of_one_host_after_another(tmp_path):
-    prompt = prompt_of(40, 1)
-    with new_fleet(tmp_path) as fleet, fleet.engines(0, 1, 2) as engines:
-        store(engines[0], prompt)
-        engines[0].pin(prompt.tokens)
-        second, third = (1, 2) if fleet.status(1).pinned_bytes else (2, 1)
-        fleet.cluster.kill("host-0")
-        eventually(lambda: fleet.status(third).pinned_bytes == 40 * BLOCK_BYTES)
-        fleet.cluster.kill(f"host-{second}")
-        assert is_restored(engines[third], prompt)
-        eventually(lambda: fleet.counter(third, "single_pins") == 40, deadline_s=90)
 
 
 @pytest.mark.alone

@@ -33,17 +33,17 @@ ALLOWED = {
     "DirectoryService.Locate": "member",
     "DirectoryService.PollChanges": "member",
     "DirectoryService.Publish": "member",
-    "EdgeService.Fill": "member host",
+    "EdgeService.Fill": "member host edge",
     "EdgeService.ReadInvalidations": "member",
     "EdgeService.RenewEdge": "member",
     "EdgeService.ReportUse": "member",
     "GroupService.Follow": "member",
     "HostService.Describe": "host",
-    "HostService.HoldPins": "host",
+    "HostService.HoldPins": "member host",
     "MembershipService.Join": "member",
 }
 """The nodes on which a host may call each RPC. Every other call must be denied."""
-DENIED = 86
+DENIED = 87
 """The number of other RPCs, so that adding one takes a decision here."""
 
 METHODS = {

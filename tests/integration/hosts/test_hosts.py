@@ -221,18 +221,6 @@ def test_a_copy_keeps_the_age_of_its_block_and_expires(fleet):
         assert holders(reader, prompt) == []
 
 
-def test_a_pin_has_two_holders_and_any_host_can_end_it(fleet):
-    prompt = prompt_of(20, 10)
-    with fleet.engines(0, 1, 2) as engines:
-        store(engines[0], prompt)
-        assert engines[0].pin(prompt.tokens) == 20
-        pinned = [fleet.status(number).pinned_bytes // BLOCK_BYTES for number in range(3)]
-        assert sorted(pinned) == [0, 20, 20]
-        wait_found(engines[pinned.index(0)], prompt)
-        assert engines[pinned.index(0)].unpin(prompt.tokens) == 20
-        assert not any(fleet.status(number).pinned_bytes for number in range(3))
-
-
 def test_remote_hits_are_billed_once_through_the_host(fleet):
     prompt = prompt_of(5, 11)
     with fleet.engines(0, 1) as (writer, reader):

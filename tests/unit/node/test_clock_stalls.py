@@ -12,12 +12,12 @@ from kvorum.node.clock import Clock
 from kvorum.node.cluster.hosts import DOWN_AFTER_S, FORGET_AFTER_S, HostRegistry
 from kvorum.node.cluster.membership import AbsenceTracker, Membership, MemberState
 from kvorum.node.groups.edge_registry import EdgeRegistry
-from kvorum.node.host.peers import HostPeers
 from kvorum.node.ipc.mirror_messages import LEASE_S
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication.refill import PEER_WAIT_S, STALL_S, Refill
 from kvorum.node.replication.stall_barrier import StallBarrier
 from kvorum.node.resp.eligibility import Eligibility
+from kvorum.node.service.holders.peers import HostPeers
 from kvorum.placement import ClusterFile
 from kvorum.placement.edges import EDGES_POLICY, Edge, encode_edges
 from kvorum.v1.node_health_pb2 import ListChangesResponse, RefillResponse
@@ -154,7 +154,7 @@ async def test_a_host_avoids_a_peer_only_for_a_timeout_during_which_it_ran(stall
             stall(stall_s)
             raise DeadlineError("injected")
 
-    with mock.patch("kvorum.node.host.peers.Filler"), pytest.raises(DeadlineError):
+    with mock.patch("kvorum.node.service.holders.peers.Filler"), pytest.raises(DeadlineError):
         call()
     assert peers.unreachable() == avoided
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from functools import partial
 from typing import Final, cast
 
 import grpc
@@ -74,6 +75,14 @@ class PeerChannels:
         self._batches: dict[str, BatchChannel] = {}
         self._uses_bulk = config.bulk
         self._closed = False
+        self._sibling = partial(PeerChannels, config, tls=tls, zone=zone)
+        self._by_token: dict[str, PeerChannels] = {}
+
+    def with_token(self, token: str) -> PeerChannels:
+        """Return separate channels for nodes that must not get the peer token."""
+        if token not in self._by_token:
+            self._by_token[token] = self._sibling(token)
+        return self._by_token[token]
 
     def peer(self, member: Member) -> Peer:
         """Return `member` on the one connection that all its calls without payload share."""
@@ -155,6 +164,8 @@ class PeerChannels:
             await channel.close()
         for batches in list(self._batches.values()):
             await batches.close()
+        for channels in list(self._by_token.values()):
+            await channels.close()
         await self.compressor.close()
 
     def _all(self) -> list[ReopeningChannel]:

@@ -11,7 +11,7 @@ from kvorum.consensus.machines.control.host_logs import is_valid
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.node.driver import EngineClient
 from kvorum.node.ipc.host_messages import ReadUnlogged
-from kvorum.placement.host_changes import Action, HostChange, Position
+from kvorum.placement.host_changes import Action, HostChange, Page, Position
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -48,11 +48,31 @@ def position_message(position: Position | None) -> host_pb2.LogPosition | None:
     return host_pb2.LogPosition(**position._asdict())
 
 
-def position_of(message: host_pb2.SyncRequest | host_pb2.LogPage) -> Position | None:
+def position_of(
+    message: host_pb2.SyncRequest | host_pb2.ReadChangesRequest | host_pb2.LogPage,
+) -> Position | None:
     """Return a message's position."""
     if not message.HasField("position"):
         return None
     return Position(message.position.epoch, message.position.number, message.position.pending)
+
+
+def page_message(page: Page | None) -> host_pb2.LogPage:
+    """Return the wire form of a page, or of None for a position in another history."""
+    if page is None:
+        return host_pb2.LogPage()
+    return host_pb2.LogPage(
+        changes=change_messages(page.changes),
+        position=position_message(page.position),
+        barrier_s=page.barrier_s,
+    )
+
+
+def page_of(message: host_pb2.LogPage) -> Page | None:
+    """Parse the result of `page_message`."""
+    if (position := position_of(message)) is None:
+        return None
+    return Page(changes_of(message.changes), position, message.barrier_s)
 
 
 class OutboxSender:

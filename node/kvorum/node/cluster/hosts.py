@@ -12,7 +12,7 @@ import heapq
 import logging
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
@@ -51,6 +51,7 @@ class HostEntry:
         number: the directory's number of it.
         is_listed: whether the listing is complete.
         serial: the changes up to this one are applied on the host.
+        token: that of its last poll, with which this member may call it.
         stream: the one of its last poll; None for a host of 0.5.0.
         must_drain: whether an operator has requested its drain from this member.
     """
@@ -62,6 +63,7 @@ class HostEntry:
     number: int = -1
     is_listed: bool = False
     serial: int = 0
+    token: str | None = field(default=None, repr=False)
     stream: object = None
     must_drain: bool = False
 

@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Final, NoReturn, TypeAlias
 
 import grpc
 import grpc.aio
-from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2_grpc
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError
@@ -28,7 +27,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import DataProcessHandle, data_settings, launch
 from kvorum.node.edge.follower import ControlFollower, EdgeContext
 from kvorum.node.edge.status import BaseStatus, StatusSources
-from kvorum.node.grpc_server import listening_server
+from kvorum.node.grpc_server import listening_server, unary
 from kvorum.node.health.connections import connections_max
 from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.health.resources import Resources
@@ -286,13 +285,6 @@ class NonVotingNode(abc.ABC):
         )
         health_pb2_grpc.add_HealthServicer_to_server(self._probes.servicer, server)
         return server
-
-
-def unary(handler: Callable[..., Any], request: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
-    """Return the gRPC handler of a unary method."""
-    return grpc.unary_unary_rpc_method_handler(
-        handler, request.FromString, lambda response: response.SerializeToString()
-    )
 
 
 async def _ignore_slots(_: SlotMap) -> None:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import NoReturn
+from typing import Any, NoReturn
 
-from kvorum.node.edge.base import NonVotingNode, Services, unary
+import grpc
+
+from kvorum.node.edge.base import NonVotingNode, Services
 from kvorum.node.edge.control import ControlLink
 from kvorum.node.edge.edge_mirror import EdgeMirror
+from kvorum.node.edge.fills import EdgeFills
 from kvorum.node.edge.status import EdgeStatus, StatusSources
+from kvorum.node.grpc_server import unary
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import SetDraining
-from kvorum.v1 import load_pb2
+from kvorum.v1 import edge_pb2, frames, load_pb2
 
 
 class EdgeNode(NonVotingNode):
@@ -29,8 +33,15 @@ class EdgeNode(NonVotingNode):
         await driver.apply(SetDraining(draining=True))  # rejects writes
         self._link = ControlLink(self._node, self._control, mirror, channels)
         self._workers += [self._control.view.run, mirror.run]
-        status = EdgeStatus(sources, mirror, self._link)
-        return status, {"LoadService": {"GetLoad": unary(status.GetLoad, load_pb2.GetLoadRequest)}}
+        fills = EdgeFills(self._node, mirror)
+        status = EdgeStatus(sources, mirror, self._link, fills)
+        fill: grpc.RpcMethodHandler[Any, Any] = grpc.unary_stream_rpc_method_handler(
+            fills.Fill, edge_pb2.FillRequest.FromString, frames.encode
+        )
+        return status, {
+            "EdgeService": {"Fill": fill},
+            "LoadService": {"GetLoad": unary(status.GetLoad, load_pb2.GetLoadRequest)},
+        }
 
     async def _stay_registered(self) -> NoReturn:
         await self._link.run()

@@ -14,6 +14,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.data_launcher import DataProcessHandle
 from kvorum.node.edge.control import ControlLink
 from kvorum.node.edge.edge_mirror import EdgeMirror
+from kvorum.node.edge.fills import EdgeFills
 from kvorum.node.edge.follower import EdgeContext
 from kvorum.node.groups.control_view import ControlView
 from kvorum.node.health.checks import DATA_SILENCE_S_MAX, Checks
@@ -214,9 +215,12 @@ class EdgeStatus(BaseStatus):
     draining_problem = "the edge is shutting down"
     catalog = EDGE_METRICS
 
-    def __init__(self, sources: StatusSources, mirror: EdgeMirror, link: ControlLink) -> None:
+    def __init__(
+        self, sources: StatusSources, mirror: EdgeMirror, link: ControlLink, fills: EdgeFills
+    ) -> None:
         super().__init__(sources)
         self._mirror = mirror
+        self._fills = fills
         self._link = link
 
     async def GetLoad(
@@ -242,6 +246,7 @@ class EdgeStatus(BaseStatus):
     def _counters(self, _: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
         return {
             **self._mirror.counters,
+            "host_fill_bytes": self._fills.counters()["host_fill_bytes"],
             "edge_followed_nodes": self._mirror.followed,
             "edge_lease_ms": round(self._mirror.lease_s * 1000),
         }

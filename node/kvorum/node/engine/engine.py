@@ -34,6 +34,8 @@ from kvorum.node.engine.events.blocks import (
 )
 from kvorum.node.engine.events.cluster import (
     DropOlder,
+    GetHeldSlots,
+    GetPinRoom,
     GetReadLoad,
     Invalidate,
     ListLastUse,
@@ -330,6 +332,7 @@ class Engine:
             GetPinnedBytes: pins.bytes_by_slot,
             events.ListPins: pins.page,
             events.MergePins: pins.merge,
+            GetPinRoom: pins.room,
             RestorePins: pins.restore,
             TakePinChanges: lambda _: self._state.pins.take_changes(),
             events.Delete: admin.delete,
@@ -371,6 +374,7 @@ class Engine:
             events.CheckClaims: anti_entropy.check,
             events.ListTombstones: migration.list_tombstones,
             events.ListOccupiedSlots: migration.occupied_slots,
+            GetHeldSlots: migration.held_slots,
             events.DropSlots: migration.drop,
             events.DropBlocks: migration.drop_blocks,
             events.SetSkew: self._clock_skew.set_skew,

@@ -32,7 +32,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.host_changes import change_messages
+from kvorum.node.cluster.host_changes import change_messages, page_of, position_message
 from kvorum.node.cluster.hosts import FORGET_AFTER_S, HostRegistry
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.driver import EngineClient
@@ -42,7 +42,8 @@ from kvorum.node.groups.host import Groups
 from kvorum.node.groups.replica import CoalescedCall
 from kvorum.node.groups.reports import ReleaseGate
 from kvorum.node.storage.group_commit import GroupCommit
-from kvorum.placement.host_changes import Action, HostChange, Page, Poll
+from kvorum.placement import Member
+from kvorum.placement.host_changes import Action, HostChange, Page, Poll, Position
 from kvorum.v1 import common_pb2, host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -153,13 +154,9 @@ class HostLog:
         request = host_pb2.LogChangesRequest(
             context=self._context, changes=change_messages(changes), wait=wait
         )
-        store, ends_s = self._groups.map_store, time.monotonic() + deadline_s
-        members = sorted(
-            store.map.nearest(store.map.shard_members(CONTROL_SHARD), store.member.zone),
-            key=lambda member: self._membership.state(member.name) is MemberState.DOWN,
-        )
+        ends_s = time.monotonic() + deadline_s
         failure: KvorumError = UnavailableError("shard 0 has no members")
-        for member in members:
+        for member in self._control_members():
             peer, left_s = self._channels.peer(member), ends_s - time.monotonic()
             try:
                 response = await peer.call(peer.directory.LogChanges, request, left_s / 2)
@@ -175,6 +172,13 @@ class HostLog:
             return sorted(behind)
         raise UnavailableError(
             f"cannot log the change for the host nodes: {failure}", field=error_fields.GROUP
+        )
+
+    def _control_members(self) -> list[Member]:
+        store = self._groups.map_store
+        return sorted(
+            store.map.nearest(store.map.shard_members(CONTROL_SHARD), store.member.zone),
+            key=lambda member: self._membership.state(member.name) is MemberState.DOWN,
         )
 
     async def _submit(self, operations: Sequence[Operation]) -> None:
@@ -229,6 +233,21 @@ class HostLog:
         if revision > machine.revision:
             return None
         return machine.host_logs.read(poll.position, self._barrier_s - received_s)
+
+    async def changes_after(self, position: Position | None) -> Page | None:
+        """Return the next changes for a member, which needs no lease; see `HostLogs.read`."""
+        if self._groups.control is None:
+            peer = self._channels.peer(self._control_members()[0])
+            request = host_pb2.ReadChangesRequest(
+                context=self._context, position=position_message(position)
+            )
+            return page_of((await peer.call(peer.directory.ReadChanges, request, _COMMIT_S)).page)
+        logs = self._machine.host_logs
+        if position is not None and not position.needs:  # the start of any history
+            position = Position(logs.end.epoch, 0) if logs.is_in_use else None
+        if logs.needs_barrier(Poll(position, has_lapsed=False)):
+            await self.read_control()
+        return self._machine.host_logs.read(position)
 
     async def _check_releases(self) -> None:
         """A member of 0.5.0 would accept deletes without logging them, in any shard."""

@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.host_changes import changes_of, position_message, position_of
+from kvorum.node.cluster.host_changes import page_of, position_message
 from kvorum.node.edge.follower import ControlFollower, EdgeContext
 from kvorum.node.engine.events import SetSkew
 from kvorum.node.groups.group import CONTROL_SHARD
@@ -226,12 +226,10 @@ class ChangeFollower:
         if not response.HasField("page"):
             raise UnavailableError(f"{member.name}: {response.problem or 'it is starting'}")
         async with self._applying:
-            message, position = response.page, position_of(response.page)
-            if position is None:
+            if (page := page_of(response.page)) is None:
                 self._start_over(poll)
                 return False
             await self._control.catch_up(member, response.control, response.revision)
-            page = Page(changes_of(message.changes), position, message.barrier_s)
             return await self._apply_page(poll, page)
 
     def _start_over(self, poll: Poll) -> None:

@@ -1,4 +1,4 @@
-"""A leaving host: it takes no stores, writes its blocks to its drives, and still serves pulls."""
+"""A leaving host: it takes no stores, saves its blocks and pins, and still serves pulls."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Final, NoReturn, TypeVar
 from kvorum.core.errors import KvorumError
 from kvorum.node.edge.follower import EdgeContext
 from kvorum.node.host.changes import ChangeFollower
+from kvorum.node.host.pins import PinHandoff
 from kvorum.node.ipc.messages import FlushCold, SetDraining
 from kvorum.node.rpc.interceptor import Context
 from kvorum.v1 import host_pb2
@@ -31,10 +32,13 @@ _ResponseT = TypeVar("_ResponseT")
 class HostDrain:
     """Drains a host from `begin` until it stops. `changes` keeps renewing the lease meanwhile."""
 
-    def __init__(self, node: EdgeContext, changes: ChangeFollower, drain_s: float) -> None:
+    def __init__(
+        self, node: EdgeContext, changes: ChangeFollower, pins: PinHandoff, drain_s: float
+    ) -> None:
         self._lifecycle = node.lifecycle
         self._driver = node.driver
         self._changes = changes
+        self._pins = pins
         self._drain_s = drain_s
         self._begun = asyncio.Event()
         self._requested_s = 0.0
@@ -103,7 +107,7 @@ class HostDrain:
         try:
             await self._driver.apply(SetDraining(draining=True))
             flush = self._driver.apply(FlushCold(_FLUSH_S_MAX))
-            await asyncio.gather(flush, self._changes.send_report())
+            await asyncio.gather(flush, self._pins.flush(_FLUSH_S_MAX), self._changes.send_report())
         except KvorumError as error:
             _LOG.warning("failed to write the remaining blocks to disk: %s", error)
         await self._count_blocks()

@@ -20,7 +20,7 @@ from kvorum.v1 import common_pb2, host_pb2, status
 
 ENGINE_CALLS_MAX: Final = CALLS_MAX // 4
 """Unanswered calls from which engines' requests are refused, so that the lease is still renewed."""
-_FOR_ENGINES: Final = ("locate", "usage", "hot_keys")
+_FOR_ENGINES: Final = ("locate", "describe", "usage", "hot_keys")
 
 _Reply: TypeAlias = "asyncio.Future[host_pb2.HostResult | KvorumError]"
 
@@ -130,6 +130,12 @@ class MemberLinks:
         if result.HasField("error"):
             raise status.from_detail(result.error)
         return result
+
+    async def locate(
+        self, member: Member, request: host_pb2.LocateRequest, timeout_s: float
+    ) -> host_pb2.LocateResponse:
+        """See `DirectoryLinks`."""
+        return (await self.call(member, host_pb2.HostCall(locate=request), timeout_s)).locate
 
     def reset(self, member: Member) -> None:
         """End the stream to a member."""

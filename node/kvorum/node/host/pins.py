@@ -1,123 +1,179 @@
-"""Keeps each of a host's pins on a second host, so that losing one host loses no pinned block.
+"""Passes a host's pins to the members, which store them.
 
-Both holders do the same, and neither remembers the other: the directory names it. Unpins do not
-travel here, but in the members' logs.
+A pin stays on the host until they have it. That covers a long copy, an outage of the members, and
+pins of 0.5.0 for which they have no room. Unpins do not travel here, but in the members' logs.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NoReturn
 
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError
-from kvorum.node.driver import EngineClient
-from kvorum.node.engine.events import ListPins, ListPrefixes, NamespaceId, NamespaceRecord, PinMark
-from kvorum.node.host.locator import Locator
-from kvorum.node.host.peers import HostPeers, blocks_message
-from kvorum.node.mirror import FILL_S_MAX
+from kvorum.core.errors import KvorumError, OverloadedError
+from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.edge.follower import ControlFollower, EdgeContext
+from kvorum.node.engine.events import (
+    ListPins,
+    ListPrefixes,
+    MergePins,
+    NamespaceId,
+    NamespaceRecord,
+    PinMark,
+    Stat,
+)
+from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.replication.zone_copies import ALL_SLOTS
 from kvorum.node.runtime import wait_for_event
+from kvorum.node.service.holders.peers import blocks_message
+from kvorum.node.service.holders.pins import offer_pins
 from kvorum.v1 import host_pb2, replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
-CHECK_S: Final = 60.0
-"""Interval at which all pins are checked even if no host has come or gone."""
-_PAUSE_S: Final = 2.0
+_PAUSE_S_MIN: Final = 2.0
+_PAUSE_S_MAX: Final = 30.0
 _PAUSE_FACTOR: Final = 10
-"""Checks take at most a tenth of the time, however often hosts come and go."""
-_HOSTS_MAX: Final = 3
-"""Hosts that are offered one pin."""
+"""Retries take at most a tenth of the time."""
 
 
-class PinCopies:
-    """Sends pins to other hosts.
-
-    Attributes:
-        single_pins: pinned blocks that had no second holder at the last check.
-    """
+class PinHandoff:
+    """Sends this host's pins to their replicas, and then ends them here."""
 
     def __init__(
-        self, own: host_pb2.Host, driver: EngineClient, locator: Locator, peers: HostPeers
+        self,
+        own: host_pb2.Host,
+        node: EdgeContext,
+        control: ControlFollower,
+        channels: PeerChannels,
+        members: MemberBlocks,
     ) -> None:
-        self.single_pins = 0
         self._own = own
-        self._driver = driver
-        self._locator = locator
-        self._peers = peers
+        self._driver = node.driver
+        self._context = request_context(node.lifecycle.identity.map_digest)
+        self._control = control
+        self._channels = channels
+        self._members = members
         self._sent: dict[NamespaceId, int] = {}  # the position in `ListPins`
+        self._kept: dict[NamespaceId, set[bytes]] = {}
+        self._retry_s = 0.0
         self._is_due = asyncio.Event()
+        self._next_pass = asyncio.Event()
 
-    def check_soon(self) -> None:
-        """Have all pins checked."""
+    @property
+    def single_pins(self) -> int:
+        """The pinned blocks that the members have not taken."""
+        return sum(map(len, self._kept.values()))
+
+    def kept(self, name: NamespaceId) -> set[bytes]:
+        """Return the keys of a namespace's `single_pins`."""
+        return self._kept.get(name, set())
+
+    async def find_new(self, record: NamespaceRecord, slots: Mapping[bytes, int]) -> set[bytes]:
+        """Return the present blocks that no node has pinned. Renewing the others never fails.
+
+        Raises:
+            OverloadedError: a member has no room to pin them.
+        """
+        infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), (*slots,)))
+        pairs = zip(slots, infos, strict=True)
+        sizes = {key: x.size_bytes for key, x in pairs if x.miss is None and not x.pinned}
+        answers = await self._members.describe(record, {x: slots[x] for x in sizes}, to_pin=True)
+        pinned = {key for one in answers for key, stat in one.stats.items() if stat.pinned}
+        for member, stats, pinnable_bytes in answers:
+            needed_bytes = sum(sizes[key] for key in stats.keys() - pinned)
+            if needed_bytes > pinnable_bytes:
+                raise _no_room(member.name, needed_bytes, pinnable_bytes)
+        return sizes.keys() - pinned
+
+    async def check_refused(self, record: NamespaceRecord, slots: Mapping[bytes, int]) -> None:
+        """Raise `OverloadedError` if other pins have taken the room that `find_new` found."""
+        infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), (*slots,)))
+        sizes = {key: info.size_bytes for key, info in zip(slots, infos, strict=True)}
+        for answer in await self._members.describe(record, slots, to_pin=True):
+            needed_bytes = sum(sizes[key] for key, stat in answer.stats.items() if not stat.pinned)
+            if needed_bytes > answer.pinnable_bytes:
+                raise _no_room(answer.member.name, needed_bytes, answer.pinnable_bytes)
+
+    async def send_new(self, timeout_s: float) -> None:
+        """Wait until the pins made so far have been offered. That continues after the timeout."""
         self._is_due.set()
+        await wait_for_event(self._next_pass, timeout_s)
 
-    async def send_new(self, record: NamespaceRecord, timeout_s: float) -> None:
-        """Send the pins that were made since the last call; what is left follows later."""
-        with contextlib.suppress(TimeoutError, KvorumError):
-            async with asyncio.timeout(timeout_s):
-                if not await self._send(record, self._sent.get(record.id, 0)):
-                    return
-        self.check_soon()
+    async def flush(self, timeout_s: float) -> None:
+        """Offer all remaining pins before a stop."""
+        self._retry_s = 0.0
+        await self.send_new(timeout_s)
 
     async def run(self) -> NoReturn:
-        """Check all pins when that is due, until cancelled."""
+        """Send pins until cancelled, also those that a start has restored."""
         while True:
-            await wait_for_event(self._is_due, CHECK_S)
+            await wait_for_event(self._is_due, _PAUSE_S_MIN)
             self._is_due.clear()
-            started_s = time.monotonic()
-            records = [x for x in self._driver.records() if x.policy.on_hosts and not x.deleted]
-            self._sent = {one.id: self._sent.get(one.id, 0) for one in records}
+            done, self._next_pass = self._next_pass, asyncio.Event()
+            before = self.single_pins
             try:
-                self.single_pins = sum([await self._send(record, 0) for record in records])
+                await self._send_all()
             except KvorumError as error:
-                _LOG.warning("cannot check the pins: %s", error)
-            busy_s = time.monotonic() - started_s
-            await asyncio.sleep(min(_PAUSE_S + _PAUSE_FACTOR * busy_s, CHECK_S))
+                _LOG.debug("cannot list the pins: %s", error)
+            done.set()
+            if self.single_pins and not before:
+                message = "the members are unreachable or lack room, so pins stay here: blocks=%d"
+                _LOG.warning(message, self.single_pins)
 
-    async def _send(self, record: NamespaceRecord, after: int) -> int:
-        """Send the pins after a position, and return how many no host has taken."""
-        single, more = 0, True
+    async def _send_all(self) -> None:
+        started_s = time.monotonic()
+        is_retry = self.single_pins > 0 and started_s >= self._retry_s
+        records = [one for one in self._driver.records() if one.policy.on_hosts and not one.deleted]
+        self._sent = {one.id: self._sent.get(one.id, 0) for one in records}
+        self._kept = {one.id: self.kept(one.id) for one in records}
+        for record in records:
+            await self._send(record, from_start=is_retry and bool(self._kept[record.id]))
+        if is_retry:
+            pause_s = _PAUSE_S_MIN + _PAUSE_FACTOR * (time.monotonic() - started_s)
+            self._retry_s = time.monotonic() + min(pause_s, _PAUSE_S_MAX)
+
+    async def _send(self, record: NamespaceRecord, *, from_start: bool) -> None:
+        after = 0 if from_start else self._sent[record.id]
+        kept, more = set() if from_start else set(self._kept[record.id]), True
         while more:
             marks, after, more = await self._driver.apply(ListPins(record.id, ALL_SLOTS, after))
-            single += await self._place(record, {mark.key: mark for mark in marks if mark.pinned})
+            kept.difference_update(mark.key for mark in marks)
+            if pins := [mark for mark in marks if mark.pinned]:
+                kept |= await self._offer(record, pins)
         self._sent[record.id] = after
-        return single
+        self._kept[record.id] = kept
 
-    async def _place(self, record: NamespaceRecord, marks: dict[bytes, PinMark]) -> int:
-        excluded = self._peers.unreachable()
-        for _ in range(_HOSTS_MAX):
-            holders = await self._locator.each(record, list(marks), excluded, for_pins=True)
-            for host, keys in holders:
-                refused = await self._offer(host, record, [marks.pop(key) for key in keys])
-                marks |= {mark.key: mark for mark in refused}
-                if refused:
-                    excluded.add(host.name)
-            if not holders:
-                break
-        return len(marks)
+    async def _offer(self, record: NamespaceRecord, pins: Sequence[PinMark]) -> set[bytes]:
+        """Return the keys of the pins that stay here."""
+        blocks = await self._driver.apply(ListPrefixes(record.id, tuple(one.key for one in pins)))
+        slots = {block.key: block.slot for block in blocks[: limits.LOOKUP_BLOCKS_MAX]}
+        sizes = {block.key: block.size_bytes for block in blocks}
+        # The mark of a block that is only on disk has no size.
+        pins = [x._replace(size_bytes=x.size_bytes or sizes.get(x.key, 0)) for x in pins]
+        request = host_pb2.HoldPinsRequest(
+            context=self._context,
+            host=self._own,
+            blocks=blocks_message(record, slots),
+            created=record.created,
+            marks=[replication_pb2.PinMark(**pin._asdict()) for pin in pins],
+        )
+        is_reachable = self._members.is_reachable
+        taken = await offer_pins(request, record, self._control.map, self._channels, is_reachable)
+        # An unpin with the pin's own timestamp does not end a renewal that was made meanwhile.
+        if unpins := tuple(pin._replace(pinned=False) for pin in pins if pin.key in taken):
+            await self._driver.apply(MergePins(record.id, record.created, unpins))
+        return {pin.key for pin in pins} - taken
 
-    async def _offer(
-        self, host: host_pb2.Host, record: NamespaceRecord, marks: Sequence[PinMark]
-    ) -> Sequence[PinMark]:
-        """Return the pins that a host has not taken."""
-        blocks = await self._driver.apply(ListPrefixes(record.id, tuple(one.key for one in marks)))
-        keys = [block.key for block in blocks[: limits.LOOKUP_BLOCKS_MAX]]
-        try:
-            with self._peers.use(host) as peer:
-                request = host_pb2.HoldPinsRequest(
-                    context=peer.context,
-                    host=self._own,
-                    blocks=blocks_message(record, keys),
-                    created=record.created,
-                    marks=[replication_pb2.PinMark(**mark._asdict()) for mark in marks],
-                )
-                response = await peer.rpc.call(peer.rpc.host.HoldPins, request, FILL_S_MAX)
-        except KvorumError:
-            return marks
-        return [marks[at] for at in response.refused]
+
+def _no_room(member: str, needed_bytes: int, pinnable_bytes: int) -> OverloadedError:
+    return OverloadedError(
+        f"cannot pin {needed_bytes} more bytes on the member {member}, "
+        f"which has room for {pinnable_bytes}",
+        field="engine.pinned_bytes_max",
+        hint="pins are stored on the members: unpin blocks, add a shard, "
+        "or raise the members' `memory` and `pinned_max`, or the quota",
+    )

@@ -16,24 +16,27 @@ from kvorum.core.host_status import LEAVING
 from kvorum.core.tuning import TUNING_POLICY
 from kvorum.node.cluster.channels import request_context
 from kvorum.node.cluster.host_changes import OutboxSender, change_messages
-from kvorum.node.edge.base import NonVotingNode, Services, unary
+from kvorum.node.edge.base import NonVotingNode, Services
 from kvorum.node.edge.status import StatusSources
 from kvorum.node.groups.group import CONTROL_SHARD
+from kvorum.node.grpc_server import unary
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.drain import HostDrain
 from kvorum.node.host.link import MemberLinks
-from kvorum.node.host.locator import Locator
-from kvorum.node.host.peers import HostPeers
-from kvorum.node.host.pins import PinCopies
+from kvorum.node.host.member_blocks import MemberBlocks
+from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.publisher import Publisher
-from kvorum.node.host.remote_blocks import RemoteBlocks
-from kvorum.node.host.service import HostBlocks, HostFills
+from kvorum.node.host.remote_hits import RemoteHits
+from kvorum.node.host.service import HostBlocks
 from kvorum.node.host.state import claim_state
 from kvorum.node.host.status import HostStatus
 from kvorum.node.host.tuning import HostTuning
 from kvorum.node.host.usage import UsageRelay
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import EndWrites, SetDraining
+from kvorum.node.service.edge import FillSource
+from kvorum.node.service.holders.locator import Locator
+from kvorum.node.service.holders.peers import HostPeers
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.host_changes import HostChange
 from kvorum.v1 import cache_pb2, edge_pb2, frames, host_pb2, usage_pb2
@@ -68,18 +71,18 @@ class HostNode(NonVotingNode):
         self._changes = ChangeFollower(node, control, channels, links, self._report)
         self._changes.on_response = self._on_response
         self._changes.on_diverged = partial(self._restart, "the members have lost changes")
-        self._drain = HostDrain(node, self._changes, self._config.drain_s)
-        self._workers += [self._drain.run, self._drain_and_stop]
         self._publisher = Publisher(node, control, links)
         self._outbox = OutboxSender(self._driver, self._log_changes)
-        locator = Locator(control, links)
-        peers = HostPeers(node, channels)
-        self._remote = RemoteBlocks(host, self._driver, locator, peers, self._changes.state)
+        locator = Locator(lambda: control.map, links)
+        peers = HostPeers(node, lambda _: channels)
+        self._members = members = MemberBlocks(own.zone, control, links)
+        self._remote = RemoteHits(host, self._driver, locator, peers, self._changes.state, members)
         self._changes.on_changes = self._remote.cancel_outdated
-        self._pins = PinCopies(host, self._driver, locator, peers)
-        self._fills = HostFills(node, self._remote)
+        self._pins = PinHandoff(host, node, control, channels, members)
+        self._fills = FillSource(node, self._remote.may_send)
+        self._drain = HostDrain(node, self._changes, self._pins, self._config.drain_s)
+        self._workers += [self._drain.run, self._drain_and_stop]
         self._status = HostStatus(sources, host, self._changes, self._counters)
-        self._hosts_versions: dict[str, int] = {}
         self._map_changed = asyncio.Event()
         tuning = HostTuning(self._driver, self._status.load)
         control.view.watch_policy(TUNING_POLICY, tuning.on_policy)
@@ -138,7 +141,7 @@ class HostNode(NonVotingNode):
     def _counters(self) -> dict[str, int]:
         return {
             **self._remote.counters,
-            "sent_bytes": self._fills.counters()["edge_fill_bytes"],
+            "sent_bytes": sum(self._fills.counters().values()),
             "single_pins": self._pins.single_pins,
         }
 
@@ -150,9 +153,7 @@ class HostNode(NonVotingNode):
         if response.must_drain:
             self._drain.begin()
         self._publisher.check_listing(member, response)
-        if self._hosts_versions.get(member.name) != response.hosts_version:
-            self._hosts_versions[member.name] = response.hosts_version
-            self._pins.check_soon()
+        self._members.update(member, response)
 
     async def _stay_registered(self) -> NoReturn:
         await self._changes.start()

@@ -1,4 +1,4 @@
-"""A host node's handlers of `CacheService`, `HostService` and `EdgeService.Fill`."""
+"""A host node's handlers of `CacheService` and `HostService`."""
 
 from __future__ import annotations
 
@@ -10,32 +10,38 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.block_states import STATE
-from kvorum.core.errors import NamespaceConflictError
+from kvorum.core.errors import OverloadedError
 from kvorum.core.validation import check_count, check_range
-from kvorum.node.engine.events import PINS_MAX, MergePins, NamespaceId, NamespaceRecord, PinMark
-from kvorum.node.host.pins import PinCopies
-from kvorum.node.host.remote_blocks import FoundRun, RemoteBlocks
+from kvorum.node.engine.events import (
+    NamespaceId,
+    NamespaceRecord,
+    Pin,
+)
+from kvorum.node.host.pins import PinHandoff
+from kvorum.node.host.remote_hits import RemoteHits
 from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.rpc.proto_conversion import check_lease
 from kvorum.node.service.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
-from kvorum.node.service.edge import FillSource
-from kvorum.v1 import cache_pb2, common_pb2, edge_pb2, host_pb2
+from kvorum.node.service.holders.peers import requested_record
+from kvorum.node.service.holders.pins import hold_pins
+from kvorum.node.service.holders.remote_blocks import FoundRun
+from kvorum.v1 import cache_pb2, common_pb2, host_pb2
 
 _TIMER_SLACK_S: Final = 0.005
 """An event loop rounds its timers, so one may fire this early."""
 
 
 class HostBlocks(EventualBlocks):
-    """Serves this host's blocks, and those of the others through it."""
+    """Serves this host's blocks, and those of other nodes through it."""
 
     def __init__(
         self,
         node: ReadContext,
         policies: Mapping[str, bytes],
         part_bytes_max: int,
-        remote: RemoteBlocks,
-        pins: PinCopies,
+        remote: RemoteHits,
+        pins: PinHandoff,
     ) -> None:
         super().__init__(node, policies, part_bytes_max)
         self._remote = remote
@@ -44,7 +50,7 @@ class HostBlocks(EventualBlocks):
     async def LookupRemote(
         self, request: host_pb2.LookupRemoteRequest, context: Context
     ) -> host_pb2.LookupRemoteResponse:
-        """Continue a lookup on other hosts."""
+        """Continue a lookup on other hosts and on the members."""
         name = self._node.authorizer.namespace(request.context, request.namespace, context)
         record, keys = self._driver.namespace(name), tuple(request.keys)
         check_digest(request.namespace.fingerprint_digest, record)
@@ -55,7 +61,7 @@ class HostBlocks(EventualBlocks):
         for size in set(map(len, keys)):
             check_range(size, limits.KEY_BYTES, limits.KEY_BYTES, "keys", "bytes")
         if request.independent:
-            search = self._remote.find_each(record, keys, request.lease_ms)
+            search = self._remote.find_independent(record, keys, request.lease_ms)
         else:
             search = self._remote.find_prefix(record, keys, request.first, request.lease_ms)
         response = host_pb2.LookupRemoteResponse()
@@ -67,11 +73,14 @@ class HostBlocks(EventualBlocks):
     async def Stat(
         self, request: cache_pb2.StatRequest, context: Context
     ) -> cache_pb2.StatResponse:
-        """Describe blocks, also those that only other hosts have."""
+        """Describe blocks, also those that only other nodes have, with the members' pins."""
         response = await super().Stat(request, context)
         record = self._driver.namespace(self._namespace(request, context))
         if request.namespace.fingerprint_digest != record.fingerprint.digest():
             return response
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(remaining_s() / 2):
+                await self._remote.add_members(record, request, response.stats)
         absent = [at for at, stat in enumerate(response.stats) if stat.miss]
         search = self._remote.find_each(record, [request.blocks[at].key for at in absent], 0)
         for run in await _in_time(search, context):
@@ -90,19 +99,30 @@ class HostBlocks(EventualBlocks):
         return response
 
     async def Pin(self, request: cache_pb2.PinRequest, context: Context) -> cache_pb2.PinResponse:
-        """Pin blocks here and on one other host."""
-        response = await super().Pin(request, context)
-        record = self._driver.namespace(self._namespace(request, context))
-        await self._pins.send_new(record, COPY_SHARE * remaining_s())
-        return response
+        """Pin blocks here, and pass the pins to the members."""
+        record = self._driver.namespace(self._blocks_of(request, context))
+        check_digest(request.namespace.fingerprint_digest, record)
+        slots = {block.key: block.slot for block in request.blocks}
+        await self._copy_absent(record.id, request.blocks, to_pin=True)
+        new = await self._pins.find_new(record, slots)
+        misses = await self._pin_present(record.id, request, pinned=True, ttl_ms=request.ttl_ms)
+        await self._pins.send_new(COPY_SHARE * remaining_s())
+        if refused := {key: slots[key] for key in new & self._pins.kept(record.id)}:
+            try:
+                await self._pins.check_refused(record, refused)
+            except OverloadedError:
+                digest = record.fingerprint.digest()
+                await self._driver.apply(Pin(record.id, digest, tuple(refused), pinned=False))
+                raise
+        return cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
 
     async def Describe(
         self, request: host_pb2.DescribeRequest, context: Context
     ) -> host_pb2.DescribeResponse:
-        """Describe and lease blocks for another host."""
+        """Describe and lease blocks for another node."""
         record = self._peer_record(request, context)
         check_lease(request.lease_ms)
-        if not self._remote.may_send(request.blocks):
+        if not await self._remote.may_send(request.blocks):
             return host_pb2.DescribeResponse()
         keys = [block.key for block in request.blocks.blocks]
         stats = await self._remote.describe_own(record, keys, request.lease_ms)
@@ -111,35 +131,16 @@ class HostBlocks(EventualBlocks):
     async def HoldPins(
         self, request: host_pb2.HoldPinsRequest, context: Context
     ) -> host_pb2.HoldPinsResponse:
-        """Take another host's pins. They go first, so that each copy is pinned as it arrives."""
+        """Take the pins of a host of 0.5.0, which then go to the members like this host's."""
         record = self._peer_record(request, context)
         self._node.lifecycle.require_serving()
-        check_count(request.marks, PINS_MAX, "marks")
-        check_count(request.blocks.blocks, limits.LOOKUP_BLOCKS_MAX, "blocks", low=0)
-        # A block that is only on the caller's disk has the size 0, for which no copy is requested.
-        marks = tuple(
-            PinMark(one.key, one.slot, one.clock, True, max(one.size_bytes, 1), one.ttl_ms)
-            for one in request.marks
-        )
-        found = await self._driver.apply(MergePins(record.id, record.created, marks))
-        if found.lacking:
-            keys = [block.key for block in request.blocks.blocks]
-            await self._remote.copy(record, keys, request.host)
-        stats = await self._remote.describe_own(record, [mark.key for mark in marks], 0)
-        unheld = (at for at, stat in enumerate(stats) if not stat.pinned)
-        return host_pb2.HoldPinsResponse(refused=[at for at in unheld if at not in found.unpinned])
+        return await hold_pins(request, record, self._driver, self._remote)
 
     def _peer_record(
         self, request: host_pb2.DescribeRequest | host_pb2.HoldPinsRequest, context: Context
     ) -> NamespaceRecord:
         self._node.authorizer.host(request.context, context)
-        record = self._driver.namespace(
-            NamespaceId(request.blocks.tenant, request.blocks.namespace)
-        )
-        if record.created != request.created:
-            message = f"creation number mismatch: expected {record.created}, got {request.created}"
-            raise NamespaceConflictError(message, field="created")
-        return record
+        return requested_record(self._driver, request)
 
     async def _copy_absent(
         self,
@@ -151,21 +152,7 @@ class HostBlocks(EventualBlocks):
         record = self._driver.namespace(namespace)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(COPY_SHARE * remaining_s()):
-                await self._remote.copy(record, [block.key for block in blocks])
-
-
-class HostFills(FillSource):
-    """Sends this host's blocks to the others."""
-
-    def __init__(self, node: ReadContext, remote: RemoteBlocks) -> None:
-        super().__init__(node)
-        self._remote = remote
-
-    async def Fill(self, request: edge_pb2.FillRequest, context: Context) -> None:
-        """Stream the requested blocks, unless the caller knows of a later change."""
-        self._node.authorizer.host(request.context, context)
-        if self._remote.may_send(request.blocks):
-            await super().Fill(request, context)
+                await self._remote.copy(record, {block.key: block.slot for block in blocks})
 
 
 async def _in_time(search: AsyncIterator[FoundRun], context: Context) -> list[FoundRun]:

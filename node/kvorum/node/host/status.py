@@ -61,7 +61,7 @@ HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (
     _metric("copies_total", "Copies from other hosts, including failed ones.", "copies"),
     _metric("failed_copies_total", "Copies that failed or did not fit.", "failed_copies"),
     _metric("stale_locations_total", "Requests to a holder that found nothing.", "stale_locations"),
-    _metric("single_pins", "Pinned blocks that no second host holds.", "single_pins"),
+    _metric("single_pins", "Pinned blocks that the members have not taken.", "single_pins"),
     Metric(
         "kvorum_host_slow_holder",
         "gauge",

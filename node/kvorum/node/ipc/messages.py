@@ -24,7 +24,14 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
-from kvorum.node.engine.events.cluster import GetReadLoad, Invalidate, ListMostUsed, ListVersions
+from kvorum.node.engine.events.cluster import (
+    GetHeldSlots,
+    GetPinRoom,
+    GetReadLoad,
+    Invalidate,
+    ListMostUsed,
+    ListVersions,
+)
 from kvorum.node.engine.events.load import AddTally, GetPinnedBytes
 from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc import change_messages, host_messages
@@ -236,6 +243,8 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     GetTimings,
     GetOneSided,
     ListMostUsed,
+    GetHeldSlots,
+    GetPinRoom,
     ListVersions,
     AddTally,
     GetPinnedBytes,

@@ -1,13 +1,25 @@
-"""`EdgeService`: what a core node does for edge nodes and for the mirrors of hot slots."""
+"""`EdgeService`: both ends of a fill, and what a member does for edges and for mirrors."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, TypeAlias
+
+import grpc.aio
 
 from kvorum.core import limits
 from kvorum.core.validation import check_count
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Replicate, Stat, Touch
+from kvorum.node.cluster.channels import PeerChannels
+from kvorum.node.cluster.peer import rpc_errors
+from kvorum.node.driver import EngineClient
+from kvorum.node.engine.events import (
+    BlockInfo,
+    NamespaceId,
+    NamespaceRecord,
+    Replicate,
+    Stat,
+    Touch,
+)
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.engine.replication_queue import QueueEntry
 from kvorum.node.groups.edge_registry import EdgeRegistry
@@ -15,36 +27,93 @@ from kvorum.node.ipc.mirror_messages import ReadInvalidations, ServedAtEdge
 from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats, read_batches
 from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
+from kvorum.node.service.replication import ReplicaStream
+from kvorum.placement import Member
 from kvorum.placement.edges import Edge
 from kvorum.v1 import edge_pb2, edge_pb2_grpc
+from kvorum.v1.frames import fill_frames
 
+FILL_S_MAX: Final = 30.0
 _PULL_BYTES: Final = 128 << 20
 """Pulled payload per message, which the edge must read within one timeout."""
 
+MaySend: TypeAlias = "Callable[[edge_pb2.EdgeBlocks], Awaitable[bool]]"
+"""Returns whether this node has applied the changes that a request for blocks needs."""
+
+
+class Filler:
+    """Copies blocks from one node. `payload_channel` keeps payload from delaying other calls."""
+
+    def __init__(
+        self,
+        source: Member,
+        driver: EngineClient,
+        channels: PeerChannels,
+        payload_channel: grpc.aio.Channel,
+    ) -> None:
+        self._source = source
+        self._driver = driver
+        self._channels = channels
+        self._method = fill_frames(payload_channel)
+
+    async def fill(
+        self, request: edge_pb2.FillRequest, on_block: Callable[[int, int], None]
+    ) -> bool:
+        """Store the blocks that the source has; return False if this node has rejected one.
+
+        `on_block` is called with the position and the size of each that the source sends.
+
+        Raises:
+            KvorumError: the transfer failed.
+        """
+        peer = self._channels.bulk(self._source)
+        if peer is not None:
+            await peer.prepare_pulls()
+            request.pulls = peer.pull_source() is not None
+        stream = ReplicaStream(self._driver, quiet=True, peer=peer)
+        call = self._method(request, timeout=FILL_S_MAX, metadata=self._channels.metadata)
+        try:
+            with rpc_errors(self._source.name):
+                async for frame in call:
+                    await stream.receive(frame)
+                    for entry in frame.head.entries:
+                        size_bytes = sum(sum(part.frame_sizes) for part in entry.parts)
+                        on_block(entry.sequence - 1, size_bytes)
+                    if stream.pop_rejected():
+                        return False
+        finally:
+            call.cancel()
+            stream.abort()
+        return True
+
 
 class FillSource:
-    """The handler of `EdgeService.Fill`, on core nodes and on host nodes.
+    """The handler of `EdgeService.Fill`.
 
     Fills count neither as lookups nor as reads, so they are not mistaken for client demand.
     """
 
-    def __init__(self, node: ReadContext) -> None:
+    def __init__(self, node: ReadContext, may_send: MaySend | None = None) -> None:
         self._node = node
         self._driver = node.driver
-        self._filled_bytes = 0
+        self._may_send = may_send
+        self._counters = {"edge_fill_bytes": 0, "host_fill_bytes": 0}
 
     def counters(self) -> dict[str, int]:
-        """Return counters for the node's status."""
-        return {"edge_fill_bytes": self._filled_bytes}
+        """Return the bytes sent to mirrors and to hosts, for the node's status."""
+        return dict(self._counters)
 
     async def Fill(self, request: edge_pb2.FillRequest, context: Context) -> None:
         """Stream the requested blocks that are present."""
         record, keys = self._blocks(request, context)
+        if self._may_send is not None and not await self._may_send(request.blocks):
+            return
         infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), keys))
+        is_sent = await self._select(record, request, infos)
         entries = [
             QueueEntry(at, Replicate(record.id, key, 0, 0, 0, info.size_bytes, overwrite=False), 0)
             for at, (key, info) in enumerate(zip(keys, infos, strict=True), 1)
-            if info.miss is None
+            if is_sent[at - 1]
         ]
         traffic = TrafficStats()
         encoder = ReplicationEncoder(self._driver, context.write, lambda: None, traffic)
@@ -60,7 +129,19 @@ class FillSource:
             await encoder.flush()
         finally:
             encoder.close()
-            self._filled_bytes += traffic.payload_bytes
+            name = (
+                "host_fill_bytes" if request.blocks.HasField("after_change") else "edge_fill_bytes"
+            )
+            self._counters[name] += traffic.payload_bytes
+
+    async def _select(
+        self,
+        record: NamespaceRecord,  # noqa: ARG002  # for edges
+        request: edge_pb2.FillRequest,  # noqa: ARG002  # likewise
+        infos: Sequence[BlockInfo],
+    ) -> list[bool]:
+        """Return whether to send each block."""
+        return [info.miss is None for info in infos]
 
     def _blocks(
         self, request: edge_pb2.FillRequest | edge_pb2.ReportUseRequest, context: Context
@@ -75,8 +156,15 @@ class FillSource:
 class EdgeService(FillSource, edge_pb2_grpc.EdgeServiceServicer):  # type: ignore[misc]  # frames
     """Handlers of `EdgeService`. Without `tls`, only loopback addresses may register."""
 
-    def __init__(self, node: ReadContext, registry: EdgeRegistry, *, tls: bool) -> None:
-        super().__init__(node)
+    def __init__(
+        self,
+        node: ReadContext,
+        registry: EdgeRegistry,
+        may_send: MaySend | None = None,
+        *,
+        tls: bool,
+    ) -> None:
+        super().__init__(node, may_send)
         self._registry = registry
         self._tls = tls
 

@@ -92,8 +92,10 @@ class FakeHost:
         self.response_delay_s = 0.001
         self._saved = saved
         host = host_pb2.Host(name=name, zone="a", address="127.0.0.1:9", incarnation=1)
-        directory = HostDirectory(member.node, tls=False)
-        self._stream = stream.HostStream(member.node, directory, None, host, None)
+        holder = mock.Mock(slots=SimpleNamespace(bitmap=b""))
+        context = mock.Mock(invocation_metadata=tuple)
+        directory = HostDirectory(member.node, holder, tls=False)
+        self._stream = stream.HostStream(member.node, directory, None, host, context)
         driver = mock.Mock(clock=member.clock, apply=self._apply, post=self.events.append)
         driver.records = tuple
         self._view = SimpleNamespace(revision=0)

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.core.errors import OverloadedError, UnavailableError
 from kvorum.node.host.link import ENGINE_CALLS_MAX, MemberLinks
-from kvorum.node.host.locator import Locator
+from kvorum.node.service.holders.locator import Locator
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import common_pb2, host_pb2
 
@@ -44,7 +44,7 @@ class HeldMember:
 async def test_lookups_share_a_message_and_abandoned_ones_still_count_toward_the_limit():
     member = HeldMember()
     control = SimpleNamespace(map=ClusterMap("test", 1, (MEMBER,), SlotMap.even(1)))
-    locator = Locator(control, member.links)
+    locator = Locator(lambda: control.map, member.links)
     with closing(member.links):
         abandoned = asyncio.gather(*(locator.furthest(RECORD, [bytes(32)], ()) for _ in range(99)))
         lookups = await member.requests.get()

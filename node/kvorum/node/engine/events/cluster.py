@@ -265,6 +265,18 @@ class DropBlocks(Event[int]):
 
 
 @dataclass(frozen=True, slots=True)
+class GetHeldSlots(Event[bytes]):
+    """Return a bit for each slot, set if it has blocks of host namespaces; b"" if none has."""
+
+
+@dataclass(frozen=True, slots=True)
+class GetPinRoom(Event[int]):
+    """Return the bytes that can still be pinned in a namespace, within its quotas."""
+
+    namespace: NamespaceId
+
+
+@dataclass(frozen=True, slots=True)
 class ListOccupiedSlots(Event["tuple[int, ...]"]):
     """Return those of the slots that contain blocks."""
 

@@ -41,6 +41,7 @@ from kvorum.node.engine.events.cluster import (
     IN_USE_MS,
     USES_MIN,
     DropOlder,
+    GetHeldSlots,
     Invalidate,
     ListLastUse,
     ListMostUsed,
@@ -110,6 +111,18 @@ class MigrationHandler:
     def occupied_slots(self, event: ListOccupiedSlots) -> tuple[int, ...]:
         """Return the slots that have blocks."""
         return tuple(np.unique(self._rows.all_slot[self._find(event.slots)]).tolist())
+
+    def held_slots(self, _: GetHeldSlots) -> bytes:
+        """Return the slots that have blocks of host namespaces."""
+        rows, namespaces = self._rows, self._namespaces.live()
+        numbers = [one.number for one in namespaces if one.record.policy.on_hosts and one.rows]
+        if not numbers:
+            return b""
+        is_held = np.zeros(limits.SLOTS, np.bool_)
+        is_held[rows.all_slot[np.isin(rows.all_ns_id, numbers) & (rows.all_flags & LIVE > 0)]] = (
+            True
+        )
+        return np.packbits(is_held, bitorder="little").tobytes()
 
     def _find(self, slots: Sequence[int]) -> NDArray[np.int64]:
         """Return the rows of all blocks of some slots."""

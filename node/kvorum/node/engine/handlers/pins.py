@@ -11,16 +11,18 @@ import numpy as np
 from kvorum.core import limits
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events import PINS_MAX, ListPins, MergePins, PinMark, PinPage, PinResults
+from kvorum.node.engine.events.cluster import GetPinRoom
 from kvorum.node.engine.events.load import GetPinnedBytes
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.pins import RestorePins
 from kvorum.node.engine.index.table import COLD, LIVE
+from kvorum.node.engine.memory.quotas import Quota
 from kvorum.node.engine.state import State
 
 
 class PinHandler:
-    """Handles `GetPinnedBytes`, `ListPins`, `MergePins` and `RestorePins`."""
+    """Lists, merges and restores pins, and reports their memory."""
 
     def __init__(self, state: State) -> None:
         self._namespaces = state.namespaces
@@ -80,6 +82,14 @@ class PinHandler:
             return ()
         return tuple(mark.key for mark in event.marks if self._pins.restore(namespace, mark))
 
+    def room(self, event: GetPinRoom) -> int:
+        """Return the bytes that can still be pinned."""
+        quotas = self._quotas.of(self._namespaces.get(event.namespace))
+        return max(min([self._retention.pinnable_bytes, *map(self._room_bytes, quotas)]), 0)
+
+    def _room_bytes(self, quota: Quota) -> int:
+        return quota.limit_bytes - sum(map(self._pins.pinned_bytes, quota.namespaces))
+
     def _within_quotas(
         self, namespace: Namespace, marks: Sequence[PinMark], lacking: list[int]
     ) -> list[int]:
@@ -90,7 +100,6 @@ class PinHandler:
         for quota in self._quotas.of(namespace):
             if not lacking or quota.has_room(sum(marks[at].size_bytes for at in lacking)):
                 continue
-            room_bytes = quota.limit_bytes - sum(map(self._pins.pinned_bytes, quota.namespaces))
             totals = list(accumulate(marks[at].size_bytes for at in lacking))
-            lacking = lacking[: bisect_right(totals, room_bytes)]
+            lacking = lacking[: bisect_right(totals, self._room_bytes(quota))]
         return lacking

@@ -191,6 +191,8 @@ class ReplicaHandler:
         """Drop a block and its descendants if the overwrite wins over it."""
         namespace = self._namespaces.get(event.namespace)
         self._clock.observe(event.clock)
+        if namespace.record.policy.on_hosts:  # no replica has the new block, which would win
+            self._tombstones.record_overwrite(namespace, event.key, event.clock)
         row = namespace.rows.get(event.key)
         if row is None:
             return

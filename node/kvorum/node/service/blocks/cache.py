@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from itertools import compress
 
 from kvorum.core.errors import (
     InvalidArgumentError,
     NotOwnerError,
 )
+from kvorum.core.lookup_mode import LookupMode
 from kvorum.node.engine.events import (
     Delete,
     NamespaceId,
@@ -18,15 +20,26 @@ from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.rpc import proto_conversion
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
-from kvorum.node.service.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
+from kvorum.node.service.blocks.eventual import (
+    COPY_SHARE,
+    BlockRequest,
+    EventualBlocks,
+    check_digest,
+)
+from kvorum.node.service.blocks.get_stream import CopyAbsent
 from kvorum.node.service.blocks.strong import Frames, StrongBlocks
+from kvorum.node.service.hosts.reads import HostReads
 from kvorum.placement.host_changes import Action
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2
 from kvorum.v1.frames import Frame
 
 
 class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type: ignore[misc]  # frames
-    """Handlers of `CacheService`. Strong-tier namespaces are delegated to `strong`."""
+    """Handlers of `CacheService`. Strong-tier namespaces are delegated to `strong`.
+
+    In a host namespace it also serves the hosts' blocks, except to Kvorum's own clients, which
+    tally their reads: those come here only if no host responds, and must not wait for one again.
+    """
 
     def __init__(
         self,
@@ -34,9 +47,11 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         part_bytes_max: int,
         strong: StrongBlocks,
         zone_copies: ZoneCopies,
+        hosts: HostReads,
     ) -> None:
         super().__init__(node, node.groups.view.policies, part_bytes_max)
         self._zone_copies = zone_copies
+        self._hosts = hosts
         self._strong = strong
         self._host_log = node.host_log
 
@@ -47,10 +62,28 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         keys: tuple[bytes, ...],
         context: Context,
     ) -> cache_pb2.LookupResponse:
+        reports_states = request.mode in (LookupMode.USE, LookupMode.PEEK)
+        if reports_states and not request.tallied and self._host_record(record.id, request):
+            return await self._lookup_with_hosts(request, record, keys, context)
         if not self._strong.is_strong(record):
             return await super()._lookup(request, record, keys, context)
         shards, stats = self._shards(keys, record), self._admission.stats
         return await self._strong.lookup(request, record, keys, shards, context, stats=stats)
+
+    async def _lookup_with_hosts(
+        self,
+        request: cache_pb2.LookupRequest,
+        record: NamespaceRecord,
+        keys: tuple[bytes, ...],
+        context: Context,
+    ) -> cache_pb2.LookupResponse:
+        described = cache_pb2.LookupRequest(describe=True)
+        described.MergeFrom(request)
+        response = await super()._lookup(described, record, keys, context)
+        await self._hosts.extend_lookup(record, keys, request.lease_ms, response)
+        if not request.describe:
+            response.ClearField("blocks")
+        return response
 
     async def _get(
         self,
@@ -58,9 +91,12 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         namespace: NamespaceId,
         owned: list[bool],
         context: Context,
+        copy_absent: CopyAbsent | None = None,
     ) -> None:
+        if not request.tallied and (record := self._host_record(namespace, request)):
+            copy_absent = partial(self._hosts.copy, record)
         if (record := self._strong_record(namespace)) is None:
-            await super()._get(request, namespace, owned, context)
+            await super()._get(request, namespace, owned, context, copy_absent)
         else:
             await self._strong.get(request, record, owned, context, self._sender(request, context))
 
@@ -160,13 +196,30 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         self, request: cache_pb2.StatRequest, context: Context
     ) -> cache_pb2.StatResponse:
         """Describe blocks."""
-        if (record := self._strong_record(self._blocks_of(request, context))) is None:
+        namespace = self._blocks_of(request, context)
+        if (record := self._host_record(namespace, request)) is not None:
+            return await self._stat_with_hosts(request, record, context)
+        if (record := self._strong_record(namespace)) is None:
             return await super().Stat(request, context)
         digest = request.namespace.fingerprint_digest
         stats, staleness_ms = await self._strong.stats(
             request.blocks, record, request.consistency, digest, context
         )
         return cache_pb2.StatResponse(answerer=self._strong.answerer(staleness_ms), stats=stats)
+
+    async def _stat_with_hosts(
+        self, request: cache_pb2.StatRequest, record: NamespaceRecord, context: Context
+    ) -> cache_pb2.StatResponse:
+        response = await super().Stat(request, context)
+        pairs = compress(
+            zip(request.blocks, response.stats, strict=True), self._owned(request.blocks)
+        )
+        absent = [(block.key, stat) for block, stat in pairs if stat.miss]
+        found = await self._hosts.find(record, [key for key, _ in absent], 0)
+        for key, stat in absent:
+            if key in found:
+                stat.CopyFrom(found[key])
+        return response
 
     async def _pin(
         self,
@@ -187,21 +240,30 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         request: cache_pb2.DeleteRequest | cache_pb2.UnpinRequest,
     ) -> Sequence[str]:
         """Pass a change of a host namespace on; return the hosts that have not applied it."""
-        record = self._driver.record(namespace)
-        if record is None or not record.policy.on_hosts:
-            return ()
-        if request.namespace.fingerprint_digest != record.fingerprint.digest():
+        if self._host_record(namespace, request) is None:
             return ()
         return await self._host_log.append_blocks(namespace, action, request.blocks, remaining_s())
 
     async def _copy_absent(
         self, namespace: NamespaceId, blocks: Sequence[common_pb2.BlockRef], *, to_pin: bool
     ) -> None:
-        """With local placement, copy blocks from other zones, leaving time for the response."""
+        """Copy blocks from hosts, or with local placement from other zones."""
         record = self._driver.record(namespace)
-        if record is not None and record.policy.local and not record.deleted:
-            slots = {block.key: block.slot for block in compress(blocks, self._owned(blocks))}
+        if record is None or record.deleted:
+            return
+        slots = {block.key: block.slot for block in compress(blocks, self._owned(blocks))}
+        if record.policy.on_hosts:
+            await self._hosts.copy(record, slots)
+        elif record.policy.local:
             await self._zone_copies.fetch(record, slots, COPY_SHARE * remaining_s(), to_pin=to_pin)
+
+    def _host_record(self, namespace: NamespaceId, request: BlockRequest) -> NamespaceRecord | None:
+        """Return a host namespace's record if the request has its fingerprint."""
+        record = self._driver.record(namespace)
+        if record is None or record.deleted or not record.policy.on_hosts:
+            return None
+        is_match = request.namespace.fingerprint_digest == record.fingerprint.digest()
+        return record if is_match else None
 
     def _strong_record(self, namespace: NamespaceId) -> NamespaceRecord | None:
         """Return a namespace's record if it is live and on the strong tier."""

@@ -34,7 +34,7 @@ from kvorum.node.rpc import proto_conversion
 from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Context
 from kvorum.node.rpc.proto_conversion import block_stat, miss_value, put_result
-from kvorum.node.service.blocks.get_stream import GetStream, Send
+from kvorum.node.service.blocks.get_stream import CopyAbsent, GetStream, Send
 from kvorum.node.service.blocks.put_stream import PutStream, messages
 from kvorum.placement.block_routing import block_shards
 from kvorum.v1 import cache_pb2, common_pb2
@@ -48,6 +48,9 @@ _OnBlocks: TypeAlias = (
     | cache_pb2.PinRequest
     | cache_pb2.UnpinRequest
     | cache_pb2.StatRequest
+)
+BlockRequest: TypeAlias = (
+    cache_pb2.LookupRequest | cache_pb2.GetRequest | cache_pb2.PutOpen | _OnBlocks
 )
 
 COPY_SHARE: Final = 0.8
@@ -130,6 +133,7 @@ class CacheReads:
         namespace: NamespaceId,
         owned: list[bool],
         context: Context,
+        copy_absent: CopyAbsent | None = None,
     ) -> None:
         lease_of = request.lease.incarnation
         lease_broken = lease_of not in (0, self._node.lifecycle.identity.incarnation)
@@ -144,7 +148,7 @@ class CacheReads:
             is_compacted=COMPACTED_POLICY in self._policies,
         )
         mirrored = (self._served_slots.serves_mirror(item.block.slot) for item in request.items)
-        await stream.run(request.items, list(map(or_, owned, mirrored)))
+        await stream.run(request.items, list(map(or_, owned, mirrored)), copy_absent)
 
     def _sender(self, request: cache_pb2.GetRequest, context: Context) -> Send:
         """Return what sends a response frame, and counts its payload unless the caller does."""
@@ -157,11 +161,7 @@ class CacheReads:
 
         return send
 
-    def _namespace(
-        self,
-        request: cache_pb2.LookupRequest | cache_pb2.GetRequest | cache_pb2.PutOpen | _OnBlocks,
-        context: Context,
-    ) -> NamespaceId:
+    def _namespace(self, request: BlockRequest, context: Context) -> NamespaceId:
         return self._node.authorizer.namespace(request.context, request.namespace, context)
 
     def _owned(self, blocks: Iterable[common_pb2.BlockRef]) -> list[bool]:
@@ -312,9 +312,19 @@ class EventualBlocks(CacheReads, abc.ABC):
         ttl_ms: int = 0,
     ) -> list[common_pb2.MissReason.ValueType]:
         namespace = self._blocks_of(request, context)
-        digest = request.namespace.fingerprint_digest
         if pinned:
             await self._copy_absent(namespace, request.blocks, to_pin=True)
+        return await self._pin_present(namespace, request, pinned=pinned, ttl_ms=ttl_ms)
+
+    async def _pin_present(
+        self,
+        namespace: NamespaceId,
+        request: cache_pb2.PinRequest | cache_pb2.UnpinRequest,
+        *,
+        pinned: bool,
+        ttl_ms: int,
+    ) -> list[common_pb2.MissReason.ValueType]:
+        digest = request.namespace.fingerprint_digest
         slot_of = {block.key: block.slot for block in request.blocks}
 
         async def pin(keys: tuple[bytes, ...]) -> Sequence[Miss | None]:

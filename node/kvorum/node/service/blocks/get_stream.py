@@ -34,6 +34,8 @@ from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
 Send: TypeAlias = "Callable[[Frame[cache_pb2.GetResponse]], Awaitable[None]]"
+CopyAbsent: TypeAlias = "Callable[[dict[bytes, int]], Awaitable[None]]"
+"""Copies blocks from other nodes, given their slots by key."""
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -88,7 +90,12 @@ class GetStream:
         self._packed: set[int] = set()
         self._part_bytes = _GRANTED_BYTES
 
-    async def run(self, items: Sequence[cache_pb2.GetItem], owned: Sequence[bool]) -> None:
+    async def run(
+        self,
+        items: Sequence[cache_pb2.GetItem],
+        owned: Sequence[bool],
+        copy_absent: CopyAbsent | None = None,
+    ) -> None:
         """Send every item in order, and release all grants however the call ends.
 
         Items that this shard does not own are reported as STALE_EPOCH.
@@ -98,6 +105,9 @@ class GetStream:
         """
         try:
             for batch in self._batches(len(items)):
+                if copy_absent is not None:
+                    blocks = [items[index].block for index in batch if owned[index]]
+                    await copy_absent({block.key: block.slot for block in blocks})
                 answers = await self._begin(items, owned, batch)
                 for index in batch:
                     await self._send_item(index, items[index], answers.get(index, Miss.STALE_EPOCH))

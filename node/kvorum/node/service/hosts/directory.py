@@ -14,6 +14,7 @@ from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.proto_conversion import check_blocks
+from kvorum.node.service.hosts.holder import MemberHolder
 from kvorum.placement import Member
 from kvorum.placement.directory import HOSTS_MAX, unpack_ids
 from kvorum.v1 import host_pb2
@@ -24,7 +25,8 @@ _REPORT_BYTES_MAX: Final = 16 << 10
 class HostDirectory:
     """Handles authorized requests. Without `tls`, only loopback addresses may register."""
 
-    def __init__(self, node: ServiceContext, *, tls: bool) -> None:
+    def __init__(self, node: ServiceContext, holder: MemberHolder, *, tls: bool) -> None:
+        self.holder = holder
         self._node = node
         self._registry = node.control.hosts
         self._tls = tls
@@ -74,7 +76,7 @@ class HostDirectory:
             )
             for one in request.overwrites
         ]
-        await self._node.driver.apply_all(events)
+        await self.holder.overwrites.apply(events)
 
     def locate(self, request: host_pb2.LocateRequest) -> host_pb2.LocateResponse:
         """Return holders of blocks."""

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.node.auth import presented_token
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.host_changes import changes_of
 from kvorum.node.cluster.hosts import HostEntry
@@ -28,11 +29,14 @@ from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s
 from kvorum.node.service.hosts.directory import HostDirectory
 from kvorum.placement import ClusterMap, Member
+from kvorum.placement.directory import unpack_ids
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
 _CALL_S: Final = 5.0
+_PIN_HOLDER: Final = "members.pins"
+"""A member's name as a holder. Under its own, a host would close its polls with the connection."""
 
 
 class LegacyCalls:
@@ -55,6 +59,7 @@ class LegacyCalls:
         if request.leave:
             self._directory.deregister(entry)
             return host_pb2.PollChangesResponse()
+        entry.token = presented_token(context.invocation_metadata())
         cursor = request.cursor
         is_resumed = cursor.incarnation == self._node.lifecycle.identity.incarnation
         if is_resumed:
@@ -95,7 +100,8 @@ class LegacyCalls:
             missed=changes.missed,
             cluster_ms=changes.cluster_ms,
             listing=entry.listing,
-            hosts_version=self._registry.version,
+            # The host then offers its pins again, also after this member's upgrade.
+            hosts_version=self._registry.version + node.lifecycle.identity.incarnation,
         )
 
     async def Publish(
@@ -113,8 +119,18 @@ class LegacyCalls:
     async def Locate(
         self, request: host_pb2.LocateRequest, context: Context
     ) -> host_pb2.LocateResponse:
-        """Return holders of blocks."""
+        """Return holders of blocks, also to members. The first holder of a pin is this member."""
         self._node.authorizer.host(request.context, context)
+        if request.purpose == host_pb2.LOCATE_PURPOSE_PIN and _PIN_HOLDER not in request.excluded:
+            identity = self._node.lifecycle.identity
+            holder = host_pb2.Host(
+                name=_PIN_HOLDER,
+                zone=identity.member.zone,
+                address=identity.member.address,
+                incarnation=identity.incarnation,
+            )
+            count = len(unpack_ids(request.ids, "ids"))
+            return host_pb2.LocateResponse(hosts=[holder], holders=[1] * count)
         return self._directory.locate(request)
 
 

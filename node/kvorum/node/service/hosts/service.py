@@ -10,11 +10,12 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.validation import check_count, check_range
-from kvorum.node.cluster.host_changes import changes_of
+from kvorum.node.cluster.host_changes import changes_of, page_message, position_of
 from kvorum.node.groups.group import require_control
 from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import SILENCE_S_MAX, Context, WatchStreams, remaining_s
 from kvorum.node.service.hosts.directory import HostDirectory
+from kvorum.node.service.hosts.holder import MemberHolder
 from kvorum.node.service.hosts.legacy import LegacyCalls
 from kvorum.node.service.hosts.stream import HostStream
 from kvorum.node.service.usage import UsageService
@@ -31,9 +32,11 @@ _RESPONSE_S: Final = 0.5
 class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
     """Handlers of `DirectoryService`. Without `tls`, only loopback addresses may register."""
 
-    def __init__(self, node: ServiceContext, usage: UsageService, *, tls: bool) -> None:
+    def __init__(
+        self, node: ServiceContext, usage: UsageService, holder: MemberHolder, *, tls: bool
+    ) -> None:
         streams = WatchStreams("hosts", 2 * HOSTS_MAX)
-        super().__init__(node, HostDirectory(node, tls=tls), streams)
+        super().__init__(node, HostDirectory(node, holder, tls=tls), streams)
         self._usage = usage
 
     def end(self) -> None:
@@ -90,6 +93,15 @@ class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
         if not entry.report.HasField("drain"):
             raise UnavailableError(f"the host {name} has not confirmed the drain", field="name")
         return host_pb2.DrainHostResponse(drain=entry.report.drain)
+
+    async def ReadChanges(
+        self, request: host_pb2.ReadChangesRequest, context: Context
+    ) -> host_pb2.ReadChangesResponse:
+        """Return the next changes to another member."""
+        self._node.authorizer.peer(request.context, context)
+        require_control(self._node.groups.control)
+        page = await self._node.host_log.changes_after(position_of(request))
+        return host_pb2.ReadChangesResponse(page=page_message(page))
 
     async def ListHosts(
         self, request: host_pb2.ListHostsRequest, context: Context

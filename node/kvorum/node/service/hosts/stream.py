@@ -25,10 +25,10 @@ from kvorum.core.errors import (
     ProtocolVersionError,
 )
 from kvorum.core.validation import check_count
+from kvorum.node.auth import presented_token
 from kvorum.node.cluster.host_changes import (
-    change_messages,
     changes_of,
-    position_message,
+    page_message,
     position_of,
 )
 from kvorum.node.cluster.hosts import HostEntry
@@ -68,6 +68,8 @@ class HostStream:
         self._host = host
         self._context = context
         self._checked_s = time.monotonic()
+        self._token = presented_token(context.invocation_metadata())
+        self._held_slots: bytes | None = None
         self._salted: tuple[str, ...] = ()
         self._tasks: set[asyncio.Task[None]] = set()
         self._results: list[host_pb2.HostResult] = []
@@ -132,11 +134,14 @@ class HostStream:
         result.id = call.id
         self._results.append(result)
 
-    async def _execute(self, call: host_pb2.HostCall) -> host_pb2.HostResult:
+    async def _execute(self, call: host_pb2.HostCall) -> host_pb2.HostResult:  # noqa: PLR0911  # a case for each call
         match call.WhichOneof("request"):
             case "locate":
                 call.locate.host.CopyFrom(self._host)
                 return host_pb2.HostResult(locate=self._directory.locate(call.locate))
+            case "describe":
+                holder = self._directory.holder
+                return host_pb2.HostResult(describe=await holder.describe(call.describe))
             case "publish":
                 call.publish.host.CopyFrom(self._host)
                 return host_pb2.HostResult(publish=await self._directory.publish(call.publish))
@@ -189,6 +194,7 @@ class HostStream:
             if request.may_wait:
                 await registry.wait_changed(request.serial)
         entry.stream = self
+        entry.token = self._token
         # The serial comes first, so that the response has all changes that it counts.
         response = host_pb2.SyncResponse(serial=registry.serial, revision=registry.revision)
         if node.groups.control is not None and registry.find(self._host) is entry:
@@ -204,7 +210,8 @@ class HostStream:
         response.must_drain = entry.must_drain
         response.listing = entry.listing
         response.refills = registry.refills
-        response.hosts_version = registry.version
+        if (held_slots := self._directory.holder.slots.bitmap) != self._held_slots:
+            response.held_slots = self._held_slots = held_slots
         return response
 
     async def _add_page(
@@ -216,14 +223,7 @@ class HostStream:
     ) -> None:
         poll, log = Poll(position_of(request), request.has_lapsed), self._node.host_log
         page = await log.read(_roster_entry(entry), poll, request.revision, received_s)
-        response.page.SetInParent()
-        if page is not None:
-            message = host_pb2.LogPage(
-                changes=change_messages(page.changes),
-                position=position_message(page.position),
-                barrier_s=page.barrier_s,
-            )
-            response.page.CopyFrom(message)
+        response.page.CopyFrom(page_message(page))
 
     def _add_control(
         self, machine: ControlMachine, revision: int, response: host_pb2.SyncResponse

@@ -1,4 +1,4 @@
-"""A host node's connections to the other hosts, which it opens on demand."""
+"""A node's connections to the holders of blocks, which it opens on demand."""
 
 from __future__ import annotations
 
@@ -6,16 +6,23 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from kvorum.core.errors import DeadlineError, KvorumError, OverloadedError, UnavailableError
+from kvorum.core.errors import (
+    DeadlineError,
+    KvorumError,
+    NamespaceConflictError,
+    OverloadedError,
+    UnavailableError,
+)
 from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.edge.follower import EdgeContext
-from kvorum.node.engine.events import NamespaceRecord
-from kvorum.node.host.holder_health import HolderHealth
-from kvorum.node.mirror import Filler
+from kvorum.node.driver import EngineClient
+from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.rpc.context import ReadContext
+from kvorum.node.service.edge import Filler
+from kvorum.node.service.holders.holder_health import HolderHealth
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, edge_pb2, host_pb2
 
@@ -37,9 +44,10 @@ class CopyProgress:
 
 
 class HostPeer:
-    """One other host. `context` makes a later run of it reject the call."""
+    """One holder. `context` makes a later run of it reject the call."""
 
-    def __init__(self, host: host_pb2.Host, node: EdgeContext, channels: PeerChannels) -> None:
+    def __init__(self, host: host_pb2.Host, node: ReadContext, channels: PeerChannels) -> None:
+        self.host = host
         self.member = Member(host.name, host.zone, 0, host.address)
         self.context = request_context(node.lifecycle.identity.map_digest, host.incarnation)
         self.rpc = channels.peer(self.member)
@@ -48,13 +56,15 @@ class HostPeer:
 
 
 class HostPeers:
-    """The hosts that this one has called recently."""
+    """The holders that this node has called recently. `channels_to` may raise `KvorumError`."""
 
-    def __init__(self, node: EdgeContext, channels: PeerChannels) -> None:
+    def __init__(
+        self, node: ReadContext, channels_to: Callable[[host_pb2.Host], PeerChannels]
+    ) -> None:
         self.health = HolderHealth()
         self._node = node
-        self._channels = channels
-        self._peers: dict[str, HostPeer] = {}
+        self._channels_to = channels_to
+        self._peers: dict[tuple[str, PeerChannels], HostPeer] = {}
         self._failed_s: dict[str, float] = {}
 
     def unreachable(self) -> set[str]:
@@ -112,13 +122,15 @@ class HostPeers:
             self.health.record_copy(name, copy.size_bytes, started_s, now_s)
 
     def _peer(self, host: host_pb2.Host) -> HostPeer:
-        peer = self._peers.get(host.name)
+        channels = self._channels_to(host)
+        peer = self._peers.get((host.name, channels))
         if peer is None:
-            peer = self._peers[host.name] = HostPeer(host, self._node, self._channels)
-        elif peer.context.incarnation != host.incarnation:
+            peer = self._peers[host.name, channels] = HostPeer(host, self._node, channels)
+        elif peer.host != host:
+            peer.host = host
             peer.context.incarnation = host.incarnation
-            self._channels.addresses[host.name] = host.address
-            self._channels.reopen(host.name)
+            channels.addresses[host.name] = host.address
+            channels.reopen(host.name)
         peer.used_s = time.monotonic()
         return peer
 
@@ -126,13 +138,33 @@ class HostPeers:
         """Close idle connections until cancelled."""
         while True:
             await asyncio.sleep(_IDLE_S_MAX / 10)
-            for name, peer in list(self._peers.items()):
-                if time.monotonic() - peer.used_s > _IDLE_S_MAX:
-                    del self._peers[name]
-                    await self._channels.discard(peer.member)
+            for (name, channels), peer in list(self._peers.items()):
+                # A host's stream to a member would be closed too.
+                if is_host(peer.host) and time.monotonic() - peer.used_s > _IDLE_S_MAX:
+                    del self._peers[name, channels]
+                    await channels.discard(peer.member)
 
 
-def blocks_message(record: NamespaceRecord, keys: Sequence[bytes]) -> edge_pb2.EdgeBlocks:
-    """Return blocks for a request to a host, which needs no slots."""
-    blocks = [common_pb2.BlockRef(key=key) for key in keys]
+def is_host(holder: host_pb2.Host) -> bool:
+    """Return whether a holder is a host node. Members and edges are named without their run."""
+    return bool(holder.incarnation)
+
+
+def requested_record(
+    driver: EngineClient, request: host_pb2.DescribeRequest | host_pb2.HoldPinsRequest
+) -> NamespaceRecord:
+    """Return the host namespace of another node's request, or raise `KvorumError`."""
+    record = driver.namespace(NamespaceId(request.blocks.tenant, request.blocks.namespace))
+    if record.created != request.created:
+        message = f"creation number mismatch: expected {record.created}, got {request.created}"
+        raise NamespaceConflictError(message, field="created")
+    if not record.policy.on_hosts:
+        message = f"the locality of {record.id.name} is not host"
+        raise NamespaceConflictError(message, field="blocks.namespace")
+    return record
+
+
+def blocks_message(record: NamespaceRecord, slots: Mapping[bytes, int]) -> edge_pb2.EdgeBlocks:
+    """Return the blocks in `slots` (key to slot) for a request. A host ignores the slots."""
+    blocks = [common_pb2.BlockRef(key=key, slot=slot) for key, slot in slots.items()]
     return edge_pb2.EdgeBlocks(tenant=record.id.tenant, namespace=record.id.name, blocks=blocks)

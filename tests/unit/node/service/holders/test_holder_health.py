@@ -7,9 +7,14 @@ from unittest import mock
 import pytest
 
 from kvorum.core.errors import OverloadedError, UnavailableError
-from kvorum.node.host.holder_health import BRIEF_S, SUSPECTS_MAX, HolderHealth, RecentCopies
-from kvorum.node.host.peers import CopyProgress, HostPeers
-from kvorum.node.host.remote_blocks import RemoteBlocks
+from kvorum.node.service.holders.holder_health import (
+    BRIEF_S,
+    SUSPECTS_MAX,
+    HolderHealth,
+    RecentCopies,
+)
+from kvorum.node.service.holders.peers import CopyProgress, HostPeers
+from kvorum.node.service.holders.remote_blocks import Copy, RemoteBlocks
 from kvorum.v1 import host_pb2
 
 GB = 10**9
@@ -113,7 +118,10 @@ def test_recent_copies_expire():
 def test_only_the_holders_faults_count(copy, error, elapsed_s, stalled_ms, is_avoided):
     node = mock.Mock()
     peers, stalls = HostPeers(node, mock.Mock()), node.driver.clock.stalled_ms
-    with mock.patch("kvorum.node.host.peers.time") as clock, mock.patch.object(peers, "_peer"):
+    with (
+        mock.patch("kvorum.node.service.holders.peers.time") as clock,
+        mock.patch.object(peers, "_peer"),
+    ):
         clock.monotonic.return_value = stalls.return_value = 0
         with contextlib.suppress(error or ()), peers.read_from(host_pb2.Host(name="a"), copy):
             clock.monotonic.return_value, stalls.return_value = elapsed_s, stalled_ms
@@ -129,5 +137,6 @@ async def test_an_avoided_holder_keeps_only_the_blocks_that_no_other_has():
     locator.each.side_effect = lambda _, some, excluded: [
         (good, [b"both"]) if "slow" in excluded else (slow, some)
     ]
-    remote = RemoteBlocks(host_pb2.Host(), mock.Mock(), locator, peers, mock.Mock())
-    assert await remote._holders(mock.Mock(), keys, set()) == {b"both": good, b"single": slow}
+    remote = RemoteBlocks(mock.Mock(), locator, peers, mock.Mock())
+    copy = Copy(mock.Mock(), keys, dict.fromkeys(keys, 0))
+    assert await remote._holders(copy, set()) == {b"both": good, b"single": slow}

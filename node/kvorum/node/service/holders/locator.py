@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Collection, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, Protocol
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.edge.follower import ControlFollower
 from kvorum.node.engine.events import NamespaceRecord
-from kvorum.node.host.link import MemberLinks
-from kvorum.placement import Member
+from kvorum.placement import ClusterMap, Member
 from kvorum.placement.directory import location_ids, location_slot, pack_ids
 from kvorum.v1 import host_pb2
 
@@ -22,11 +20,23 @@ _AVOID_S: Final = 5.0
 """How long a member that was slow, failed or had a partial answer is asked last."""
 
 
+class DirectoryLinks(Protocol):
+    """How a node reaches the members."""
+
+    def ranked(self, members: Sequence[Member]) -> list[Member]:
+        """Return those of some members that should be asked, in order."""
+
+    async def locate(
+        self, member: Member, request: host_pb2.LocateRequest, timeout_s: float
+    ) -> host_pb2.LocateResponse:
+        """Ask one member, or raise `KvorumError`."""
+
+
 class Locator:
     """Finds hosts that probably have blocks. It finds none if no member responds."""
 
-    def __init__(self, control: ControlFollower, links: MemberLinks) -> None:
-        self._control = control
+    def __init__(self, cluster_map: Callable[[], ClusterMap], links: DirectoryLinks) -> None:
+        self._map = cluster_map
         self._links = links
         self._avoided_until_s: dict[str, float] = {}
 
@@ -43,12 +53,7 @@ class Locator:
         return (await self._query(shard, request, 1)).get(0)
 
     async def each(
-        self,
-        record: NamespaceRecord,
-        keys: Sequence[bytes],
-        excluded: Collection[str],
-        *,
-        for_pins: bool = False,
+        self, record: NamespaceRecord, keys: Sequence[bytes], excluded: Collection[str]
     ) -> list[tuple[host_pb2.Host, list[bytes]]]:
         """Return holders of independent blocks, each with its keys in their given order."""
         ids = location_ids(*record.id, record.created, keys)
@@ -56,10 +61,7 @@ class Locator:
 
         async def query(shard: int, positions: list[int]) -> None:
             request = self._request(record, [ids[at] for at in positions], excluded)
-            request.purpose = (
-                host_pb2.LOCATE_PURPOSE_PIN if for_pins else host_pb2.LOCATE_PURPOSE_EACH
-            )
-            request.any_zone |= for_pins
+            request.purpose = host_pb2.LOCATE_PURPOSE_EACH
             for at, host in (await self._query(shard, request, len(positions))).items():
                 holders[positions[at]] = host
 
@@ -71,7 +73,7 @@ class Locator:
         return list(found.values())
 
     def _by_shard(self, ids: Sequence[int]) -> dict[int, list[int]]:
-        owners, positions = self._control.map.slots.owners, defaultdict[int, list[int]](list)
+        owners, positions = self._map().slots.owners, defaultdict[int, list[int]](list)
         for at, block_id in enumerate(ids):
             positions[owners[location_slot(block_id)]].append(at)
         return positions
@@ -116,7 +118,7 @@ class Locator:
         return holders
 
     def _ranked(self, shard: int) -> list[Member]:
-        reachable = self._links.ranked(self._control.map.shard_members(shard))
+        reachable = self._links.ranked(self._map().shard_members(shard))
         now_s = time.monotonic()
         return sorted(reachable, key=lambda one: self._avoided_until_s.get(one.name, 0) > now_s)
 
@@ -124,10 +126,9 @@ class Locator:
         self, member: Member, request: host_pb2.LocateRequest
     ) -> host_pb2.LocateResponse | None:
         try:
-            result = await self._links.call(member, host_pb2.HostCall(locate=request), _CALL_S)
-        except KvorumError:  # the polls report an unreachable member
+            return await self._links.locate(member, request, _CALL_S)
+        except KvorumError:  # polls or heartbeats report an unreachable member
             return None
-        return result.locate
 
 
 def _holders(response: host_pb2.LocateResponse) -> dict[int, host_pb2.Host]:
