@@ -63,7 +63,7 @@ def test_an_update_without_the_field_keeps_the_lease(cluster, admin, lease_s):
 
 
 def test_the_command_changes_and_lists_the_lease(cluster, capsys):
-    name = create(cluster)
+    name = create(cluster, locality="spread")
     assert kvorum(cluster, "namespace", "update", name, "--host-lease=1h") == 2
     for flag, lease_s in (
         ("--locality=host", 3_600),
