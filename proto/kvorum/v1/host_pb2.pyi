@@ -1402,7 +1402,7 @@ class RemoteRun(_message.Message):
     FIRST_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     host: _builtins.str
-    """Its name."""
+    """Its name, which for a member follows "member:"."""
     first: _builtins.int
     """Position of the first block in the request's `keys`."""
     states: _builtins.bytes

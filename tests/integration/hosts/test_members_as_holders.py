@@ -112,7 +112,7 @@ def test_a_host_pulls_from_the_members_and_the_next_one_from_that_host(fleet):
         assert {name[-1] for name in wait_found(first, prompt) if "kvorum" in name} == {"0", "1"}
         before = sum(fleet.member_counters("host_fill_bytes"))
         eventually(lambda: is_restored(first, prompt))
-        eventually(lambda: holders(second, prompt) == ["host-0"] * 256)
+        eventually(lambda: set(holders(second, prompt)), holds={"host-0"}.__eq__)
         assert is_restored(second, prompt)
         assert sum(fleet.member_counters("host_fill_bytes")) - before == 256 * BLOCK_BYTES
 
@@ -235,7 +235,7 @@ def test_pins_and_stores_without_a_host_survive_a_zone_and_the_loss_of_all_hosts
     with new_fleet(tmp_path, hosts=1) as fleet:
         files = {f"tls_{name}": path for name, path in fleet.tls_files.items()}
         settings = ConnectorSettings(
-            fleet.cluster.endpoints, token_file=tmp_path / "token", **files
+            endpoints=fleet.cluster.endpoints, token_file=tmp_path / "token", **files
         )
 
         def keyed(host):

@@ -24,7 +24,7 @@ from kvorum.v1 import cache_pb2, host_pb2
 
 _CALL_S: Final = 2.0
 _GRACE_S: Final = 0.1
-"""How long the other replicas are awaited once each slot has an answer."""
+"""How long the other replicas are awaited once each slot has an answer. A pin needs them all."""
 
 
 class Held(NamedTuple):
@@ -126,7 +126,7 @@ class MemberBlocks:
         running, answers = set(map(asyncio.create_task, calls)), []
         try:
             while running:
-                timeout_s = None if unanswered else _GRACE_S
+                timeout_s = None if unanswered or template.to_pin else _GRACE_S
                 done, running = await asyncio.wait(
                     running, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
                 )

@@ -73,7 +73,7 @@ class RemoteHits(RemoteBlocks):
             self._remember_prefix(record, keys, first, found)
             await self._announce(record, keys)
             found = await self._with_own(record, wanted, found, lease_ms)
-            for name, run in groupby(found, lambda one: one.holder.name):
+            for name, run in groupby(found, lambda one: _shown_name(one.holder)):
                 stats = [one.stat for one in run]
                 yield FoundRun(name, first, stats)
                 first += len(stats)
@@ -92,7 +92,7 @@ class RemoteHits(RemoteBlocks):
         for at, key in missing.items():
             if (held := found.get(key)) is not None:
                 self._remember(record, (key,), Source(held.holder, ()))
-                yield FoundRun(held.holder.name, at, (held.stat,))
+                yield FoundRun(_shown_name(held.holder), at, (held.stat,))
 
     async def add_members(
         self,
@@ -215,6 +215,11 @@ class RemoteHits(RemoteBlocks):
         if len(found) == len(slots):
             groups = [found[key].stat.group for key in slots]
             await self._transfer(copy, edge, edge_pb2.FillRequest(blocks=blocks, groups=groups))
+
+
+def _shown_name(holder: host_pb2.Host) -> str:
+    """A client would read from a member whose name it knows, and this host would get no copy."""
+    return holder.name if is_host(holder) else f"member:{holder.name}"
 
 
 def _leading(stats: Sequence[cache_pb2.BlockStat]) -> list[cache_pb2.BlockStat]:
