@@ -33,7 +33,7 @@ async def test_a_resize_keeps_the_locations_that_stay_and_leaves_no_others(seed)
     async def call(member, call, _):
         node = SimpleNamespace(control=SimpleNamespace(hosts=registries[member.shard]))
         call.publish.host.CopyFrom(HOST)
-        response = await HostDirectory(node, tls=False).publish(call.publish)
+        response = await HostDirectory(node, None, tls=False).publish(call.publish)
         return host_pb2.HostResult(publish=response)
 
     async def send():

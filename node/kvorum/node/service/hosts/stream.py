@@ -100,7 +100,9 @@ class HostStream:
 
     async def _start(self, call: host_pb2.HostCall) -> None:
         kind = call.WhichOneof("request")
-        if kind != "locate":
+        if kind == "describe":  # shards divide these, like the searches of the directory
+            self._registry.lookups += 1
+        elif kind != "locate":
             self._registry.upkeep_calls += 1
         if kind == "locate" or (kind == "publish" and not call.publish.overwrites):
             await self._answer(call)
