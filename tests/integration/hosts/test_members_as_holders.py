@@ -40,15 +40,19 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 @pytest.fixture(scope="module")
 def two_shards(tmp_path_factory):
     directory = tmp_path_factory.mktemp("holders")
-    with new_fleet(directory, ["--pinned-max=8MiB"], shards=2, hosts=2) as fleet:
+    with new_fleet(directory, ["--pinned-max=8MiB"], zones=2, shards=2, hosts=2) as fleet:
         yield fleet
 
 
 @pytest.fixture
 def fleet(two_shards):
     yield two_shards
-    for namespace in two_shards.json("namespace", "list", tenant="alpha")["namespaces"]:
-        two_shards.json("namespace", "invalidate", namespace["name"], tenant="alpha")
+
+    async def delete_all(admin):
+        for namespace in await admin.namespaces():
+            await admin.delete(namespace.name)
+
+    two_shards.admin(delete_all, "alpha")
     eventually(lambda: not total(two_shards, "blocks"))
 
 

@@ -1,6 +1,6 @@
 """A client of a namespace with the locality `host`, for a process of any release.
 
-It reads lines of `store|load NUMBER [HOST]`, and prints the node that has that prompt. Its
+It reads lines of `store|pin|load NUMBER [HOST]`, and prints the node that has that prompt. Its
 connections stay open in between. Without `HOST`, it uses only the API of 0.1.0.
 """
 
@@ -38,6 +38,12 @@ def store(client, number):
     return load(client, number)
 
 
+def pin(client, number):
+    node = store(client, number)
+    assert client.pin(prompt_of(number).tokens) == 2
+    return node
+
+
 def load(client, number):
     """Wait until a prompt is restored whole, and return the node on which the lookup found it."""
     prompt = prompt_of(number)
@@ -62,7 +68,7 @@ def main(endpoint, prod):
             if host not in clients:
                 clients[host] = stack.enter_context(new_client(endpoint, Path(prod), host))
                 clients[host].connect(TIMEOUT_S)
-            node = {"store": store, "load": load}[action](clients[host], int(number))
+            node = {"store": store, "pin": pin, "load": load}[action](clients[host], int(number))
             sys.stdout.write(f"{node}\n")
             sys.stdout.flush()
 

@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from contextlib import closing, contextmanager
+from functools import partial
 
 import grpc
 import pytest
@@ -45,6 +46,28 @@ class Hosts:
         self._start("gpu-0", "gpu-1", python_path=released)
         for number in (1, 2):
             assert self._request(f"store {number} gpu-0") == "gpu-0"
+        self._request("pin 20 gpu-0")
+
+    def check_pins(self):
+        """Those of old hosts reach the members before any host is upgraded."""
+        self._request("pin 21 gpu-1")
+        status = "kvorum status --json"
+
+        def pinned_prompts():
+            found = json.loads(self._shell.run(status).splitlines()[-1])
+            sizes = (sum(x["pinned_bytes"] for x in found[kind]) for kind in ("nodes", "hosts"))
+            return [size >> 17 for size in sizes]
+
+        eventually(pinned_prompts, "two copies on both", holds=[4, 4].__eq__, deadline_s=150)
+
+    def replace_all(self):
+        """Pins outlive the hosts, and an old client reads them through a new one."""
+        eventually(lambda: self._request("load 1 gpu-0") == "gpu-0", "the engine's own host")
+        self._request("pin 22 gpu-0")
+        self._shell.run("stop gpu-0; stop gpu-1; rm -r cold/gpu-0 state/gpu-0")
+        self._start("gpu-0")
+        for number in (20, 21, 22):
+            eventually(partial(self._request, f"load {number} gpu-0"), holds="gpu-0".__eq__)
 
     def check_remote_hit(self, number):
         assert self._request(f"store {number} gpu-1") == "gpu-1"
@@ -100,7 +123,7 @@ class Hosts:
                 test -e prod/nodes/{name}.pem ||
                   kvorum certs issue prod --node {name} --host 127.0.0.1
                 : >{name}.out
-                PYTHONPATH={python_path} kvorum host --name {name} --zone a {flags} \\
+                PYTHONPATH={python_path} kvorum host --name {name} --zone a --drain-s 2 {flags} \\
                   --address 127.0.0.1:{self._ports[name]} --state-dir state/{name} \\
                   --cold-dir cold/{name} --cold-max 64MiB --share-arena-across-tenants true \\
                   --tls-ca prod/ca.pem --tls-cert prod/nodes/{name}.pem \\
@@ -170,9 +193,12 @@ def test_rolling_upgrade_loses_nothing_and_keeps_the_old_client(tmp_path, releas
             if adds_shards:
                 shell.section("Add shards")
             if release in WITH_HOSTS:
+                if release == "0.5.0":
+                    hosts.check_pins()
                 hosts.upgrade_one()
                 if release == "0.5.0":
                     hosts.use_host_token()
+                hosts.replace_all()
             else:
                 hosts.add_first()
             result = json.loads(client.communicate()[0])

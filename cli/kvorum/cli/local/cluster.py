@@ -47,7 +47,7 @@ _STATE: Final = "state"
 """The subdirectory for the nodes' state; emptied at every start."""
 _HOST_TOKEN: Final = "host.token"  # noqa: S105  # a file name
 _DISK_BYTES_MIN: Final = 4 << 20
-_SMALL_ARENA_BYTES: Final = 64 << 20
+_SMALL_ARENA_BYTES: Final = 512 << 20
 _SOCKET_NAME_BYTES: Final = 56
 """Upper bound on the length of a node's socket file name; see `NodeConfig`."""
 
@@ -78,7 +78,7 @@ class LocalSettings:
             do members that are added later.
         disk_bytes: size of each member's cold tier, which lies beside its state; 0 for none.
         hosts: the number of host nodes. With any, only they have `memory_bytes` and `disk_bytes`,
-            and each member has an arena of at most 64 MiB.
+            and each member has an arena of at most 512 MiB, half of it for pins.
 
     Raises:
         InvalidArgumentError: a number is out of range.

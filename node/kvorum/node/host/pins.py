@@ -150,6 +150,9 @@ class PinHandoff:
     async def _offer(self, record: NamespaceRecord, pins: Sequence[PinMark]) -> set[bytes]:
         """Return the keys of the pins that stay here."""
         blocks = await self._driver.apply(ListPrefixes(record.id, tuple(one.key for one in pins)))
+        # One segment after another, so that a member with little room gets whole prefixes.
+        order = {slot: at for at, slot in enumerate(dict.fromkeys(pin.slot for pin in pins))}
+        blocks = tuple(sorted(blocks, key=lambda block: order.get(block.slot, 0)))
         slots = {block.key: block.slot for block in blocks[: limits.LOOKUP_BLOCKS_MAX]}
         sizes = {block.key: block.size_bytes for block in blocks}
         # The mark of a block that is only on disk has no size.

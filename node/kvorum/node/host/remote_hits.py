@@ -59,11 +59,12 @@ class RemoteHits(RemoteBlocks):
                 return
             wanted, ancestors = keys[first:][:_BATCH], keys[first - first % size : first]
             host = await self._locate_furthest(record, keys[first:], unreachable | lacking)
-            if host is None:
+            found: list[Held] = []
+            if host is None or host.name in self._peers.health.avoided(time.monotonic()):
                 found = await self._prefix_on_members(record, keys, first, lease_ms)
-                if not found:
+            if not found:
+                if host is None:
                     return
-            else:
                 stats = _leading(await self._describe(host, record, wanted, lease_ms, ancestors))
                 found = [Held(host, stat) for stat in stats]
                 if not found:
