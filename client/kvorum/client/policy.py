@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import enum
 import math
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+from functools import partial
 from typing import Final, Self, TypeVar
 
 from kvorum.core import limits
@@ -48,9 +50,15 @@ class Locality(enum.StrEnum):
 
 
 class _Unnamed(enum.StrEnum):
-    """The locality of a policy that names none. It equals `Locality.SPREAD`, as released."""
+    """The default of `locality`, which a policy then reports as `Locality.SPREAD`."""
 
     SPREAD = "spread"
+
+
+class _PolicyBase:
+    """Holds what is not a field, so that `asdict`, `==` and `repr` stay as released."""
+
+    __slots__ = ("_is_unnamed",)
 
 
 _AT_WRITER: Final = (Locality.WRITER, Locality.LOCAL)
@@ -62,7 +70,7 @@ _TIERS: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamespacePolicy:
+class NamespacePolicy(_PolicyBase):
     """Storage policy, applied when a namespace is created. An existing namespace keeps its own.
 
     Attributes:
@@ -82,7 +90,7 @@ class NamespacePolicy:
             eventual tier. "host" keeps them on host nodes. "auto" selects "host" if the cluster
             has those, or else "local" if it has a cross-zone price. If it is not given, a new
             namespace with a tensor layout gets "host" in a cluster with host nodes, and an update
-            keeps "host". Otherwise it is "spread".
+            keeps "host". Otherwise, and after `dataclasses.replace`, it is "spread".
         prefer_latency: with "local" or "host", fetch hits from other zones even if recomputing is
             cheaper.
         host_lease_s: seconds for which a host node serves the namespace without the members, and so
@@ -107,8 +115,8 @@ class NamespacePolicy:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tier", _one_of(Tier, self.tier, "tier"))
-        if self.names_locality:
-            object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
+        object.__setattr__(self, "_is_unnamed", self.locality is _Unnamed.SPREAD)
+        object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
         object.__setattr__(self, "codec", codec_policy_of(self.codec, "policy.codec"))
         check_fields(self, "policy.")
         if self.host_lease_s:
@@ -124,7 +132,14 @@ class NamespacePolicy:
     @property
     def names_locality(self) -> bool:
         """Internal: whether `locality` was given."""
-        return not isinstance(self.locality, _Unnamed)
+        return not getattr(self, "_is_unnamed", False)
+
+    def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
+        # The default would copy only the fields, and so name the locality.
+        given = {one.name: getattr(self, one.name) for one in fields(self) if one.init}
+        if not self.names_locality:
+            del given["locality"]
+        return partial(type(self), **given), ()
 
     def to_message(self) -> namespace_pb2.NamespacePolicy:
         """Convert to the protobuf message."""

@@ -56,7 +56,8 @@ def test_what_releases_rejected_is_still_rejected(kind, settings, field):
 
 
 def test_a_policy_without_a_locality_stays_so_and_equals_a_spread_one():
-    copied = pickle.loads(pickle.dumps(replace(NamespacePolicy(), ttl_s=1)))  # noqa: S301  # our own
+    copied = pickle.loads(pickle.dumps(NamespacePolicy(ttl_s=1)))  # noqa: S301  # our own
     named = replace(copied, locality="spread")
     assert (copied.names_locality, named.names_locality) == (False, True)
     assert {copied} == {named}
+    assert copied.locality is named.locality

@@ -62,7 +62,7 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         keys: tuple[bytes, ...],
         context: Context,
     ) -> cache_pb2.LookupResponse:
-        reports_states = request.mode in (LookupMode.USE, LookupMode.PEEK)
+        reports_states = LookupMode(request.mode) in (LookupMode.USE, LookupMode.PEEK)
         if reports_states and not request.tallied and self._host_record(record.id, request):
             return await self._lookup_with_hosts(request, record, keys, context)
         if not self._strong.is_strong(record):
