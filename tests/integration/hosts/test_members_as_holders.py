@@ -179,6 +179,19 @@ def test_a_pin_moves_to_the_members_follows_an_overwrite_and_ends_from_any_host(
         assert not pinned_copies(fleet)
 
 
+def test_a_pin_outlasts_an_overwrite_of_its_start_on_another_host(fleet):
+    prompt = prompt_of(8, 12)
+    start = replace(prompt_of(2, 13), tokens=prompt.tokens[:256])
+    with fleet.engines(0, 1) as (writer, other):
+        store(writer, prompt)
+        assert writer.pin(prompt.tokens) == 8
+        store(other, start, overwrite=True)
+        expected = replace(prompt, kv=prompt.kv.copy())
+        expected.kv[:, :, :, :256] = start.kv
+        eventually(lambda: is_restored(writer, expected))
+        eventually(lambda: pinned_copies(fleet) == 16)
+
+
 def test_a_pin_that_does_not_fit_is_refused_whole(fleet):
     prompt = prompt_of(400, 6)
     with fleet.engines(0) as (engine,):

@@ -54,7 +54,7 @@ class Hosts:
         status = "kvorum status --json"
 
         def pinned_prompts():
-            found = json.loads(self._shell.run(status).splitlines()[-1])
+            found = json.loads(self._shell.run(status).strip().splitlines()[-1])
             sizes = (sum(x["pinned_bytes"] for x in found[kind]) for kind in ("nodes", "hosts"))
             return [size >> 17 for size in sizes]
 

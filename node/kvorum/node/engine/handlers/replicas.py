@@ -199,7 +199,14 @@ class ReplicaHandler:
         _, clock, overwrite = self._store.rank(row)
         # Replicas converge on an overwrite even against a later plain write. Zones need not.
         has_lost = not overwrite and not namespace.record.policy.at_writer
-        if clock < event.clock or has_lost:
+        if clock >= event.clock and not has_lost:
+            return
+        # The writer's host may lack the rest of a pinned prefix. Once an earlier block of that is
+        # overwritten, the rest is unreachable instead of pinned.
+        may_be_pinned = self._rows.pins[row] or not self._store.is_reachable(row)
+        if namespace.record.policy.on_hosts and may_be_pinned:
+            self._store.drop_alone(namespace, row, Miss.INVALIDATED)
+        else:
             self._store.drop(row, Miss.INVALIDATED)
 
     def is_obsolete(self, namespace: Namespace, block: ReplicaBlock) -> bool:

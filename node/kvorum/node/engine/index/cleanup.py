@@ -12,7 +12,7 @@ from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
 from kvorum.node.engine.index.store import BlockStore
-from kvorum.node.engine.index.table import HAS_COPY, LIVE, REACHABLE
+from kvorum.node.engine.index.table import HAS_COPY, LIVE
 
 
 class Sweeper:
@@ -128,22 +128,4 @@ class CorruptionHandler:
         if replicas > 1:
             size = self._parts.size_bytes(rows.run[row])
             self._effects.append(Refetch(record.id, rows.key[row], rows.slot[row], replicas, size))
-        descendants = self._store.untrack_subtree(row)[1:]
-        for one in reversed(descendants):
-            # An unreachable block cannot be used, so it must not stay pinned.
-            self._retention.unpin(one)
-        self._orphan_children(namespace, row)
-        self._store.drop(row, Miss.CHECKSUM)
-        for one in descendants:
-            rows.flags[one] &= ~REACHABLE
-            self._retention.refresh(one)
-
-    def _orphan_children(self, namespace: Namespace, row: int) -> None:
-        """Turn the children of a block into orphans."""
-        rows = self._rows
-        children = list(rows.children(row))
-        for child in children:
-            rows.unlink(child)
-        rows.hot[row] = 0
-        if children:
-            namespace.orphans.setdefault(rows.key[row], {}).update(dict.fromkeys(children))
+        self._store.drop_alone(namespace, row, Miss.CHECKSUM)

@@ -251,6 +251,28 @@ class BlockStore:
         self._free(self._drop(gone[::-1], reason))
         return gone
 
+    def drop_alone(self, namespace: Namespace, row: int, reason: Miss) -> None:
+        """Drop a block that will be copied again. Its descendants wait for it as orphans."""
+        descendants = self.untrack_subtree(row)[1:]
+        for one in reversed(descendants):
+            # An unreachable block cannot be used, so it must not stay pinned.
+            self._retention.unpin(one)
+        self._orphan_children(namespace, row)
+        self.drop(row, reason)
+        for one in descendants:
+            self.rows.flags[one] &= ~REACHABLE
+            self._retention.refresh(one)
+
+    def _orphan_children(self, namespace: Namespace, row: int) -> None:
+        """Turn the children of a block into orphans."""
+        rows = self.rows
+        children = list(rows.children(row))
+        for child in children:
+            rows.unlink(child)
+        rows.hot[row] = 0
+        if children:
+            namespace.orphans.setdefault(rows.key[row], {}).update(dict.fromkeys(children))
+
     def drop_coldest(self) -> bool:
         """Drop a long-cold block; return whether there was one."""
         row = self.copies.coldest()

@@ -55,7 +55,7 @@ class Overwrites:
     async def _affected_pins(
         self, record: NamespaceRecord, overwrites: Sequence[DropOverwritten]
     ) -> list[_Pins]:
-        """List whole slots, because descendants are dropped too."""
+        """List whole slots, because descendants lose their pins too."""
         stats = await self._remote.describe_own(record, [one.key for one in overwrites], 0)
         slots = {one.slot for one, stat in zip(overwrites, stats, strict=True) if stat.pinned}
         pages, after, more = [], 0, bool(slots)

@@ -16,6 +16,7 @@ from kvorum.placement.host_changes import Follower
 from kvorum.v1 import host_pb2, host_pb2_grpc
 
 KEY = bytes(64)
+RECORD = mock.Mock(id=NamespaceId("t", "n"), created=1, policy=mock.Mock(prefer_latency=False))
 
 
 class FakeHost(host_pb2_grpc.HostServiceServicer):
@@ -48,7 +49,7 @@ async def test_a_host_gets_only_the_token_that_it_has_presented(is_registered):
     try:
         for token in ("first", "rotated"):
             entry.token = token
-            found = await reads.find(mock.Mock(id=NamespaceId("t", "n"), created=1), [KEY], 0)
+            found = await reads.find(RECORD, [KEY], 0)
             assert (KEY in found) is is_registered
     finally:
         await channels.close()
