@@ -253,7 +253,7 @@ class DrainProgress(_message.Message):
     is_done: _builtins.bool
     """Whether more time would save no block."""
     unwritten_blocks: _builtins.int
-    """Blocks that its drives lack; 0 without drives."""
+    """Blocks that its drives lack, if it has any, and pinned blocks that the members lack."""
     drain_ms: _builtins.int
     """Its setting `drain_s`, in milliseconds."""
     def __init__(

@@ -222,7 +222,7 @@ def test_of_concurrent_pins_only_those_that_the_members_hold_succeed(fleet, coun
         pinned = sum(pool.map(pin, prompts))
         assert 0 < pinned < 16 * count
         assert not fleet.status(0).pinned_bytes
-        assert pinned_copies(fleet) >= 2 * pinned
+        assert pinned_copies(fleet) == 2 * pinned
 
 
 def test_an_edge_serves_hosts_in_place_of_the_members(fleet):
@@ -294,6 +294,7 @@ def test_pins_stay_on_their_host_until_the_member_is_back_and_has_room(tmp_path)
         eventually(lambda: fleet.counter(0, "single_pins") == 16)
         assert [engine.pin(prompt.tokens) for prompt in prompts] == [16, 16]
         assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, MIB)
+        assert fleet.admin(lambda admin: admin.drain("host-0")) == 16
         eventually(lambda: engine.unpin(prompts[0].tokens))
         eventually(lambda: not fleet.counter(0, "single_pins"))
         assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, 0)

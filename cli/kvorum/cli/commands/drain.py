@@ -33,8 +33,8 @@ def command(*, node: str, wait_s: float, connection: Connection, as_json: bool) 
     """Make NODE reject new work, transfer leadership and copy what only it holds to its peers.
 
     A host node sends its engines to other hosts, writes its blocks to its drives, and serves them
-    to those hosts. The command waits while they request any. Only blocks that its drives lack
-    count as unreplicated.
+    to those hosts. The command waits while they request any. Only blocks that its drives lack,
+    and pins that the members lack, count as unreplicated.
 
     SIGTERM does the same. The node stays drained until it restarts. Exits with 1 if entries remain
     unreplicated; running it again continues. NODE defaults to KVORUM_NODE_NAME.

@@ -118,7 +118,7 @@ class State:
         self.retention = Retention(context, policy, settings.pinned_bytes_max)
         self.pins = PinTable(context, self.retention, self.tombstones, settings.unpins_max)
         self.store = BlockStore(context, self.retention, self.history, self.effects)
-        self.corruption = CorruptionHandler(context, self.retention, self.store, self.effects)
+        self.corruption = CorruptionHandler(context, self.store, self.effects)
         self.access_buffer = AccessBuffer()
         self.sweeper = Sweeper(self.store, self.namespaces, self.history, clock)
         self.inserter = BlockInserter(context, self.retention, self.history, self.store, self.pins)

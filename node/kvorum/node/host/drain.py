@@ -66,7 +66,7 @@ class HostDrain:
         """Return the part of a leaving host's report that describes the drain."""
         return host_pb2.DrainProgress(
             is_done=bool(self._end_reason()),
-            unwritten_blocks=self._unwritten_blocks,
+            unwritten_blocks=self._unwritten_blocks + self._pins.single_pins,
             drain_ms=round(self._drain_s * 1000),
         )
 
@@ -77,6 +77,8 @@ class HostDrain:
         while not (reason := self._end_reason()) and time.monotonic() < ends_s:  # noqa: ASYNC110  # it depends on the time
             await asyncio.sleep(_CHECK_S)
         _LOG.info("host drained: %s", reason or "drain_s has passed")
+        if count := self._pins.single_pins:
+            _LOG.warning("stopping with pins that the members have not taken: blocks=%d", count)
 
     def _end_reason(self) -> str:
         if not self._is_flushed:
@@ -107,7 +109,7 @@ class HostDrain:
         try:
             await self._driver.apply(SetDraining(draining=True))
             flush = self._driver.apply(FlushCold(_FLUSH_S_MAX))
-            await asyncio.gather(flush, self._pins.flush(_FLUSH_S_MAX), self._changes.send_report())
+            await asyncio.gather(flush, self._pins.flush(), self._changes.send_report())
         except KvorumError as error:
             _LOG.warning("failed to write the remaining blocks to disk: %s", error)
         await self._count_blocks()

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.node.edge.follower import ControlFollower
 from kvorum.node.engine.events import NamespaceRecord
 from kvorum.node.host.link import MemberLinks
@@ -50,15 +50,17 @@ class MemberBlocks:
         self._control = control
         self._links = links
         self._bitmaps: dict[str, int] = {}
+        self._silent: set[Member] = set()
 
     def update(self, member: Member, response: host_pb2.SyncResponse) -> None:
         """Record the slots that a member has sent."""
+        self._silent.discard(member)
         if response.HasField("held_slots"):
             self._bitmaps[member.name] = int.from_bytes(response.held_slots, "little")
 
     def is_reachable(self, member: Member) -> bool:
-        """Return whether a member has responded to its last poll."""
-        return member not in self._links.unreachable
+        """Return whether a member has responded to its last poll, and to the calls since."""
+        return member not in self._links.unreachable and member not in self._silent
 
     def candidates(self, slot: int) -> list[Member]:
         """Return the members that have blocks in a slot."""
@@ -152,7 +154,9 @@ class MemberBlocks:
         call.describe.created = record.created
         try:
             response = (await self._links.call(member, call, _CALL_S)).describe
-        except KvorumError:  # the polls report an unreachable member
+        except KvorumError as error:  # the polls report an unreachable member
+            if isinstance(error, DeadlineError):
+                self._silent.add(member)
             return None
         if len(response.stats) != len(slots):  # it lacks a change
             return None

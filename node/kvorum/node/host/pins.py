@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final, NoReturn
 
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError, OverloadedError
+from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.edge.follower import ControlFollower, EdgeContext
 from kvorum.node.engine.events import (
@@ -23,7 +23,6 @@ from kvorum.node.engine.events import (
     NamespaceId,
     NamespaceRecord,
     PinMark,
-    Stat,
 )
 from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.replication.zone_copies import ALL_SLOTS
@@ -72,41 +71,15 @@ class PinHandoff:
         """Return the keys of a namespace's `single_pins`."""
         return self._kept.get(name, set())
 
-    async def find_new(self, record: NamespaceRecord, slots: Mapping[bytes, int]) -> set[bytes]:
-        """Return the present blocks that no node has pinned. Renewing the others never fails.
-
-        Raises:
-            OverloadedError: a member has no room to pin them.
-        """
-        infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), (*slots,)))
-        pairs = zip(slots, infos, strict=True)
-        sizes = {key: x.size_bytes for key, x in pairs if x.miss is None and not x.pinned}
-        answers = await self._members.describe(record, {x: slots[x] for x in sizes}, to_pin=True)
-        pinned = {key for one in answers for key, stat in one.stats.items() if stat.pinned}
-        for member, stats, pinnable_bytes in answers:
-            needed_bytes = sum(sizes[key] for key in stats.keys() - pinned)
-            if needed_bytes > pinnable_bytes:
-                raise _no_room(member.name, needed_bytes, pinnable_bytes)
-        return sizes.keys() - pinned
-
-    async def check_refused(self, record: NamespaceRecord, slots: Mapping[bytes, int]) -> None:
-        """Raise `OverloadedError` if other pins have taken the room that `find_new` found."""
-        infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), (*slots,)))
-        sizes = {key: info.size_bytes for key, info in zip(slots, infos, strict=True)}
-        for answer in await self._members.describe(record, slots, to_pin=True):
-            needed_bytes = sum(sizes[key] for key, stat in answer.stats.items() if not stat.pinned)
-            if needed_bytes > answer.pinnable_bytes:
-                raise _no_room(answer.member.name, needed_bytes, answer.pinnable_bytes)
-
-    async def send_new(self, timeout_s: float) -> None:
-        """Wait until the pins made so far have been offered. That continues after the timeout."""
+    def send_new(self) -> asyncio.Event:
+        """Return an event that is set once the pins made so far have been offered."""
         self._is_due.set()
-        await wait_for_event(self._next_pass, timeout_s)
+        return self._next_pass
 
-    async def flush(self, timeout_s: float) -> None:
+    async def flush(self) -> None:
         """Offer all remaining pins before a stop."""
         self._retry_s = 0.0
-        await self.send_new(timeout_s)
+        await self.send_new().wait()
 
     async def run(self) -> NoReturn:
         """Send pins until cancelled, also those that a start has restored."""
@@ -170,13 +143,3 @@ class PinHandoff:
         if unpins := tuple(pin._replace(pinned=False) for pin in pins if pin.key in taken):
             await self._driver.apply(MergePins(record.id, record.created, unpins))
         return {pin.key for pin in pins} - taken
-
-
-def _no_room(member: str, needed_bytes: int, pinnable_bytes: int) -> OverloadedError:
-    return OverloadedError(
-        f"cannot pin {needed_bytes} more bytes on the member {member}, "
-        f"which has room for {pinnable_bytes}",
-        field="engine.pinned_bytes_max",
-        hint="pins are stored on the members: unpin blocks, add a shard, "
-        "or raise the members' `memory` and `pinned_max`, or the quota",
-    )

@@ -24,6 +24,7 @@ from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.drain import HostDrain
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.host.member_blocks import MemberBlocks
+from kvorum.node.host.pin_admission import PinAdmission
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.publisher import Publisher
 from kvorum.node.host.remote_hits import RemoteHits
@@ -93,7 +94,8 @@ class HostNode(NonVotingNode):
 
     def _services(self) -> Services:
         policies, part_bytes_max = self._control.view.policies, self._config.part_bytes_max
-        blocks = HostBlocks(self._node, policies, part_bytes_max, self._remote, self._pins)
+        pins = PinAdmission(self._driver, self._members, self._pins)
+        blocks = HostBlocks(self._node, policies, part_bytes_max, self._remote, pins)
         usage = UsageRelay(self._node.authorizer, self._call_control)
         return {
             "CacheService": {

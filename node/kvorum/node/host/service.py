@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.block_states import STATE
-from kvorum.core.errors import OverloadedError
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.engine.events import (
     NamespaceId,
     NamespaceRecord,
-    Pin,
 )
-from kvorum.node.host.pins import PinHandoff
+from kvorum.node.host.pin_admission import PinAdmission
 from kvorum.node.host.remote_hits import RemoteHits
 from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
@@ -41,7 +40,7 @@ class HostBlocks(EventualBlocks):
         policies: Mapping[str, bytes],
         part_bytes_max: int,
         remote: RemoteHits,
-        pins: PinHandoff,
+        pins: PinAdmission,
     ) -> None:
         super().__init__(node, policies, part_bytes_max)
         self._remote = remote
@@ -104,16 +103,10 @@ class HostBlocks(EventualBlocks):
         check_digest(request.namespace.fingerprint_digest, record)
         slots = {block.key: block.slot for block in request.blocks}
         await self._copy_absent(record.id, request.blocks, to_pin=True)
-        new = await self._pins.find_new(record, slots)
-        misses = await self._pin_present(record.id, request, pinned=True, ttl_ms=request.ttl_ms)
-        await self._pins.send_new(COPY_SHARE * remaining_s())
-        if refused := {key: slots[key] for key in new & self._pins.kept(record.id)}:
-            try:
-                await self._pins.check_refused(record, refused)
-            except OverloadedError:
-                digest = record.fingerprint.digest()
-                await self._driver.apply(Pin(record.id, digest, tuple(refused), pinned=False))
-                raise
+        pin_here = partial(
+            self._pin_present, record.id, request, pinned=True, ttl_ms=request.ttl_ms
+        )
+        misses = await self._pins.pin(record, slots, pin_here, COPY_SHARE * remaining_s())
         return cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
 
     async def Describe(

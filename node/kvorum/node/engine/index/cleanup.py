@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import Effect, Miss, Refetch
-from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
 from kvorum.node.engine.index.store import BlockStore
@@ -98,14 +97,11 @@ class CorruptionHandler:
     from a replica; its descendants wait as orphans.
     """
 
-    def __init__(
-        self, context: EngineContext, retention: Retention, store: BlockStore, effects: list[Effect]
-    ) -> None:
+    def __init__(self, context: EngineContext, store: BlockStore, effects: list[Effect]) -> None:
         self._rows = context.rows
         self._parts = context.parts
         self._namespaces = context.namespaces
         self._counters = context.counters
-        self._retention = retention
         self._store = store
         self._effects = effects
 

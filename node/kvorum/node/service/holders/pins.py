@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import DrainingError, KvorumError, UnavailableError
 from kvorum.core.validation import check_count
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.driver import EngineClient
@@ -39,7 +39,7 @@ async def offer_pins(
     channels: PeerChannels,
     is_reachable: Callable[[Member], bool],
 ) -> set[bytes]:
-    """Send each pin to its replicas; return the keys that all which responded now hold.
+    """Send each pin to its replicas; return the keys that all which serve now hold.
 
     Anti-entropy gives the other replicas their copies.
     """
@@ -55,6 +55,8 @@ async def offer_pins(
             response = await peer.call(peer.host.HoldPins, part, FILL_S_MAX)
         except KvorumError as error:
             _LOG.debug("cannot pass pins on: node=%s: %s", member.name, error)
+            if not isinstance(error, UnavailableError | DrainingError):
+                refused.update(mark.key for mark in part.marks)
             return
         offered.update(mark.key for mark in part.marks)
         refused.update(part.marks[at].key for at in response.refused)

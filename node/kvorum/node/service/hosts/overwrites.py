@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -16,6 +17,8 @@ from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import ListPins, ListPrefixes, MergePins, NamespaceRecord, PinMark
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.service.holders.remote_blocks import RemoteBlocks
+
+_LOG: Final = logging.getLogger(__name__)
 
 _RETRY_S: Final = 0.5
 _RETRIES_S_MAX: Final = 60.0
@@ -73,9 +76,13 @@ class Overwrites:
             await self._is_due.wait()
             for _ in range(len(self._waiting)):
                 pins = self._waiting.popleft()
-                is_restored = await self._restore(pins)
-                if not is_restored and time.monotonic() - pins.listed_s < _RETRIES_S_MAX:
+                if await self._restore(pins):
+                    continue
+                if time.monotonic() - pins.listed_s < _RETRIES_S_MAX:
                     self._waiting.append(pins)
+                else:
+                    message = "pins ended, because no host has sent their new version: %s/%s"
+                    _LOG.warning(message, *pins.record.id)
             if not self._waiting:
                 self._is_due.clear()
             await asyncio.sleep(_RETRY_S)
