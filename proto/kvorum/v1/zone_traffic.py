@@ -56,4 +56,6 @@ def restored_bytes(counters: Mapping[str, int]) -> int:
 def sent_bytes(counters: Mapping[str, int]) -> int:
     """Return all bytes that went to clients through the bulk plane, shared memory and gRPC."""
     names = ("bulk_bytes_out", "bulk_shared_bytes_out", "located_bytes", "grpc_sent_bytes")
-    return sum(counters.get(name, 0) for name in names) - counters.get("bulk_call_bytes_out", 0)
+    # A pull is counted before its bytes reach the socket, which those of an aborted one never do.
+    to_nodes = min(counters.get("bulk_call_bytes_out", 0), counters.get("bulk_bytes_out", 0))
+    return sum(counters.get(name, 0) for name in names) - to_nodes

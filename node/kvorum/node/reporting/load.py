@@ -49,7 +49,7 @@ class LoadMeter:
             control_cpu_s=time.process_time() - self._startup_cpu_s,
             sent_bytes=sent_bytes(traffic) + resp.sent_bytes,
             cross_zone_bytes=cross_zone_bytes(traffic),
-            received_bytes=received + calls.received_bytes + resp.received_bytes,
+            received_bytes=max(received, 0) + calls.received_bytes + resp.received_bytes,
             grpc_bytes=calls.sent_bytes + calls.received_bytes + resp_bytes,
             grpc_sent_bytes=calls.sent_bytes + resp.sent_bytes,
             grpc_requests=sum(requests.counts),
