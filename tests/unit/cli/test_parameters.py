@@ -22,7 +22,7 @@ TOO_LARGE = {
     "rate": "99999PB/s",
     "size": "99999PB",
     "size_per_s": "99999PB/s",
-    "tokens": "99M",
+    "tokens": "9999M",
 }
 
 

@@ -124,7 +124,7 @@ class Edge(DirectDriver):
 
 @pytest.fixture
 async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Core, Edge]]:
-    monkeypatch.setattr(mirror, "fill_frames", lambda core: core.fill)
+    monkeypatch.setattr("kvorum.node.service.edge.fill_frames", lambda core: core.fill)
     monkeypatch.setattr(invalidations, "POLL_S", 0.01)
     monkeypatch.setattr(invalidations, "ENTRIES_MAX", 4)
     core = Core()

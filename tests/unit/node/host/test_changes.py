@@ -242,7 +242,7 @@ async def test_a_stream_logs_no_delete_and_ends_with_its_token():
         node.authorizer.authenticator.require_host.side_effect = UnauthenticatedError("revoked")
         return request
 
-    context = mock.Mock(read=read, write=mock.AsyncMock())
+    context = mock.Mock(read=read, write=mock.AsyncMock(), invocation_metadata=tuple)
     with pytest.raises(UnauthenticatedError):
         await stream.HostStream(node, None, None, host_pb2.Host(), context).serve(request)
     (written,) = context.write.call_args_list

@@ -8,7 +8,6 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.keys import slot_of
-from kvorum.node import mirror
 from kvorum.node.arena import Arena
 from kvorum.node.clock import Clock
 from kvorum.node.cluster.slot_map import ServedSlots
@@ -74,7 +73,7 @@ def lookup(item):
 
 @pytest.fixture(autouse=True)
 def direct_calls(monkeypatch):
-    monkeypatch.setattr(mirror, "fill_frames", lambda owner: owner.fill)
+    monkeypatch.setattr("kvorum.node.service.edge.fill_frames", lambda owner: owner.fill)
     monkeypatch.setattr(invalidations, "POLL_S", 0.01)
 
 
