@@ -8,7 +8,8 @@ from typing import Final, TypeAlias
 import grpc.aio
 
 from kvorum.core import limits
-from kvorum.core.validation import check_count
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.validation import check_count, check_range
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.peer import rpc_errors
 from kvorum.node.driver import EngineClient
@@ -30,7 +31,7 @@ from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.service.replication import ReplicaStream
 from kvorum.placement import Member
 from kvorum.placement.edges import Edge
-from kvorum.v1 import edge_pb2, edge_pb2_grpc
+from kvorum.v1 import edge_pb2, edge_pb2_grpc, replication_pb2
 from kvorum.v1.frames import fill_frames
 
 FILL_S_MAX: Final = 30.0
@@ -75,6 +76,7 @@ class Filler:
         try:
             with rpc_errors(self._source.name):
                 async for frame in call:
+                    _check_requested(frame.head.entries, request.blocks)
                     await stream.receive(frame)
                     for entry in frame.head.entries:
                         size_bytes = sum(sum(part.frame_sizes) for part in entry.parts)
@@ -85,6 +87,19 @@ class Filler:
             call.cancel()
             stream.abort()
         return True
+
+
+def _check_requested(
+    entries: Iterable[replication_pb2.ReplicateEntry], wanted: edge_pb2.EdgeBlocks
+) -> None:
+    """A host's response must not write or delete anything else on a member."""
+    for entry in entries:
+        check_range(entry.sequence, 1, len(wanted.blocks), "entries.sequence")
+        expected = wanted.tenant, wanted.namespace, wanted.blocks[entry.sequence - 1].key
+        is_block = not (entry.tombstone or entry.invalidation)
+        if not is_block or (entry.tenant, entry.namespace, entry.block.key) != expected:
+            message = f"entry {entry.sequence} of a fill is not the requested block"
+            raise InvalidArgumentError(message, field="entries")
 
 
 class FillSource:
