@@ -4,7 +4,6 @@ import ctypes
 import gc
 import itertools
 import mmap
-import os
 import tempfile
 import weakref
 
@@ -22,10 +21,8 @@ from vllm.v1.kv_cache_interface import (
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvorum.client.buffers.shm import StagingArea
-from kvorum.client.engines.vllm import shared_windows
 from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.pinning import PinnedAreas
-from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from tests.engines.vllm import deferred_cuda
 from tests.integration.support.settling import eventually
 
@@ -219,9 +216,9 @@ def copy_between_forward_passes(monkeypatch, target="buffer", **options):
     gpu, kv = deferred_cuda.Gpu(monkeypatch, **options), PagedKv(layers, PAGES)
     kv.uses_device_buffer, kv._stream = True, gpu.new_stream()
     saver, loader = StagingBuffer(kv, 2, 3), StagingBuffer(kv, 2, 3)
-    stage = new_stage(len(loader.memory))
+    stage, window = new_stage(6 * kv.page_bytes), new_stage(6 * kv.page_bytes)
     gpu.runtime.error = 2 if target == "unpinned stage" else 0
-    gpu.saver = saver
+    gpu.buffers = saver, loader
     with gpu:
         for layer, values in zip(layers, computed, strict=True):
             layer[1:7].copy_(values)
@@ -229,10 +226,10 @@ def copy_between_forward_passes(monkeypatch, target="buffer", **options):
             loader.memory[:] = b"".join(saver.gather(range(1, 7), kv.record_event()))
         else:
             saver.gather_to_stage(range(1, 7), stage, 0, kv.record_event())
-            loader.memory[:] = stage.array.data
+            window.array[:] = stage.array
         for layer in layers:
             layer[8:14].zero_()  # the last step of the request that had these pages
-        loader.scatter(range(8, 14), 0, kv.record_event())
+        loader.scatter(range(8, 14), 0, kv.record_event(), None if target == "buffer" else window)
     gpu.finish_forward_passes()
     return gpu, all(map(torch.equal, (layer[8:14] for layer in layers), computed))
 
@@ -247,8 +244,8 @@ def test_copies_are_ordered_with_forward_passes_and_no_thread_spins(monkeypatch,
     gpu, is_right = copy_between_forward_passes(monkeypatch, target)
     assert is_right
     assert gpu.waits == ["sleep"] * 4
-    assert len(gpu.runtime.pinned) == (target == "stage")
-    assert ("_host" in vars(gpu.saver)) == (target != "stage")
+    assert len(gpu.runtime.pinned) == (2 if target == "stage" else 0)
+    assert ["_host" in vars(buffer) for buffer in gpu.buffers] == [target != "stage"] * 2
 
 
 @pytest.mark.parametrize("target", TARGETS)
@@ -282,27 +279,3 @@ def test_a_failed_registration_is_not_repeated_and_leaves_no_error_behind(monkey
     assert not areas.pin(stage)
     areas.close()
     assert [thread.is_alive() for thread in runtime.failed_threads] == [False]
-
-
-@pytest.mark.parametrize(("free_bytes_min", "fetches"), [(0, 1), (1 << 62, 3)])
-def test_ranks_fetch_a_window_once_if_there_is_room_to_share_it(
-    tmp_path, monkeypatch, free_bytes_min, fetches
-):
-    monkeypatch.setattr(shared_windows, "_FREE_BYTES_MIN", free_bytes_min)
-    data, fetched = os.urandom(100), []
-    ranks = [SharedWindows(tmp_path / "engine", 3) for _ in range(3)]
-    for rank in ranks:
-        memory = memoryview(bytearray(150))
-
-        def fetch(memory=memory):
-            memory[:100] = data
-            fetched.append(1)
-            return 100
-
-        assert rank.fill("0-0", memory, fetch) == 100
-        assert memory[:100] == data
-    assert len(fetched) == fetches
-    assert not list((tmp_path / "engine").iterdir())
-    for rank in ranks:
-        rank.close()
-    assert not list(tmp_path.iterdir())

@@ -46,6 +46,11 @@ class FiniteCheck:
             by_type[layer.dtype].append(layer)
         self._kvs = {dtype: PagedKv(same, pages) for dtype, same in by_type.items()}
 
+    @property
+    def has_layers(self) -> bool:
+        """False if no layer has a format that can be checked."""
+        return bool(self._kvs)
+
     def launch(self, pages: Sequence[int]) -> Verdict:
         """Queue the check on the current stream, without waiting for the device."""
         if not (self._kvs and pages):
@@ -103,6 +108,8 @@ class SaveChecks:
 
     def _run(self, save: Save, after: Any) -> int | None:
         if save.stored is not None:  # an audit stores nothing
+            return None
+        if not self._check.has_layers:
             return None
         page: int | None = 0
         if save.previous_id not in self._refused:

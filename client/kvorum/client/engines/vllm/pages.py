@@ -36,7 +36,7 @@ class PagedKv:
             range, so there is one stack unless they differ in shape.
         layer_bytes: the size of each layer's page, by its address and in the order of a block.
         uses_device_buffer: whether indexed copies cannot reach host memory.
-        pinned_areas: the staging areas that the device writes to.
+        pinned_areas: the staging areas that the device reads or writes.
 
     Raises:
         InvalidArgumentError: the tensors have an unknown shape or device.
@@ -201,8 +201,7 @@ class StagingBuffer:
         self, pages: Sequence[int], stage: StagingArea, offset: int, after: Any
     ) -> None:
         """Like `gather`, but to an offset of a staging area, and for any number of blocks."""
-        # A DMA to memory that is not pinned would spin.
-        is_direct = not self._kv.uses_device_buffer or self._kv.pinned_areas.pin(stage)
+        is_direct = self._is_reachable(stage)
         step = len(self._page_numbers)  # which also limits the device's buffer
         for start in range(0, len(pages), step):
             some = pages[start : start + step]
@@ -214,10 +213,12 @@ class StagingBuffer:
                 self.gather(some, after)
                 target[:] = self.memory[: len(target)]
 
-    def scatter(self, pages: Sequence[int], skipped: int, after: Any) -> None:
-        """Copy from the buffer into `pages`, without the buffer's first `skipped` pages."""
+    def scatter(
+        self, pages: Sequence[int], skipped: int, after: Any, area: StagingArea | None = None
+    ) -> None:
+        """Copy from an area or else the buffer into `pages`, without its first `skipped` pages."""
         size = self._block_pages
-        host = self._host[: -(-(skipped + len(pages)) // size)]
+        host = self._source(-(-(skipped + len(pages)) // size), area)
         # A partial first block, the whole blocks, and a partial last block.
         head = min(-skipped % size, len(pages))
         tail = len(pages) - (len(pages) - head) % size
@@ -231,6 +232,19 @@ class StagingBuffer:
                         block, page = divmod(skipped + begin, size)
                         rows = index[begin:end].view(-1, width)
                         stack[:, rows] = staged[:, block : block + len(rows), page : page + width]
+
+    def _source(self, blocks: int, area: StagingArea | None) -> torch.Tensor:
+        """Return the leading blocks of an area or the buffer, in memory that the device reads."""
+        if area is not None:
+            shared = area.array[: blocks * self._shape[1]]
+            if self._is_reachable(area):
+                return torch.from_numpy(shared.reshape(blocks, -1))
+            self.memory[: len(shared)] = shared.data
+        return self._host[:blocks]
+
+    def _is_reachable(self, area: StagingArea) -> bool:
+        """Pin an area if the device needs that. A DMA with memory that is not pinned would spin."""
+        return not self._kv.uses_device_buffer or self._kv.pinned_areas.pin(area)
 
     def _allocate(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         is_cuda = self._kv.device.type == "cuda"

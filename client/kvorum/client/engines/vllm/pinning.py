@@ -1,4 +1,4 @@
-"""Pins the staging areas of a client's connections, so that a GPU writes to them by DMA."""
+"""Pins staging areas and shared windows, so that a GPU reaches them by DMA."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class _Area:
 
 
 class PinnedAreas:
-    """The staging areas that one device has used, until their connections close. Thread-safe."""
+    """The staging areas that one device has used, until they are closed. Thread-safe."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -48,7 +48,7 @@ class PinnedAreas:
             stage.on_close.append(partial(self._release_soon, stage))
             if error and not self._has_warned:
                 self._has_warned = True
-                _LOG.warning("Kvorum cannot pin a staging area, saving with a copy: %s", error)
+                _LOG.warning("Kvorum cannot pin shared memory, using a copy: %s", error)
             return not error
 
     def close(self) -> None:

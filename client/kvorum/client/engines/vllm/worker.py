@@ -25,6 +25,7 @@ from typing import Any, Final
 from vllm.logger import init_logger
 
 from kvorum.client import Client, Fingerprint, Hit
+from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.connector.floats import FloatFormat
 from kvorum.client.engines.connector.kv_distance import Sample, Span
 from kvorum.client.engines.connector.settings import ConnectorSettings
@@ -63,7 +64,6 @@ _WORKERS: Final[weakref.WeakValueDictionary[str, Worker]] = weakref.WeakValueDic
 class _RunningLoad:
     """A load and its windows. `valid` is the number of leading pages that have not failed."""
 
-    number: int
     load: Load
     after: Any
     valid: int
@@ -100,7 +100,7 @@ class Worker:
         self._kv = kv
         self._block_tokens = fingerprint.block_tokens
         self._block_pages = fingerprint.block_tokens // page_tokens
-        block_bytes = self._block_pages * kv.page_bytes
+        block_bytes = self._block_bytes = self._block_pages * kv.page_bytes
         self._spans = _block_spans(kv, self._block_pages, formats)
         self._threads = min(settings.transfer_threads, settings.memory_bytes // (2 * block_bytes))
         window_bytes = min(_WINDOW_BYTES_MAX, settings.memory_bytes // (2 * self._threads))
@@ -114,8 +114,14 @@ class Worker:
         first = position.shard - replica
         hosts = [session.hosts[position.stage, first + at] for at in range(session.replicas)]
         name = f"kvorum-{session.writer}-{part}-{position.copy}-{hosts.index(hosts[replica])}"
-        self._shared = SharedWindows(Path(SHARED_MEMORY, name), hosts.count(hosts[replica]))
-        self._load_numbers = itertools.count()
+        self._shared = SharedWindows(
+            Path(SHARED_MEMORY, name),
+            rank=hosts[:replica].count(hosts[replica]),
+            ranks=hosts.count(hosts[replica]),
+            slots=2 * self._threads,  # so that the next windows arrive while these are read
+            window_bytes=self._window * block_bytes,
+        )
+        self._window_numbers = itertools.count()
         self._loader = ThreadPoolExecutor(self._threads, "kvorum-load")
         self._saver = ThreadPoolExecutor(self._threads, "kvorum-save")
         self._checks = SaveChecks(kv, finite or FiniteCheck((), 0), self._block_pages)
@@ -148,13 +154,12 @@ class Worker:
     def start_load(self, load: Load) -> None:
         """Queue the windows of a load."""
         firsts = range(0, len(load.hit.blocks), self._window)
-        number, after = next(self._load_numbers), self._kv.record_event()
-        running = _RunningLoad(number, load, after, len(load.pages), len(firsts))
+        running = _RunningLoad(load, self._kv.record_event(), len(load.pages), len(firsts))
         with self._lock:
             self._queued_loads[load.request_id] = running
         self._unreported_loads += 1
         for first in firsts:
-            self._loader.submit(self._run_window, running, first)
+            self._loader.submit(self._run_window, running, first, next(self._window_numbers))
 
     def give_up_loads(self, request_ids: list[str]) -> None:
         """End those of the loads that have not started. Their windows will write no page."""
@@ -231,7 +236,7 @@ class Worker:
         running.valid = 0
         self._loaded.append((LoadResult(load.request_id, 0, 0.0, is_given_up=True), load.pages))
 
-    def _run_window(self, running: _RunningLoad, first: int) -> None:
+    def _run_window(self, running: _RunningLoad, first: int, number: int) -> None:
         load = running.load
         with self._lock:
             if self._queued_loads.get(load.request_id) is running:
@@ -241,20 +246,12 @@ class Worker:
                     self._give_up(running)
         begin = max(0, first * self._block_pages - load.skipped)
         end = min(len(load.pages), (first + self._window) * self._block_pages - load.skipped)
-        skipped, filled = 0 if first else load.skipped, 0
+        filled = 0
         try:
-            buffer = self._buffer()
-            size = self._shared.fill(
-                f"{running.number}-{first}",
-                buffer.memory,
-                lambda: self._fetch(running, first, buffer) if begin < running.valid else 0,
-            )
-            if running.is_given_up:  # vLLM uses its pages, but the other ranks needed that call
-                return
-            intact = size // self._kv.page_bytes - skipped
-            if pages := load.pages[begin:end][: max(0, intact)]:
-                buffer.scatter(pages, skipped, running.after)
-            filled = len(pages)
+            if begin < running.valid:
+                filled = self._fill(running, first, number, load.pages[begin:end])
+            else:  # an earlier window has failed, or vLLM uses the pages of a load that it gave up
+                self._shared.skip(number)
         except Exception:  # noqa: BLE001  # an unreported load would leave its request waiting forever
             _LOG.exception("Kvorum load failed, recomputing: request=%s", load.request_id)
         with self._lock:
@@ -267,18 +264,33 @@ class Worker:
                 self._loaded.append((result, load.pages[running.valid :]))
                 self._ended.set()
 
-    def _fetch(self, running: _RunningLoad, first: int, buffer: StagingBuffer) -> int:
-        """Fetch the window from block `first`; return the bytes of its leading intact blocks."""
-        client, hit = self._client.result(), part_of(running.load.hit, first, first + self._window)
+    def _fill(self, running: _RunningLoad, first: int, number: int, pages: list[int]) -> int:
+        """Load the window from block `first`; return how many of its pages are filled."""
+        hit = part_of(running.load.hit, first, first + self._window)
+        tag = int.from_bytes(hit.blocks[0].key[:8], "little")
+        skipped = 0 if first else running.load.skipped
+        with self._shared.load(number, tag, functools.partial(self._fetch, running, hit)) as window:
+            intact = window.size // self._kv.page_bytes - skipped
+            if pages := pages[: max(0, intact)]:
+                self._buffer().scatter(pages, skipped, running.after, window.area)
+        return len(pages)
+
+    def _fetch(self, running: _RunningLoad, hit: Hit, area: StagingArea | None) -> int:
+        """Fetch into an area, or else the buffer; return the bytes of the leading intact blocks."""
+        size: int = self._block_bytes
+        if area is None:
+            blocks = self._buffer().blocks
+        else:
+            blocks = [area.array[at * size : (at + 1) * size].data for at in range(self._window)]
         deadline_s = _remaining_s(running.queued_s + running.load.timeout_s)
-        fetched = client.fetch(hit, into=[*buffer.blocks], deadline_s=deadline_s)
+        fetched = self._client.result().fetch(hit, into=[*blocks], deadline_s=deadline_s)
         if fetched.reason is not None:
             _LOG.warning(
                 "Kvorum load incomplete, recomputing the rest: request=%s reason=%s",
                 running.load.request_id,
                 fetched.reason.name,
             )
-        return fetched.tokens // self._block_tokens * len(buffer.blocks[0])
+        return fetched.tokens // self._block_tokens * size
 
     def _run_save(self, save: Save, after: Any, check: Future[int | None], queued_s: float) -> None:
         started_s, is_stored = time.monotonic(), False
