@@ -69,6 +69,7 @@ class KeyCache:
 
     def __init__(self) -> None:
         self.chains: dict[bytes, Chain] = {}
+        self._opaque: dict[bytes, bytes] = {}
         self._segments: dict[_SegmentName, tuple[bytes, tuple[bytes, ...]]] = {}
         self._order = deque[tuple[dict[Any, Any], object, int]]()  # table, name and bytes
         self._lock = threading.Lock()
@@ -90,6 +91,17 @@ class KeyCache:
         size = len(ids) + _KEY_BYTES * len(keys) + sum(map(len, suffixes))
         self._add(self._segments, name, (ids, keys), size)
         return keys
+
+    def opaque_chain(self, root: bytes, prompt: OpaqueKeys) -> Chain:
+        """Return `prompt.chain`. Each store of a prompt names all of its earlier blocks again."""
+        names, find = prompt.names, self._opaque.get
+        known = [find(name, b"") for name in names]
+        missing = [at for at, key in enumerate(known) if not key]
+        chain = replace(prompt, names=[names[at] for at in missing]).chain(root)
+        for at, key in zip(missing, chain.keys, strict=True):
+            known[at] = key
+            self._add(self._opaque, names[at], key, len(names[at]))
+        return chain._replace(keys=tuple(known))
 
     def _add(self, table: dict[K, V], name: K, value: V, size: int) -> None:
         with self._lock:
@@ -208,6 +220,8 @@ class ClusterMetadata:
 
     def chain(self, tokens: Prompt, extras: KeyExtras | None = None) -> Chain:
         """Return the block keys of a prompt, using the key cache."""
+        if isinstance(tokens, OpaqueKeys) and not tokens.independent:
+            return self.key_cache.opaque_chain(self.root, tokens)
         if not isinstance(tokens, np.ndarray):
             return tokens.chain(self.root)
         # Hash a copy, so that a concurrent change to `tokens` cannot poison the cache.

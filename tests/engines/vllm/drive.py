@@ -45,19 +45,23 @@ MODELS = {
 BURST = 16
 
 
-def layer(kind):
+def layer(kind, page_tokens=BLOCK):
     if kind == "state":
         return engine_parts.state_layer(STATE)
     policy = {"full": {}, "window": {"window": BLOCK}, "chunk": {"chunk": 2 * BLOCK}}[kind]
-    return engine_parts.attention_layer(**ATTENTION, **policy)
+    return engine_parts.attention_layer(**ATTENTION | {"block_size": page_tokens}, **policy)
 
 
 class Engine:
     """One engine with a GPU's defaults: a layout with strided views, and two steps in flight."""
 
-    def __init__(self, model, endpoint, kinds, **options):
+    page_tokens = BLOCK
+
+    def __init__(self, model, endpoint, kinds, step_tokens=2048, **options):
         self.kinds, self.model = kinds, torch.nn.LayerNorm(1)
         self.sign = 1
+        self.first_checked = 0
+        """The first token whose page must have this engine's stamp."""
         self.model_executor = types.SimpleNamespace(collective_rpc=self.collective_rpc)
         config = engine_parts.engine_config(
             configs.ModelConfig(model, skip_tokenizer_init=True, max_model_len=2048),
@@ -65,7 +69,9 @@ class Engine:
             {"endpoints": endpoint, "request_params": True, **options},
             has_state="state" in kinds,
         )
-        layers = {f"layers.{at}": layer(kind) for at, kind in enumerate(kinds)}
+        config.cache_config.block_size = self.page_tokens  # a CPU would refuse a GPU's small pages
+        config.scheduler_config.max_num_scheduled_tokens = step_tokens
+        layers = {f"layers.{at}": layer(kind, self.page_tokens) for at, kind in enumerate(kinds)}
         engine_parts.add_modules(config, layers, kv_cache_dtype="auto")
         planned, (self.caches,) = engine_parts.plan_caches(
             config, [layers], len(layers) * (4 << 20)
@@ -75,7 +81,9 @@ class Engine:
         kv_transfer.ensure_kv_transfer_initialized(config, self.caches)
         self.worker = kv_transfer.get_kv_transfer_group()
         self.worker.register_kv_caches(self.pages)
-        self.scheduler = AsyncScheduler(config, planned, StructuredOutputManager(config), BLOCK)
+        self.scheduler = AsyncScheduler(
+            config, planned, StructuredOutputManager(config), self.page_tokens
+        )
         formats = {(0, 0): self.worker.get_handshake_metadata()}
         self.scheduler.connector.set_xfer_handshake_metadata_pp_aware(formats)
 
@@ -84,7 +92,7 @@ class Engine:
 
     def collect(self, prompts, params=None):
         """Run requests that arrive together and their saves, and return their cached tokens."""
-        hasher = kv_cache_utils.get_request_block_hasher(BLOCK, sha256)
+        hasher = kv_cache_utils.get_request_block_hasher(self.page_tokens, sha256)
         extra = params and {"kv_transfer_params": {"kvorum": params}}
         sampling = SamplingParams(max_tokens=1, extra_args=extra)
         names = [secrets.token_hex(8) for _ in prompts]
@@ -138,20 +146,27 @@ class Engine:
         return output
 
     def _compute(self, request, begin, end):
-        prompt = request.prompt_token_ids
+        prompt, size = request.prompt_token_ids, self.page_tokens
         tables = self.scheduler.kv_cache_manager.get_block_ids(request.request_id)
         for group, table in zip(self.caches.kv_cache_groups, tables, strict=True):
             # Chunked attention needs no page at the start of a chunk.
             is_needed = begin % (2 * BLOCK) if "chunk" in self.kinds else begin
-            assert not is_needed or table[begin // BLOCK - 1], "the last cached page is missing"
+            assert not is_needed or table[(begin - 1) // size], "the last cached page is missing"
             for name in {group.layer_names[0], group.layer_names[-1]}:
-                for at, page_id in enumerate(table[: -(-end // BLOCK)]):
-                    inputs = name, prompt[: (at + 1) * BLOCK], self.model.weight.item()
+                for at, page_id in enumerate(table[: -(-end // size)]):
+                    inputs = name, prompt[: (at + 1) * size], self.model.weight.item()
                     stamp = self.sign * (zlib.crc32(repr(inputs).encode()) % 127 + 1)
                     page = self.pages[name][page_id]
-                    if page_id and at >= begin // BLOCK:  # page 0 is vLLM's null block
+                    if page_id and at >= begin // size:  # page 0 is vLLM's null block
                         page.fill_(stamp)
-                    assert not page_id or (page == stamp).all(), f"wrong page {at} of {name}"
+                    is_checked = page_id and at * size >= self.first_checked
+                    assert not is_checked or (page == stamp).all(), f"wrong page {at} of {name}"
+
+
+class SmallPageEngine(Engine):
+    """An engine with a GPU's pages, whose rows are stored in packs."""
+
+    page_tokens = 16
 
 
 def check(model, endpoint, kinds):
@@ -200,21 +215,55 @@ def check_small_host_cache(model, endpoint, kinds):
     return capacity < 1920 and cached == [[0] * (BURST + 1), [640] * BURST + [capacity]]
 
 
-def check_audit(model, endpoint, kinds):
+def check_packs(model, endpoint):
+    """A conversation hits to the row, although its steps and turns end inside packs."""
+    prompt, cached, is_packed = tokens(1500, secrets.token_hex()), [], True
+    for length in (700, 710, 1000, 1500, 1500):
+        engine = SmallPageEngine(model, endpoint, ["window", "full"], step_tokens=200)
+        side = engine.scheduler.connector._scheduler
+        side.break_even.observe_prefill(640, 60.0)  # stamps take no time
+        cached += engine.collect([prompt[:length]])
+        found = side._rows.find(prompt[:length], KeyExtras())
+        is_packed &= [*map(found.packed, found.leading)] == [length // BLOCK * 8]
+        is_packed &= side._host.available() == side._host.slots
+        engine.close()
+    sys.stderr.write(f"cached tokens with packs: {cached}\n")
+    return is_packed and cached == [0, 688, 704, 992, 1488]
+
+
+def check_pinned_packs(model, endpoint):
+    """A pin that ends inside a pack hits to the row, and counts with the size of its rows."""
+    system, kinds = tokens(600, secrets.token_hex()), ["window", "full"]
+    # Its own namespace has no other pins. The limit is above 37 rows and a window of 8.
+    options = {"weights_revision": secrets.token_hex(), "pin_bytes_max": 48 * (4 << 10)}
+    SmallPageEngine(model, endpoint, kinds, **options).serve(
+        system + tokens(400, 1), {"pin_tokens": 600}
+    )
+    return SmallPageEngine(model, endpoint, kinds, **options).serve(system + tokens(400, 2)) == 592
+
+
+def check_audit_of_packs(model, endpoint):
+    """An audit that starts inside a pack compares it, and names it if it differs."""
+    with mock.patch("kvorum.client.engines.vllm.tier.audit._PROMPTS_PER_START", 1):
+        return check_audit(model, endpoint, ["window", "full"], SmallPageEngine, 700, start=560)
+
+
+def check_audit(model, endpoint, kinds, engine=Engine, length=BLOCK + 9, start=0):
     """An audit accepts right stamps, and rejects those of other weights."""
-    prompts, results = [tokens(BLOCK + 9, secrets.token_hex()) for _ in range(2)], []
-    writer = Engine(model, endpoint, kinds)
+    prompts, results = [tokens(length, secrets.token_hex()) for _ in range(2)], []
+    writer = engine(model, endpoint, kinds)
     writer.collect(prompts)
     writer.close()
-    reader = Engine(model, endpoint, kinds)
+    reader = engine(model, endpoint, kinds)
     policy = reader.scheduler.connector._scheduler.auditor.policy
     policy.admit = lambda *_, **__: True
     policy.observe_result = lambda *, differs: results.append(differs)
     cached = reader.collect(prompts[:1])
     reader.sign = -1
+    reader.first_checked = start
     cached += reader.collect(prompts[1:])
     reader.close()
-    return cached == [0, 0] and results == [False, True]
+    return cached == [start, start] and results == [False, True]
 
 
 def check_new_origin(model, endpoint, kinds):
@@ -253,6 +302,8 @@ def main():
             "recurrent_state": ["state", "full"],
         }.items()
     }
+    for run in (check_packs, check_pinned_packs, check_audit_of_packs):
+        result[run.__name__.removeprefix("check_")] = run(model, endpoint)
     for name, kinds in MODELS.items():
         result[f"burst_{name}"] = check_small_host_cache(model, endpoint, kinds)
     sys.stdout.write(f"\n{json.dumps({'version': vllm.__version__} | result)}\n")

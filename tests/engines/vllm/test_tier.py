@@ -1,6 +1,7 @@
 """The tier route in real engines: sliding windows and recurrent state."""
 
 import threading
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -130,6 +131,73 @@ class TestRequests:
     def test_a_prompt_is_restored_in_whole_rows(self, engine, length, cached):
         engine.assert_restores(tokens(length, f"whole {length}"), cached)
 
+    def test_rows_are_stored_once_in_packs_although_steps_end_inside_them(
+        self, engine, monkeypatch
+    ):
+        prompt, stored = tokens(1100, "packs"), []
+        intercept(monkeypatch, "put", lambda values, *_: stored.extend(values), KeyedStore)
+        engine.generate(prompt)
+        assert Counter(len(value.runs) for value in stored) == {4: 8, 1: 2 + 4}
+        assert engine.scheduler._host.available() == engine.scheduler._host.slots
+
+    def test_the_next_turn_completes_the_last_pack(self, engine):
+        prompt = tokens(900, "next turn")
+        engine.generate(prompt[:330])
+        output = engine.generate(prompt)
+        assert output.cached_tokens == 320
+        output.assert_equals(engine.recompute(prompt))
+        found = stored_rows(engine, prompt)
+        assert (found.packed(attention_group(engine)), found.restorable(899)) == (28, 896)
+
+    def test_a_shorter_prompt_loads_a_part_of_a_pack(self, engine):
+        prompt = tokens(512, "part of a pack")
+        cold = engine.generate(prompt)
+        warm = engine.generate(prompt)
+        assert (warm.cached_tokens, stored_rows(engine, prompt).tokens) == (480, 512)
+        warm.assert_equals(cold)
+
+    def test_rows_of_release_0_5_hit_and_are_packed_without_a_writer(self, engine, monkeypatch):
+        prompt, rows, group = tokens(700, "0.5.0"), engine.scheduler._rows, attention_group(engine)
+        with monkeypatch.context() as patch:
+            patch.setitem(rows.pack_rows, group, 1)
+            cold = engine.generate(prompt)
+        found = stored_rows(engine, prompt)
+        assert (found.packed(group), found.tokens) == (0, 672)
+        for _ in ("single rows", "packs"):
+            warm = engine.generate(prompt)
+            assert warm.cached_tokens == 672
+            warm.assert_equals(cold)
+        found = stored_rows(engine, prompt)
+        assert found.packed(group) == 20
+        writers = found.list_blocks(0).writers_of([found.first_block(Row(group, 0))])
+        assert writers != [engine.scheduler.auditor.engine]
+
+    def test_a_removal_deletes_the_single_rows_behind_a_pack(self, engine):
+        prompt, rows = tokens(900, "hidden rows"), engine.scheduler._rows
+        engine.generate(prompt[:330])
+        engine.generate(prompt)
+        found = stored_rows(engine, prompt)
+        assert stored_rows(engine, prompt[:330]).tokens == 320
+        engine.scheduler._cut(found, 256)
+        assert rows.find(prompt[:330], KeyExtras()).tokens == 256
+
+    def test_a_warm_engine_stores_a_shared_prefix_that_ends_inside_a_pack(self, engine):
+        system = tokens(600, "warm system")
+        engine.forget()
+        for at in range(3):
+            engine.generate_all([system + tokens(300, f"warm user {at}")])
+        engine.scheduler._rows.store.clear()
+        for at in range(3, 5):
+            engine.generate_all([system + tokens(300, f"warm user {at}")])
+        assert engine.generate(system + tokens(300, "cold user")).cached_tokens == 576
+
+    def test_an_aborted_prefill_releases_its_unfinished_pack(self, engine):
+        request_id = engine.submit(tokens(1200, "aborted prefill"))
+        engine.step_until(lambda: engine.scheduler._packer._held)
+        engine.llm.llm_engine.abort_request([request_id], internal=True)
+        engine.settle()
+        assert engine.scheduler._host.available() == engine.scheduler._host.slots
+
     def test_a_killed_engine_leaves_no_shared_memory(self, engine):
         engine_id = engine.core.vllm_config.kv_transfer_config.engine_id
         assert engine_id in Path("/proc/self/maps").read_text()
@@ -183,13 +251,14 @@ class TestRequests:
         prompts = [tokens(512, "batch") + tokens(10, f"batch {at}") for at in range(8)]
         stored, fetched = [], []
         intercept(monkeypatch, "put", lambda values, *_: stored.extend(values), KeyedStore)
-        intercept(monkeypatch, "get", lambda values, _: fetched.extend(values), KeyedStore)
+        intercept(monkeypatch, "get", lambda values, *_: fetched.extend(values), KeyedStore)
         cold = engine.generate_all(prompts)
         engine.forget()
         for warm, expected in zip(engine.generate_all(prompts), cold, strict=True):
             assert warm.cached_tokens == 512
             warm.assert_equals(expected)
-        assert len(stored) == len(fetched) == (512 + 128) // 32
+        assert len(fetched) == 512 // 128 + 128 // 32  # the packs, and the rows of one window
+        assert sorted(value.key for value in stored) == sorted(value.key for value in fetched)
 
     def test_preempted_requests_resume(self, engine, monkeypatch):
         prompts, preempted = [tokens(400, f"preempt {at}") for at in range(6)], []

@@ -127,10 +127,13 @@ class KeyedStore:
             values.append(pieces if len(pieces) == count else [])
         return values
 
-    def get(self, values: Sequence[Value], until_s: float = math.inf) -> list[bool]:
+    def get(
+        self, values: Sequence[Value], until_s: float = math.inf, tokens: int | None = None
+    ) -> list[bool]:
         """Fill each value's runs and return whether they are valid; a miss may leave any bytes.
 
-        What has not arrived at the monotonic time `until_s` is a miss.
+        What has not arrived at the monotonic time `until_s` is a miss. `tokens` are those of all
+        values, if each does not have `tokens_per_key`.
 
         Raises:
             InvalidArgumentError: a value is empty or read-only.
@@ -138,7 +141,8 @@ class KeyedStore:
         if any(run.readonly for value in values for run in value.runs):
             raise InvalidArgumentError("a buffer is read-only", field="values", limit="writable")
         split = [_split(value) for value in values]
-        found = self._transfer(partial(self._ops.fetch, until_s=until_s), self._reads, split)
+        fetch = partial(self._ops.fetch, until_s=until_s)
+        found = self._transfer(fetch, self._reads, split, tokens)
         mixed = []
         for at, (tag, pieces) in enumerate(split):
             expected = tag + pieces[0].runs[-1][_TAG_BYTES:_TRAILER_BYTES]
@@ -152,11 +156,16 @@ class KeyedStore:
             self.delete(mixed)
         return found
 
-    def put(self, values: Sequence[Value], after: Sequence[bytes] | None = None) -> list[bool]:
+    def put(
+        self,
+        values: Sequence[Value],
+        after: Sequence[bytes] | None = None,
+        tokens: int | None = None,
+    ) -> list[bool]:
         """Store or replace values and return whether each was accepted.
 
         With `after`, the values continue the prompt whose earlier values have these keys, and all
-        have one size. Eviction then takes the prompt's tail first.
+        have one size. Eviction then takes the prompt's tail first. `tokens` is as in `get`.
 
         Raises:
             InvalidArgumentError: a value is empty.
@@ -167,14 +176,14 @@ class KeyedStore:
             for piece in pieces:
                 piece.runs[-1][:_TRAILER_BYTES] = trailer
         if after is None or not values:
-            return self._transfer(self._ops.store, self._writes, split)
+            return self._transfer(self._ops.store, self._writes, split, tokens)
         names = _piece_names(after, sum(map(len, values[0].runs)))
 
         def store(batch: Sequence[OpaqueBlock], tokens: int) -> Collection[int]:
             names.extend(piece.name for piece in batch)
             return self._ops.store(batch, tokens, names[: -len(batch)])
 
-        return self._transfer(store, self._writes, split)
+        return self._transfer(store, self._writes, split, tokens)
 
     def delete(self, keys: Sequence[bytes]) -> bool:
         """Delete values; return False if the cluster did not confirm it for all of them."""
@@ -227,9 +236,11 @@ class KeyedStore:
         operation: Callable[[Sequence[OpaqueBlock], int], Collection[int]],
         slots: threading.BoundedSemaphore,
         values: Sequence[_Split],
+        all_tokens: int | None,
     ) -> list[bool]:
         """Run `operation` on all pieces; return for each value whether all of its succeeded."""
         pieces = [piece for value in values for piece in value.pieces]
+        all_tokens = all_tokens or self.tokens_per_key * len(values)
         done: list[bool] = []
         while rest := pieces[len(done) :]:
             with slots, ExitStack() as stack:
@@ -238,7 +249,7 @@ class KeyedStore:
                 if len(batch) < len(rest) and slots.acquire(blocking=False):
                     stack.callback(slots.release)
                     batch = next(_batches(rest, 2 * self._batch_bytes))
-                tokens = max(self.tokens_per_key * len(values) * len(batch) // len(pieces), 1)
+                tokens = max(all_tokens * len(batch) // len(pieces), 1)
                 try:
                     positions = operation(batch, tokens)
                 except KvorumError as error:

@@ -59,6 +59,8 @@ class RequestPins:
         self._pins = pins
         self._limits = limits
         self._block_bytes = block_bytes
+        self._sizes: dict[bytes, int] = {}
+        """Of the pinned blocks, as far as `_size_bytes` has needed them."""
         self._queue: deque[Callable[[], None]] = deque(maxlen=_QUEUE_MAX)
         self._jobs: dict[str, _Job] = {}  # a finished one stays briefly, to absorb its repeats
         self._warn_at_s = 0.0
@@ -160,8 +162,7 @@ class RequestPins:
 
     def _admit(self, pins: Pins) -> Pins:
         chains = [pin.keys for name, pin in pins.items() if name.startswith(REQUEST_PREFIX)]
-        size_bytes = len({key for keys in chains for key in keys}) * self._block_bytes
-        if size_bytes > self._limits.size_bytes:
+        if (size_bytes := self._size_bytes(chains)) > self._limits.size_bytes:
             raise QuotaError(
                 f"requests would pin {size_bytes} bytes",
                 field="pin_bytes_max",
@@ -173,6 +174,18 @@ class RequestPins:
                 limit=f"{REQUEST_PINS_MAX} pins with {REQUEST_PIN_KEYS_MAX} blocks",
             )
         return pins
+
+    def _size_bytes(self, chains: list[list[bytes]]) -> int:
+        """Return the size of the blocks, or an upper bound if that is within the limit."""
+        distinct = {key for keys in chains for key in keys}
+        if (bound := len(distinct) * self._block_bytes) <= self._limits.size_bytes:
+            return bound
+        sizes = self._sizes = {key: size for key, size in self._sizes.items() if key in distinct}
+        for keys in chains:
+            if not all(key in sizes for key in keys):
+                for stat in self._pins.chains.stat(keys):
+                    sizes[stat.key] = min(stat.size_bytes, self._block_bytes) or self._block_bytes
+        return sum(sizes.values())
 
     @contextmanager
     def _logging_failures(self) -> Iterator[None]:

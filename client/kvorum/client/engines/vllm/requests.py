@@ -21,7 +21,7 @@ class BlockKeys(NamedTuple):
     Attributes:
         saved: every block that may be saved for these tokens; a prefix's blocks come first.
         restored: the blocks that a hit on all of these tokens needs.
-        block_bytes: the mean size of a block.
+        block_bytes: the size of the largest block.
         last_tokens: tokens at the end of a prompt that no hit can include.
     """
 

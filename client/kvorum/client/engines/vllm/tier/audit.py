@@ -56,8 +56,8 @@ class TierAudit:
             return state.audit.end  # to compare the windows too
         end = self._rows.hit_end(state.request.num_prompt_tokens - 1)
         group = min(self._groups)
-        names = found.names[group][: end // found.groups[group].tokens]
-        if not names or zlib.crc32(names[-1]) % _PROMPTS_PER_START:
+        count = min(end // found.groups[group].tokens, len(found.names[group]))
+        if not count or zlib.crc32(found.names[group][count - 1]) % _PROMPTS_PER_START:
             return 0
         return max(0, end - self._rows.audit_tokens)
 
@@ -79,8 +79,12 @@ class TierAudit:
             return {}
         writers = audit.blocks.writers_of([found.first_block(row) for row in rows])
         parts: dict[Part, list[Row]] = {}
+        origin = self._rows.pack_start(audit.start)
         for row, writer in zip(rows, writers, strict=True):
-            start = found.start_of(row) - (found.start_of(row) - audit.start) % size
+            # A part must include the start of its blocks, by which a difference names them.
+            run = self._rows.run_of(found.names, row)
+            start = found.start_of(Row(run.group, run.first))
+            start -= (start - origin) % size
             parts.setdefault(Part(start, min(start + size, audit.end), writer), []).append(row)
         return dict(sorted(parts.items()))
 

@@ -205,13 +205,14 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
                 return prepare([], req_context, **options)
             # vLLM also offers pages that a preempted, aborted or failed request has not written.
             end = scheduler.written_tokens(req_context.req_id)
-            keys = [key for key in keys if (req_context.get_offload_key_position(key) or 1) <= end]
-            wanted = [
-                key
-                for key in keys
-                if get_offload_group_idx(key) not in chunked
-                or scheduler.ends_a_hit(key, req_context)
-            ]
+            settled, wanted = scheduler.settled_ends(req_context.req_id), []
+            for key in keys:
+                group = get_offload_group_idx(key)
+                position = req_context.get_offload_key_position(key) or 0
+                if position > end or not end or position in settled.get(group, ()):
+                    continue
+                if group not in chunked or scheduler.ends_a_hit(key, req_context):
+                    wanted.append(key)
             if (result := prepare(wanted, req_context, **options)) is not None:
                 scheduler.observe_copy(req_context.req_id, result.keys_to_store)
             return result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from vllm.v1.kv_offload.base import (
@@ -40,6 +41,14 @@ class HostKeys:
         return self._rows.reach(
             start, end_max, lambda row: self.is_cached(request, row.group, self._rows.end_of(row))
         )
+
+    def hold(self, keys: Collection[bytes], context: Any) -> None:
+        """Keep readable rows in the host cache until `release`."""
+        self._primary.prepare_read(keys, context)
+
+    def release(self, keys: Collection[bytes], context: Any) -> None:
+        """Undo one `hold`."""
+        self._primary.complete_read(keys, context)
 
     def _key(self, request: Any, group: int, end: int) -> bytes | None:
         index = end // self._hash_tokens - 1

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -44,6 +44,7 @@ class Move(NamedTuple):
         prompt: the tokens to compute `names` from, if those lack some of the rows.
         writer: for a save, the name with its stamp.
         parts: for an audit, the rows that each comparison covers.
+        tails: for a save, see `RowStore.put`.
     """
 
     move_id: int
@@ -54,6 +55,7 @@ class Move(NamedTuple):
     prompt: tuple[Sequence[int], KeyExtras] | None = None
     writer: str | None = None
     parts: Sequence[list[Row]] = ()
+    tails: Collection[Row] = ()
 
 
 class MoveResult(NamedTuple):
@@ -161,9 +163,7 @@ class Mover:
             operation = self._store if move.kind is MoveKind.SAVE else self._compare
             running.tasks.append(self._saver.submit(_run, operation, running, rows))
             return
-        size = max(1, _WINDOW_BYTES // self._part_bytes)
-        for begin in range(0, len(rows), size):
-            window = rows[begin : begin + size]
+        for window in self._windows(rows):
             running.tasks.append(self._loader.submit(_run, self._fetch, running, window))
 
     def cancel(self, move_id: int) -> None:
@@ -199,6 +199,17 @@ class Mover:
         self._saver.shutdown()
         self._memory.release()
 
+    def _windows(self, rows: list[Row]) -> Iterator[list[Row]]:
+        """Split the rows of a load between packs, so that none is fetched twice."""
+        size, pack_of = max(1, _WINDOW_BYTES // self._part_bytes), self.rows.pack_of
+        begin = 0
+        while begin < len(rows):
+            end = begin + size
+            while end < len(rows) and pack_of(rows[end]) == pack_of(rows[end - 1]):
+                end += 1
+            yield rows[begin:end]
+            begin = end
+
     def _fetch(self, running: _Running, rows: list[Row]) -> list[Row]:
         return self._get(running, self._views(running.move, rows))
 
@@ -206,7 +217,7 @@ class Mover:
         names, part = running.move.names, self._assignment.part
         if self._assignment.is_in_worker:
             # A host node copies only those remote blocks that it has looked up itself.
-            self.rows.present(names, list(views), part)
+            self.rows.present(names, self.rows.by_run(names, views), part)
         return self.rows.get(names, views, running.deadline_s, part)
 
     def _store(self, running: _Running, rows: list[Row]) -> list[Row]:
@@ -214,8 +225,9 @@ class Mover:
             return rows
         move = running.move
         names = self.rows.names(*move.prompt) if move.prompt else move.names
+        views = self._views(move, rows)
         with writing_as(move.writer):
-            is_stored = self.rows.put(names, self._views(move, rows), self._assignment.part)
+            is_stored = self.rows.put(names, views, self._assignment.part, move.tails)
         return rows if is_stored else []
 
     def _compare(self, running: _Running, rows: list[Row]) -> list[Row]:
@@ -231,15 +243,16 @@ class Mover:
         """Return each layer's distance from the stored rows; None if they cannot be fetched."""
         rows_per_group = max(Counter(row.group for row in rows).values())
         ours, theirs = Sample(rows_per_group), Sample(rows_per_group)
-        stored = memoryview(bytearray(self._part_bytes))
-        for row, computed in self._views(running.move, rows).items():
-            spans = self._assignment.spans.get(row.group)
+        for run, some in self.rows.by_run(running.move.names, rows).items():
+            spans = self._assignment.spans.get(run.group)
             if not spans:  # the group's layers are in other pipeline stages
                 continue
-            if not self._get(running, {row: stored}):
+            stored = {row: memoryview(bytearray(self._part_bytes)) for row in some}
+            if not self._get(running, stored):
                 return None
-            ours.add(computed, spans)
-            theirs.add(stored, spans)
+            for row, computed in self._views(running.move, some).items():
+                ours.add(computed, spans)
+                theirs.add(stored[row], spans)
         return ours.distances(theirs)
 
     def _views(self, move: Move, rows: list[Row]) -> dict[Row, memoryview]:

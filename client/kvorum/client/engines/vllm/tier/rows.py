@@ -5,6 +5,15 @@ group are stored as a prompt, so that eviction takes their tail first. The other
 *sparse*: vLLM offers their window or recurrent state only at a few positions, and each such row is
 an independent value.
 
+Much of a node's work is per value, so the short rows of 128 tokens of full attention are stored as
+one value, a *pack*. A hit ends where vLLM has kept a window, which may be inside a pack, so the
+rows before such a position are also stored singly. With rows of 16 tokens, 300 tokens are:
+
+    [rows 0-7] [rows 8-15] [16] [17]
+
+A lookup takes the leading packs and continues with single rows. Releases up to 0.5.0 stored only
+those.
+
 If an engine's host cache is divided, a row is stored as several *parts*, and is present only if all
 of them are.
 
@@ -17,16 +26,16 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, count_pieces
+from kvorum.client.engines.connector.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.keys import chain_of
@@ -34,8 +43,15 @@ from kvorum.core.keys import chain_of
 _ENDS_CHECKED: Final = 3
 """Windows that a lookup checks from the back. An earlier one is a fallback for an evicted row."""
 
-Names: TypeAlias = Mapping[int, Sequence[bytes] | Mapping[int, bytes]]
-"""The names of rows, by group and number."""
+
+class Names(dict[int, Sequence[bytes] | Mapping[int, bytes]]):
+    """The names of rows, by group and number.
+
+    Attributes:
+        packed: by group, the leading rows that a lookup has found in packs.
+    """
+
+    packed: Mapping[int, int] = {}
 
 
 class RowGroup(NamedTuple):
@@ -59,10 +75,27 @@ class Row(NamedTuple):
     number: int
 
 
-class _Chain(NamedTuple):
-    """The leading blocks of one part of a full-attention group; `pieces` for each row."""
+class Run(NamedTuple):
+    """The rows of one stored value: a pack or a single row."""
 
     group: int
+    first: int
+    size: int
+
+    @property
+    def last(self) -> Row:
+        """The row whose name identifies all tokens of the run."""
+        return Row(self.group, self.first + self.size - 1)
+
+    def rows(self) -> list[Row]:
+        """Return all of them, in order."""
+        return [Row(self.group, number) for number in range(self.first, self.first + self.size)]
+
+
+class _Chain(NamedTuple):
+    """The blocks of one part of consecutive runs like `start`; `pieces` for each run."""
+
+    start: Run
     pieces: int
     blocks: Sequence[LocatedBlock]
 
@@ -77,12 +110,12 @@ class StoredRows:
         leading: by full-attention group, the number of rows from the start.
         sparse: the rows of the other groups that are known to be stored.
         windows: for each position that was checked, the sparse rows that a hit there needs.
-        chains: the blocks of each part of the full-attention groups.
+        chains: the blocks of each part of the full-attention groups, packs before single rows.
         sparse_blocks: the blocks of the rows in `sparse`.
     """
 
     groups: Mapping[int, RowGroup]
-    names: Mapping[int, list[bytes]]
+    names: Names
     leading: dict[int, int] = field(default_factory=dict)
     sparse: set[Row] = field(default_factory=set)
     windows: dict[int, list[Row]] = field(default_factory=dict)
@@ -91,6 +124,10 @@ class StoredRows:
 
     def __contains__(self, row: Row) -> bool:
         return row.number < self.leading.get(row.group, 0) or row in self.sparse
+
+    def packed(self, group: int) -> int:
+        """Return the number of leading rows of a group that are stored in packs."""
+        return min(self.leading.get(group, 0), self.names.packed.get(group, 0))
 
     @property
     def tokens(self) -> int:
@@ -127,19 +164,22 @@ class StoredRows:
 
     def first_block(self, row: Row) -> LocatedBlock:
         """Return the first block of a row that was found."""
-        for group, pieces, blocks in self.chains:
-            if group == row.group:
-                return blocks[row.number * pieces]
+        for start, pieces, blocks in self.chains:
+            at = (row.number - start.first) // start.size * pieces
+            if start.group == row.group and 0 <= at < len(blocks):
+                return blocks[at]
         return self.sparse_blocks[row][0]
 
     def list_blocks(self, epoch: int) -> HitBlocks:
         """Return the blocks of all rows, for a reader whose audit ledger has this epoch."""
         blocks: list[LocatedBlock] = []
         starts: list[int] = []
-        for group, pieces, chain in self.chains:
-            count = self.leading[group] * pieces
-            blocks += chain[:count]
-            starts += (np.arange(count) // pieces * self.groups[group].tokens).tolist()
+        for (group, first, size), pieces, chain in self.chains:
+            runs = len(range(first, self.leading[group], size))
+            kept = chain[: runs * pieces]
+            numbers = first + np.arange(len(kept)) // pieces * size
+            blocks += kept
+            starts += (numbers * self.groups[group].tokens).tolist()
         is_chained = [True] * len(blocks)
         for row in sorted(self.sparse):
             blocks += self.sparse_blocks[row]
@@ -173,6 +213,11 @@ class RowStore:
         self.part_bytes = [row_bytes] if isinstance(row_bytes, int) else row_bytes
         self.row_bytes = sum(self.part_bytes)
         self.lookahead = lookahead
+        self.pack_rows = {
+            index: 1 if group.is_sparse else max(1, limits.BLOCK_TOKENS_DEFAULT // group.tokens)
+            for index, group in groups.items()
+        }
+        """By group, the rows of a pack; 1 if it has no packs."""
         self._windows = windows or {}
         self._step = math.lcm(*(group.tokens for group in groups.values()))
         """Tokens between the positions at which a hit can end."""
@@ -188,7 +233,7 @@ class RowStore:
         """Return the position after a row's last token."""
         return (row.number + 1) * self.groups[row.group].tokens
 
-    def names(self, tokens: Sequence[int], extras: KeyExtras) -> dict[int, list[bytes]]:
+    def names(self, tokens: Sequence[int], extras: KeyExtras) -> Names:
         """Return the names of all rows of these tokens, by group."""
         ids, extra = np.array(tokens, "<u4"), self.lookahead
         hashed, prefixes = ids[: max(0, len(ids) - extra)].tobytes(), {}
@@ -198,10 +243,42 @@ class RowStore:
                 key + ids[count * size : count * size + extra].tobytes() if extra else key
                 for count, key in keys
             ]
-        return {
-            index: [index.to_bytes(4, "little") + prefix for prefix in prefixes[group.tokens]]
-            for index, group in self.groups.items()
-        }
+        names = Names()
+        for index, group in self.groups.items():
+            head = index.to_bytes(4, "little")
+            names[index] = [head + prefix for prefix in prefixes[group.tokens]]
+        return names
+
+    def pack_of(self, row: Row) -> Run:
+        """Return the pack that a row belongs to, or the row alone if its group has no packs."""
+        size = self.pack_rows[row.group]
+        return Run(row.group, row.number - row.number % size, size)
+
+    def pack_start(self, token: int) -> int:
+        """Return the first token of the packs that have a position; itself if there are none."""
+        sizes = (n * self.groups[index].tokens for index, n in self.pack_rows.items() if n > 1)
+        return token - max((token % size for size in sizes), default=0)
+
+    def run_of(self, names: Names, row: Row) -> Run:
+        """Return the value in which a lookup has found a row."""
+        if row.number < names.packed.get(row.group, 0):
+            return self.pack_of(row)
+        return Run(*row, 1)
+
+    def by_run(self, names: Names, rows: Iterable[Row]) -> dict[Run, list[Row]]:
+        """Group rows by `run_of`."""
+        runs: dict[Run, list[Row]] = {}
+        for row in rows:
+            runs.setdefault(self.run_of(names, row), []).append(row)
+        return runs
+
+    def tail(self, end: int) -> list[Row]:
+        """Return the rows of full attention after the last whole pack of a hit of `end` tokens."""
+        rows = []
+        for index, size in self.pack_rows.items():
+            count = self._numbers(index, 0, end).stop
+            rows += [Row(index, number) for number in range(count - count % size, count)]
+        return rows
 
     def hit_end(self, tokens: int) -> int:
         """Return the longest hit whose rows depend on no more than the first `tokens`."""
@@ -245,29 +322,41 @@ class RowStore:
         return range(first, count + group.extra_rows)
 
     def saved_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
-        """Return the block keys of every row that these tokens could have, by position."""
-        names = self.names(tokens, extras)
-        rows = [Row(index, number) for index in names for number in range(len(names[index]))]
-        return self._block_keys(names, sorted(rows, key=self._position))
+        """Return the block keys of every value that these tokens could have, by position."""
+        names, runs = self.names(tokens, extras), list[Run]()
+        for index, pack_rows in self.pack_rows.items():
+            for size in {1, pack_rows}:
+                firsts = range(0, len(names[index]) - size + 1, size)
+                runs += [Run(index, first, size) for first in firsts]
+        return self._block_keys(names, sorted(runs, key=self._position))
 
     def restored_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
-        """Return the block keys of the rows that the longest hit needs, the sparse ones last."""
-        end, rows = self.hit_end(len(tokens)), list[Row]()
-        for index in self.groups if end else ():
-            rows += [Row(index, number) for number in self._numbers(index, 0, end)]
-        rows.sort(key=lambda row: (self.groups[row.group].is_sparse, self._position(row)))
-        return self._block_keys(self.names(tokens, extras), rows)
+        """Return the block keys of the values that the longest hit needs, the sparse ones last."""
+        if not (end := self.hit_end(len(tokens))):
+            return []
+        runs = [Run(*row, 1) for row in self.tail(end)]
+        for index, size in self.pack_rows.items():
+            numbers = self._numbers(index, 0, end)
+            firsts = range(numbers.start, numbers.stop - size + 1, size)
+            runs += [Run(index, first, size) for first in firsts]
+        runs.sort(key=lambda run: (self.groups[run.group].is_sparse, self._position(run)))
+        return self._block_keys(self.names(tokens, extras), runs)
 
-    def _position(self, row: Row) -> tuple[int, int]:
-        return self.end_of(row), row.group
+    def block_bytes_max(self) -> int:
+        """Return the size of the largest block, without its trailer."""
+        return min(max(self.part_bytes) * max(self.pack_rows.values()), PIECE_BYTES)
 
-    def _block_keys(self, names: Mapping[int, list[bytes]], rows: Iterable[Row]) -> list[bytes]:
-        by_row: dict[Row, list[bytes]] = {row: [] for row in rows}
-        for part, size in enumerate(self.part_bytes):
-            keys = iter(self.store.block_keys([_name(names, row, part) for row in by_row], size))
-            for row_keys in by_row.values():
-                row_keys.extend(itertools.islice(keys, count_pieces(size)))
-        return [key for row_keys in by_row.values() for key in row_keys]
+    def _position(self, run: Run) -> tuple[int, int, int]:
+        return self.end_of(run.last), run.group, run.size
+
+    def _block_keys(self, names: Names, runs: Sequence[Run]) -> list[bytes]:
+        by_run: dict[Run, list[bytes]] = {run: [] for run in runs}
+        for part, size in itertools.product(range(len(self.part_bytes)), {x.size for x in runs}):
+            equal, value_bytes = [x for x in runs if x.size == size], size * self.part_bytes[part]
+            keys = iter(self.store.block_keys([_name(names, x, part) for x in equal], value_bytes))
+            for run in equal:
+                by_run[run].extend(itertools.islice(keys, count_pieces(value_bytes)))
+        return [key for run_keys in by_run.values() for key in run_keys]
 
     def find(
         self,
@@ -290,12 +379,7 @@ class RowStore:
         # Each window has a last row in every group, so one group shows where windows end.
         index = max(sparse, key=lambda index: self.groups[index].tokens)
         end_max = found.tokens if found.leading else len(tokens)
-        last_rows = {
-            end: Row(index, self._numbers(index, 0, end)[-1])
-            for end in range(self._step, end_max + 1, self._step)
-        }
-        self._probe(found, last_rows.values())
-        ends = [end for end, row in last_rows.items() if row in found.sparse]
+        ends = self._find_ends(found, index, end_max)
         for end in self._ends_to_check(ends, index, capacity_tokens):
             found.windows[end] = [
                 Row(group, number) for group in sparse for number in self._numbers(group, 0, end)
@@ -307,16 +391,60 @@ class RowStore:
         self, found: StoredRows, index: int, tokens: int, budget_s: float | None
     ) -> None:
         """Look up the rows from the start of one group that have all their parts."""
-        names = found.names[index]
-        for part, size in enumerate(self.part_bytes):
-            if part:  # the metrics count the prompt's tokens once
-                part_names = [name + _suffix(part) for name in names]
-                blocks = self.store.locate_prefix(part_names, size, 0, limits.LOOKUP_BUDGET_S_CAP)
-            else:
-                blocks = self.store.locate_prefix(names, size, tokens, budget_s)
-            found.chains.append(_Chain(index, count_pieces(size), blocks))
-            names = names[: len(blocks) // count_pieces(size)]
-        found.leading[index] = len(names)
+        size, count = self.pack_rows[index], len(found.names[index])
+        end = self._find_runs(found, Run(index, 0, size), count, tokens, budget_s)
+        found.names.packed = {**found.names.packed, index: end}
+        if size > 1:
+            # Without its single rows, a hit lacks its window. So they are worth a longer wait.
+            budget_s = limits.LOOKUP_BUDGET_S_CAP if end else budget_s
+            uncounted = tokens if count < size else 0
+            pack_end = end + size
+            end = self._find_runs(found, Run(index, end, 1), pack_end, uncounted, budget_s)
+            if end == pack_end:  # an earlier release has stored them
+                end = self._find_runs(
+                    found, Run(index, end, 1), count, 0, limits.LOOKUP_BUDGET_S_CAP
+                )
+        found.leading[index] = end
+
+    def _find_runs(
+        self, found: StoredRows, start: Run, end: int, tokens: int, budget_s: float | None
+    ) -> int:
+        """Look up consecutive runs like `start` before the row `end`; return where they end."""
+        group, first, size = start
+        end = min(end, len(found.names[group]))
+        runs = [Run(group, at, size) for at in range(first, end - size + 1, size)]
+        located = []
+        for part, part_bytes in enumerate(self.part_bytes):
+            names = [_name(found.names, run, part) for run in runs]
+            blocks = self.store.locate_prefix(names, size * part_bytes, tokens, budget_s)
+            pieces = count_pieces(size * part_bytes)
+            located.append((pieces, blocks))
+            runs = runs[: len(blocks) // pieces]
+            tokens = 0  # the metrics count the prompt's tokens once
+            budget_s = limits.LOOKUP_BUDGET_S_CAP
+        for pieces, blocks in located:
+            found.chains.append(_Chain(start, pieces, blocks[: len(runs) * pieces]))
+        return first + len(runs) * size
+
+    def _find_ends(self, found: StoredRows, index: int, end_max: int) -> list[int]:
+        """Return the positions up to `end_max` at which a sparse group has a row of a window.
+
+        A window spans several positions. One of them shows that it exists, and only then are those
+        around it probed.
+        """
+        group = self.groups[index]
+
+        def probe(ends: Iterable[int]) -> list[int]:
+            rows = {end: Row(index, end // group.tokens - 1 + group.extra_rows) for end in ends}
+            self._probe(found, rows.values())
+            return [end for end, row in rows.items() if row in found.sparse]
+
+        stride = max(1, self._windows.get(index, 1) * group.tokens // self._step) * self._step
+        sampled = range(self._step, end_max + 1, stride)
+        ends = probe(sampled)
+        near = {at for end in ends for at in range(end - stride, end + stride, self._step)}
+        rest = (end for end in near if 0 < end <= end_max and end not in sampled)
+        return sorted(ends + probe(rest))
 
     def _ends_to_check(self, ends: list[int], index: int, capacity_tokens: int) -> set[int]:
         """Select the positions, of those with a row of one group, that have its whole window."""
@@ -332,64 +460,111 @@ class RowStore:
         return {*whole[-_ENDS_CHECKED:], *fitting[-1:], *before_audit[-1:]}
 
     def _probe(self, found: StoredRows, rows: Iterable[Row]) -> None:
-        named = [row for row in rows if row.number < len(found.names[row.group])]
-        blocks: dict[Row, list[LocatedBlock]] = {row: [] for row in named}
+        named = [Run(*row, 1) for row in rows if row.number < len(found.names[row.group])]
+        blocks: dict[Run, list[LocatedBlock]] = {run: [] for run in named}
         for part in range(len(self.part_bytes)):
-            present = self.present(found.names, list(blocks), part)
-            blocks = {row: blocks[row] + pieces for row, pieces in present.items()}
-        found.sparse.update(blocks)
-        found.sparse_blocks.update(blocks)
+            present = self.present(found.names, blocks, part)
+            blocks = {run: blocks[run] + pieces for run, pieces in present.items()}
+        found.sparse_blocks.update({run.last: pieces for run, pieces in blocks.items()})
+        found.sparse.update(run.last for run in blocks)
 
     def present(
-        self, names: Names, rows: Sequence[Row], part: int
-    ) -> dict[Row, list[LocatedBlock]]:
-        """Return those of the rows of which the cluster has one part, with that part's blocks."""
-        located = self.store.locate([_name(names, row, part) for row in rows])
-        return {row: blocks for row, blocks in zip(rows, located, strict=True) if blocks}
+        self, names: Names, runs: Collection[Run], part: int
+    ) -> dict[Run, list[LocatedBlock]]:
+        """Return those of the runs of which the cluster has one part, with that part's blocks."""
+        if not runs:
+            return {}
+        located = self.store.locate([_name(names, run, part) for run in runs])
+        return {run: blocks for run, blocks in zip(runs, located, strict=True) if blocks}
 
-    def needed_names(self, names: Names, rows: Iterable[Row]) -> Names:
-        """Leave out the sparse rows that are not moved. DeepSeek V4 has one for every 4 tokens."""
-        chained, sparse = {}, defaultdict[int, dict[int, bytes]](dict)
+    def delete_singles(self, found: StoredRows, token: int) -> None:
+        """Delete the single rows that a lookup would find once the packs from `token` are gone."""
+        runs = []
+        for index, packed in found.names.packed.items():
+            size = self.pack_rows[index]
+            first = -(-token // (size * self.groups[index].tokens)) * size
+            if size > 1 and first < packed:
+                runs += [Run(index, number, 1) for number in range(first, first + size)]
+        for part in range(len(self.part_bytes)):
+            if present := self.present(found.names, runs, part):
+                self.store.delete([_name(found.names, run, part) for run in present])
+
+    def needed_names(self, names: Names, rows: Collection[Row]) -> Names:
+        """Return the names that a move of these rows uses. A long prompt has thousands more."""
+        numbers = defaultdict[int, set[int]](set)
         for group, number in rows:
-            if self.groups[group].is_sparse:
-                sparse[group][number] = names[group][number]
-            else:
-                chained[group] = names[group]
-        return {**chained, **sparse}
+            numbers[group].add(number)
+        needed = Names()
+        needed.packed = names.packed
+        for group, moved in numbers.items():
+            if not self.groups[group].is_sparse:  # its pack, and those before it
+                size = self.pack_rows[group]
+                moved.update(range(size - 1, min(max(moved) + size, len(names[group])), size))
+            needed[group] = {number: names[group][number] for number in moved}
+        return needed
 
     def get(
         self, names: Names, rows: Mapping[Row, memoryview], until_s: float = math.inf, part: int = 0
     ) -> list[Row]:
         """Read one part of rows, and return those that arrived by the time `until_s`."""
-        arrived = self.store.get(_values(names, rows, rows, part), until_s)
-        return list(itertools.compress(rows, arrived))
 
-    def put(self, names: Names, rows: Mapping[Row, memoryview], part: int = 0) -> bool:
-        """Store one part of rows, and return whether all were accepted."""
-        chained = sorted(row for row in rows if not self.groups[row.group].is_sparse)
-        # Consecutive rows have equal differences between their number and their position here.
-        runs = itertools.groupby(enumerate(chained), lambda at: (at[1].group, at[1].number - at[0]))
-        suffix = _suffix(part)
-        for _, pairs in runs:
-            run = [row for _, row in pairs]
-            group, first = run[0]
-            after = [names[group][number] + suffix for number in range(first)]
-            if not all(self.store.put(_values(names, rows, run, part), after)):
+        def memory(row: Row) -> memoryview:
+            """The other rows of a pack are read too, because its checksum covers them."""
+            return rows[row] if row in rows else memoryview(bytearray(self.part_bytes[part]))
+
+        runs = self.by_run(names, rows)
+        values = [Value(_name(names, run, part), [*map(memory, run.rows())]) for run in runs]
+        arrived = self.store.get(values, until_s, self._tokens_in(runs))
+        return [row for some in itertools.compress(runs.values(), arrived) for row in some]
+
+    def put(
+        self,
+        names: Names,
+        rows: Mapping[Row, memoryview],
+        part: int = 0,
+        tails: Collection[Row] = (),
+    ) -> bool:
+        """Store one part of rows, and return whether all were accepted.
+
+        Whole packs are stored as such, and the other rows singly. Those in `tails` are stored
+        singly even if their pack is whole, unless the cluster has them: they may be pinned.
+        """
+
+        def store(runs: Sequence[Run], after: Sequence[bytes] | None = None) -> bool:
+            values = [Value(_name(names, x, part), [rows[row] for row in x.rows()]) for x in runs]
+            return not runs or all(self.store.put(values, after, self._tokens_in(runs)))
+
+        counts = Counter(self.pack_of(row) for row in rows if not self.groups[row.group].is_sparse)
+        packs = sorted(pack for pack, count in counts.items() if count == pack.size)
+        for chain in _consecutive(packs):
+            group, first, size = chain[0]
+            earlier = [_name(names, Run(group, at, size), part) for at in range(0, first, size)]
+            if not store(chain, earlier):
                 return False
-        sparse = (row for row in rows if self.groups[row.group].is_sparse)
-        return all(self.store.put(_values(names, rows, sparse, part)))
+        wanted = [Run(*row, 1) for row in tails]
+        present = self.present(names, wanted, part)
+        others = rows.keys() - {row for pack in packs for row in pack.rows()} - set(tails)
+        singles = [Run(*row, 1) for row in sorted(others)]
+        return store(singles + [run for run in wanted if run not in present])
+
+    def _tokens_in(self, runs: Iterable[Run]) -> int:
+        return sum(run.size for run in runs) * self.store.tokens_per_key
 
 
-def _suffix(part: int) -> bytes:
-    """The first part has none, so an undivided row has its plain name."""
-    return part.to_bytes(4, "little") if part else b""
+def _consecutive(packs: Iterable[Run]) -> list[list[Run]]:
+    """Split sorted packs wherever one does not continue the one before it."""
+    chains: list[list[Run]] = []
+    for pack in packs:
+        if not chains or chains[-1][-1].last != (pack.group, pack.first - 1):
+            chains.append([])
+        chains[-1].append(pack)
+    return chains
 
 
-def _name(names: Names, row: Row, part: int) -> bytes:
-    return names[row.group][row.number] + _suffix(part)
-
-
-def _values(
-    names: Names, memory: Mapping[Row, memoryview], rows: Iterable[Row], part: int
-) -> list[Value]:
-    return [Value(_name(names, row, part), [memory[row]]) for row in rows]
+def _name(names: Names, run: Run, part: int) -> bytes:
+    """Return the key of a value. That of an undivided single row is the row's name."""
+    group, first, size = run
+    name = names[group][first + size - 1]
+    if size > 1:  # in the upper half of the group's number
+        name = name[:2] + size.to_bytes(2, "little") + name[4:]
+    return name + part.to_bytes(4, "little") if part else name

@@ -26,7 +26,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult
 from kvorum.client import Fingerprint, KeyExtras
 from kvorum.client.engines.connector.audit_evidence import Part
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
-from kvorum.client.engines.connector.keyed import KeyedStore, count_pieces
+from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Checks, Planner
@@ -43,6 +43,7 @@ from kvorum.client.engines.vllm.tier.audit import TierAudit
 from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
+from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 from kvorum.client.metrics import Unloaded
 
@@ -62,6 +63,7 @@ class _Job:
     Attributes:
         rows: those that Kvorum moves, with their key and slot in the cache.
         offered: the rows of a save, while it is unknown which of them the cluster lacks.
+        selection: what is saved of those.
         move_id: the load or save, once it is queued.
         unfinished: the moves that still read or write its rows, including an audit.
         audit: the audit that compares its `parts`.
@@ -69,8 +71,9 @@ class _Job:
 
     job: Any
     state: RequestState[StoredRows] | None
-    rows: dict[Row, tuple[bytes, int]] = field(default_factory=dict)
-    offered: dict[Row, tuple[bytes, int]] = field(default_factory=dict)
+    rows: Places = field(default_factory=dict)
+    offered: Places = field(default_factory=dict)
+    selection: Selection = field(default_factory=Selection)
     key_count: int = 0
     move_id: int | None = None
     result: MoveResult | None = None
@@ -120,8 +123,7 @@ class TierScheduler(Planner[StoredRows]):
         self._ended: list[RequestState[StoredRows]] = []
         """Finished requests whose saves wait for their lookup."""
         self._held_rows = 0
-        self._saved_slots: dict[int, tuple[bytes, float]] = {}
-        """For each slot that was saved: vLLM's key of it, and when the save ended."""
+        self._packer = Packer(rows, keys)
 
     def match(self, request: Any, local_tokens: int, *, may_load: bool) -> bool:
         """Decide up to which token `has` finds rows; return False to be asked again."""
@@ -137,7 +139,15 @@ class TierScheduler(Planner[StoredRows]):
         if may_load and self._starts_whole_audit(state, self._rows.round_up(state.loadable_tokens)):
             return False
         end = self._choose_hit(state) if may_load else 0
-        return end <= local_tokens or self._reserve_rows(state, end)
+        if end <= local_tokens:
+            return True
+        # vLLM would look up every row again in each step, only to find that they are on their way.
+        return self._reserve_rows(state, end) and not self._is_loading(state)
+
+    def _is_loading(self, state: RequestState[StoredRows]) -> bool:
+        self._end_moves()
+        loads = (running for running in self._moves.values() if running.job.is_promotion)
+        return any(running.state is state for running in loads)
 
     def may_use_host_cache(self, request_id: str) -> bool:
         """Return whether vLLM may copy a request's KV from and to the host cache."""
@@ -150,6 +160,17 @@ class TierScheduler(Planner[StoredRows]):
         """Return the tokens that a request's pages have once its steps have succeeded."""
         state = self._states[request_id]
         return state.end_tokens if state.preemptions == state.request.num_preemptions else 0
+
+    def settled_ends(self, request_id: str) -> dict[int, range]:
+        """Return, by group, the ends of the rows of a hit that both caches are known to have."""
+        state = self._states[request_id]
+        if state.lookup is None or state.start_tokens is None:
+            return {}
+        found, first = state.lookup.found, state.local_tokens + 1
+        return {
+            index: range(first, min(state.start_tokens, found.packed(index) * group.tokens) + 1)
+            for index, group in self._rows.groups.items()
+        }
 
     def refuse(self, request_id: str) -> None:
         """Record that a request's KV is not finite."""
@@ -198,7 +219,9 @@ class TierScheduler(Planner[StoredRows]):
 
         # vLLM has set its own where its cached prompts diverge. One step can keep only one.
         pins = sorted(self._rows.hit_end(pin.pin_tokens or 0) for pin in state.params.pins)
-        shared = [end for end in (*pins, found.tokens) if is_missing(end)]
+        shared = [
+            end for end in (*pins, self._common_end(found, computed_tokens)) if is_missing(end)
+        ]
         first = next((end for end in shared if end > computed_tokens), 0)
         ends = {max(first, request.shared_prefix_boundary)}
         if is_missing(self.capacity_tokens):
@@ -210,6 +233,7 @@ class TierScheduler(Planner[StoredRows]):
         later = sorted(end for end in ends if end > computed_tokens)
         # The window of vLLM's own hit is still in its pages, even if the cluster has lost it.
         boundaries = self._boundaries[request.request_id] = later or shared[:1]
+        self._packer.expect_hits(request.request_id, [*shared, *boundaries])
         if boundaries:
             request.shared_prefix_boundary = boundaries[0]
 
@@ -229,13 +253,17 @@ class TierScheduler(Planner[StoredRows]):
         """Return where a request starts in this step, if the cluster has all but the state."""
         state = self._states[request_id]
         start = state.request.num_computed_tokens
-        if (
-            state.lookup is None
-            or start != state.start_tokens
-            or start != state.lookup.found.tokens
-        ):
+        if state.lookup is None or start != state.start_tokens:
             return 0
-        return start if state.lookup.found.restorable(start) < start else 0
+        found = state.lookup.found
+        return start if found.restorable(start) < start == self._common_end(found, start) else 0
+
+    def _common_end(self, found: StoredRows, computed_tokens: int) -> int:
+        """Return where a prompt leaves the stored ones. A lookup shows that only to a pack."""
+        is_in_next_pack = self._rows.pack_start(computed_tokens) == found.tokens
+        if is_in_next_pack and found.restorable(found.tokens) < found.tokens:
+            return computed_tokens
+        return found.tokens
 
     def end_step(self, output: Any) -> None:
         """Act on a step for which vLLM has planned its copies."""
@@ -315,12 +343,10 @@ class TierScheduler(Planner[StoredRows]):
             return
         if not self.provenance.is_known(state):  # as after a removal while its lookup ran
             return
-        rows = {
-            row: (key, slot)
-            for row, (key, slot) in offered.items()
-            if lookup is None
-            or not (row in lookup.found or self._is_saved(key, slot, lookup.started_s))
-        }
+        rows = offered
+        if lookup:
+            running.selection = self._packer.select(state, lookup, offered, running.job.req_context)
+            rows = running.selection.rows
         end = max(map(self._rows.end_of, offered), default=0)
         is_saving = state.save is SavePhase.SAVING
         is_admitted = rows and lookup and is_saving and self._admits(state, len(rows), end)
@@ -333,7 +359,7 @@ class TierScheduler(Planner[StoredRows]):
             return
         running.rows = rows
         self._held_rows += len(rows)
-        self._saved_slots.update({slot: (key, float("inf")) for key, slot in rows.values()})
+        self._packer.start(running.selection)
         running.move_id = self._move(running, MoveKind.SAVE, rows, lookup, SAVE_QUEUE_S_MAX)
 
     def take_results(self) -> Iterator[Any]:
@@ -342,8 +368,7 @@ class TierScheduler(Planner[StoredRows]):
         ended, self._ended = self._ended, []
         for state in ended:
             self._release_state(state)
-        for result in self._movers.take_results():
-            self._end_move(result)
+        self._end_moves()
         jobs, self._jobs = self._jobs, []
         for running in jobs:
             if running.offered or running.unfinished:
@@ -357,6 +382,7 @@ class TierScheduler(Planner[StoredRows]):
         """Wait for the jobs that have started, and for a few more saves."""
         self._start_saves(may_wait=False)
         self._drop_saves()
+        self._packer.release_all()
         self._jobs += [_Job(job, None) for job in self._unallocated]
         self._unallocated = []
         self._movers.drain()
@@ -387,6 +413,7 @@ class TierScheduler(Planner[StoredRows]):
             self._ended.append(state)
             return
         self._admitted.pop(state.request.request_id, None)
+        self._packer.forget(state.request.request_id)
         if (audit := state.audit) and audit.blocks:  # its last rows were never offered
             state.audit = None
             audit.has_gaps = True
@@ -396,7 +423,8 @@ class TierScheduler(Planner[StoredRows]):
     def _drop_lookups(self) -> None:
         super()._drop_lookups()
         self._loaded.clear()
-        self._saved_slots.clear()
+        self._packer.forget_saves()
+        self._packer.release_all()
         for running in self._jobs:
             running.offered = {}
 
@@ -412,6 +440,7 @@ class TierScheduler(Planner[StoredRows]):
         return found.list_blocks(epoch)
 
     def _cut(self, found: StoredRows, token: int) -> StoredRows:
+        self._rows.delete_singles(found, token)
         found.cut(token)
         return found
 
@@ -518,8 +547,7 @@ class TierScheduler(Planner[StoredRows]):
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
         rows = self._rows
-        block_bytes = -(-rows.row_bytes // sum(map(count_pieces, rows.part_bytes)))
-        return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, last_tokens=1)
+        return BlockKeys(rows.saved_keys, rows.restored_keys, rows.block_bytes_max(), last_tokens=1)
 
     def _row(self, key: bytes, context: Any) -> Row | None:
         """Return the row with vLLM's key; None if it must not be loaded or saved."""
@@ -550,14 +578,29 @@ class TierScheduler(Planner[StoredRows]):
         self._moves[move_id] = running
         running.unfinished += 1
         running.queued_s = time.monotonic()
-        writer = self.auditor.writer(lookup.epoch)
-        parts = list(running.parts.values()) if kind is MoveKind.AUDIT else []
-        self._movers.start(Move(move_id, kind, slots, names, timeout_s, prompt, writer, parts))
+        move = Move(move_id, kind, slots, names, timeout_s, prompt)
+        if kind is MoveKind.AUDIT:
+            move = move._replace(parts=list(running.parts.values()))
+        elif kind is MoveKind.SAVE:
+            writer = self._writer(running.selection, lookup)
+            move = move._replace(writer=writer, tails=running.selection.tails)
+        self._movers.start(move)
         return move_id
+
+    def _writer(self, selection: Selection, lookup: Lookup[StoredRows]) -> str | None:
+        """Return no name for packs of an earlier release's rows, so that audits blame no engine."""
+        packs = [run for run in selection.runs if run.size > 1]
+        if packs and all(pack.last in lookup.found for pack in packs):
+            return None
+        return self.auditor.writer(lookup.epoch)
 
     def _cancel(self, running: _Job) -> None:
         if running.move_id is not None:
             self._movers.cancel(running.move_id)
+
+    def _end_moves(self) -> None:
+        for result in self._movers.take_results():
+            self._end_move(result)
 
     def _end_move(self, result: MoveResult) -> None:
         running = self._moves.pop(result.move_id)
@@ -602,21 +645,17 @@ class TierScheduler(Planner[StoredRows]):
     def _end_save(self, running: _Job) -> Any:
         result = running.result or _NOT_MOVED
         is_stored = len(result.rows) == len(running.rows)
+        stored_s = None
         if running.rows:
             seconds = result.running_s / self._settings.transfer_threads
             self._admission.observe(len(result.rows), seconds)
             self._held_rows -= len(running.rows)
-            ended_s = running.queued_s + result.seconds if is_stored else 0.0
-            self._saved_slots.update({slot: (key, ended_s) for key, slot in running.rows.values()})
+            stored_s = running.queued_s + result.seconds if is_stored else 0.0
+        self._packer.end(running.selection, stored_s)
         if not is_stored and running.state is not None:
             running.state.stop_saving()
             self._count_unsaved(self._tokens_in(running.rows))
         return JobResult(running.job.job_id, is_stored)
-
-    def _is_saved(self, key: bytes, slot: int, lookup_started_s: float) -> bool:
-        """Return whether another request saves this row, too recently for the lookup."""
-        saved_key, ended_s = self._saved_slots.get(slot, (None, 0.0))
-        return saved_key == key and ended_s > lookup_started_s
 
     def _tokens_in(self, rows: Mapping[Row, object]) -> int:
         """Count the tokens of the group with the most."""

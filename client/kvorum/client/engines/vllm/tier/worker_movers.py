@@ -27,7 +27,7 @@ from kvorum.client.engines.connector.shared_files import SharedFiles
 from kvorum.client.engines.vllm import releases, routes
 from kvorum.client.engines.vllm.tier.audit import merge_spans
 from kvorum.client.engines.vllm.tier.mover import Assignment, Move, Mover, MoveResult
-from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from kvorum.client.engines.vllm.tier.rows import Names, RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.shares import Share
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import InvalidArgumentError, KvorumError
@@ -155,7 +155,7 @@ class WorkerMovers:
 
     def start(self, move: Move) -> None:
         """Queue a move for the next step."""
-        names = {} if move.prompt else self._rows.needed_names(move.names, move.slots)
+        names = Names() if move.prompt else self._rows.needed_names(move.names, move.slots)
         self._orders.moves.append(move._replace(names=names))
         self._running[move.move_id] = {}
 
