@@ -15,14 +15,16 @@ from kvorum.client.transport.bulk.pool import IDLE_S_MAX, ConnectionPool
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import Move, StripedTransfer, is_large
 from kvorum.core.errors import UnavailableError
-from kvorum.node.ipc.messages import PullSource
+from kvorum.core.pacing.stripe_width import StripeWidth
+from kvorum.node.ipc.messages import PEER_FLOWS_MAX, PULL_FLOWS_MAX, PullSource
 from kvorum.system.proxy import peer_proxy
 from kvorum.system.tls_files import TlsFiles
 
 PULL_S_MAX: Final = 8.0
 """Timeout of one batch; below those of the IPC request and of the replication stream."""
 STALL_S: Final = 3.0
-_CONNECTIONS: Final = 16
+_CONNECTIONS: Final = 2 * PEER_FLOWS_MAX
+"""A pool gives stripes only half of its connections."""
 
 
 class PeerReader:
@@ -81,6 +83,7 @@ class PeerReader:
             timer.cancel()
         else:
             pool = ConnectionPool(source.node, _CONNECTIONS, lambda _: None)
+            pool.read_width = StripeWidth(PULL_FLOWS_MAX)
         timer = asyncio.get_running_loop().call_later(IDLE_S_MAX, self._close_pool, source.node)
         self._pools[source.node] = pool, timer
         endpoints = [

@@ -27,6 +27,7 @@ from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.host.pin_admission import PinAdmission
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.publisher import Publisher
+from kvorum.node.host.read_ahead import ReadAhead
 from kvorum.node.host.remote_hits import RemoteHits
 from kvorum.node.host.service import HostBlocks
 from kvorum.node.host.state import claim_state
@@ -78,6 +79,7 @@ class HostNode(NonVotingNode):
         peers = HostPeers(node, lambda _: channels)
         self._members = members = MemberBlocks(own.zone, control, links)
         self._remote = RemoteHits(host, self._driver, locator, peers, self._changes.state, members)
+        self._read_ahead = ReadAhead(self._driver, self._remote.copy, self._config.capacity_bytes)
         self._changes.on_changes = self._remote.cancel_outdated
         self._pins = PinHandoff(host, node, control, channels, members)
         self._fills = FillSource(node, self._remote.may_send)
@@ -95,7 +97,9 @@ class HostNode(NonVotingNode):
     def _services(self) -> Services:
         policies, part_bytes_max = self._control.view.policies, self._config.part_bytes_max
         pins = PinAdmission(self._driver, self._members, self._pins)
-        blocks = HostBlocks(self._node, policies, part_bytes_max, self._remote, pins)
+        blocks = HostBlocks(
+            self._node, policies, part_bytes_max, self._remote, self._read_ahead, pins
+        )
         usage = UsageRelay(self._node.authorizer, self._call_control)
         return {
             "CacheService": {
@@ -194,6 +198,7 @@ class HostNode(NonVotingNode):
         self._stopping.set()
 
     async def _leave(self) -> None:
+        self._read_ahead.close()
         try:
             await self._driver.apply(SetDraining(draining=True))
             await self._driver.apply(EndWrites())

@@ -17,6 +17,7 @@ from kvorum.node.engine.events import (
     NamespaceRecord,
 )
 from kvorum.node.host.pin_admission import PinAdmission
+from kvorum.node.host.read_ahead import ReadAhead
 from kvorum.node.host.remote_hits import RemoteHits
 from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
@@ -40,10 +41,12 @@ class HostBlocks(EventualBlocks):
         policies: Mapping[str, bytes],
         part_bytes_max: int,
         remote: RemoteHits,
+        read_ahead: ReadAhead,
         pins: PinAdmission,
     ) -> None:
         super().__init__(node, policies, part_bytes_max)
         self._remote = remote
+        self._read_ahead = read_ahead
         self._pins = pins
 
     async def LookupRemote(
@@ -63,8 +66,12 @@ class HostBlocks(EventualBlocks):
             search = self._remote.find_independent(record, keys, request.lease_ms)
         else:
             search = self._remote.find_prefix(record, keys, request.first, request.lease_ms)
+        runs = await _in_time(search, context)
+        if runs and not request.independent:
+            sizes = [stat.size_bytes for run in runs for stat in run.stats]
+            self._read_ahead.remember(record, keys, request.first, sizes)
         response = host_pb2.LookupRemoteResponse()
-        for host, first, stats in await _in_time(search, context):
+        for host, first, stats in runs:
             states = [STATE.pack(0, 0, one.parts, one.size_bytes, one.group) for one in stats]
             response.runs.add(host=host, first=first, states=b"".join(states))
         return response
@@ -140,12 +147,13 @@ class HostBlocks(EventualBlocks):
         namespace: NamespaceId,
         blocks: Sequence[common_pb2.BlockRef],
         *,
-        to_pin: bool,  # noqa: ARG002  # copies between hosts have no budget
+        to_pin: bool,
     ) -> None:
         record = self._driver.namespace(namespace)
+        copy = self._remote.copy if to_pin else self._read_ahead.fetch
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(COPY_SHARE * remaining_s()):
-                await self._remote.copy(record, {block.key: block.slot for block in blocks})
+                await copy(record, {block.key: block.slot for block in blocks})
 
 
 async def _in_time(search: AsyncIterator[FoundRun], context: Context) -> list[FoundRun]:

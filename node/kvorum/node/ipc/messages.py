@@ -42,6 +42,11 @@ from kvorum.node.ipc.data_settings import DataSettings, Endpoints, OneSidedAcces
 from kvorum.node.metrics.requests import DataTimings
 from kvorum.v1.bulk.pulls import FileRange
 
+PULL_FLOWS_MAX: Final = 16
+"""Connections that one `PullReplicas` uses. Each carries whole blocks."""
+PEER_FLOWS_MAX: Final = 32
+"""With this many connections to a peer in use, each further pull gets only one."""
+
 
 @dataclass(frozen=True, slots=True)
 class Boot(Event[Endpoints]):

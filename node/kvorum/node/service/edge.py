@@ -37,6 +37,8 @@ from kvorum.v1.frames import fill_frames
 FILL_S_MAX: Final = 30.0
 _PULL_BYTES: Final = 128 << 20
 """Pulled payload per message, which the edge must read within one timeout."""
+_HOST_PULL_BYTES: Final = 512 << 20
+"""The same for a host, which needs a block for each of its connections."""
 
 MaySend: TypeAlias = "Callable[[edge_pb2.EdgeBlocks], Awaitable[bool]]"
 """Returns whether this node has applied the changes that a request for blocks needs."""
@@ -133,20 +135,20 @@ class FillSource:
         traffic = TrafficStats()
         encoder = ReplicationEncoder(self._driver, context.write, lambda: None, traffic)
         encoder.may_pull = request.pulls
+        is_for_host = request.blocks.HasField("after_change")
+        pull_bytes = _HOST_PULL_BYTES if is_for_host else _PULL_BYTES
         try:
-            for batch in read_batches(entries):
+            for batch in read_batches(entries, is_pulled=request.pulls):
                 await encoder.open(batch)
                 for entry in batch:
                     await encoder.send(entry)
-                if encoder.pulled_bytes >= _PULL_BYTES:
-                    encoder.pulled_bytes = 0
-                    await encoder.flush()
+                    if encoder.pulled_bytes >= pull_bytes:
+                        encoder.pulled_bytes = 0
+                        await encoder.flush()
             await encoder.flush()
         finally:
             encoder.close()
-            name = (
-                "host_fill_bytes" if request.blocks.HasField("after_change") else "edge_fill_bytes"
-            )
+            name = "host_fill_bytes" if is_for_host else "edge_fill_bytes"
             self._counters[name] += traffic.payload_bytes
 
     async def _select(
