@@ -31,6 +31,11 @@ CopyBlocks: TypeAlias = "Callable[[NamespaceRecord, Mapping[bytes, int]], Awaita
 
 HIT_BYTES_MAX: Final = 1 << 30
 """How far the copies of one hit may be ahead of its reader."""
+RUNNING_BYTES_MAX: Final = 2 << 30
+"""How far the hits whose copies are running may be ahead together, on a fast network."""
+_RUNNING_BYTES_MIN: Final = 64 << 20
+_SLOW_S: Final = 6.0
+"""A copy that takes this long is close to the timeout of a pull."""
 ARENA_SHARES: Final = 4
 """The blocks ahead of all readers together take at most one such share of the arena."""
 LEASE_S: Final = 2.0
@@ -87,37 +92,46 @@ class _Hit:
         """Return whether it has a reader, or holds memory for one."""
         return self.is_read(now_s) or bool(self.pieces) or now_s < self.held_until_s
 
-    def plan(self, wanted: range, allowed_bytes: int) -> list[range]:
-        """Return new pieces for `wanted`, and for up to `allowed_bytes` beyond all requests."""
+    def plan(self, wanted: range, allowed_bytes: int, piece_bytes: int) -> list[range]:
+        """Return new pieces for `wanted`, and for up to `allowed_bytes` beyond all requests.
+
+        A piece ends once it has `piece_bytes`.
+        """
         self.requested = max(self.requested, wanted.stop)
-        end = bisect_right(self.offsets, self.offsets[self.requested] + allowed_bytes) - 1
-        # Small steps would make small pieces, and those of one segment run one after another.
-        is_due = self.ahead_bytes <= allowed_bytes // 2
-        if self.has_failed or not is_due:
-            end = self.requested
+        end = max(self._end_ahead(allowed_bytes), self.requested)
         positions = {*wanted, *range(max(self.planned, wanted.start), end)}
         positions.difference_update(*self.pieces.values())
         self.planned = max(self.planned, end)
-        return list(self._split(sorted(positions)))
+        return list(self._split(sorted(positions), piece_bytes))
 
-    def _split(self, positions: Sequence[int]) -> Iterator[range]:
+    def _end_ahead(self, allowed_bytes: int) -> int:
+        """Avoid small steps, because the pieces of one segment run one after another."""
+        if self.has_failed or self.ahead_bytes > allowed_bytes // 2:
+            return self.requested
+        end = bisect_right(self.offsets, self.offsets[self.requested] + allowed_bytes) - 1
+        in_segment = (self._first + end) % self._segment_blocks
+        if end < len(self.keys) and in_segment < self._segment_blocks // 2:
+            return end - in_segment
+        return end
+
+    def _split(self, positions: Sequence[int], piece_bytes: int) -> Iterator[range]:
         start = 0
         for count, at in enumerate(positions, 1):
             piece = range(positions[start], at + 1)
             is_last = count == len(positions) or positions[count] != piece.stop
-            if is_last or self._is_complete(piece):
+            if is_last or self._is_complete(piece, piece_bytes):
                 yield piece
                 start = count
 
-    def _is_complete(self, piece: range) -> bool:
-        """A piece ends with a segment, so that the next one need not wait for it."""
-        if len(piece) == limits.BATCH_ITEMS_MAX:
+    def _is_complete(self, piece: range, piece_bytes: int) -> bool:
+        """If possible a piece ends with a segment, so that the next one need not wait for it."""
+        size_bytes = self.offsets[piece.stop] - self.offsets[piece.start]
+        if size_bytes >= piece_bytes or len(piece) == limits.BATCH_ITEMS_MAX:
             return True
         if (self._first + piece.stop) % self._segment_blocks:
             return False
-        if len(piece) < PULL_FLOWS_MAX:
-            return False
-        return self.offsets[piece.stop] - self.offsets[piece.start] >= _PIECE_BYTES_MIN
+        has_free_flows = len(piece) + self._segment_blocks <= PULL_FLOWS_MAX
+        return size_bytes >= _PIECE_BYTES_MIN and not has_free_flows
 
     def predecessors(self, piece: range) -> list[asyncio.Task[None]]:
         """Return the pieces that must end before there are enough connections for `piece`.
@@ -150,6 +164,7 @@ class ReadAhead:
         self._driver = driver
         self._copy = copy
         self._bytes_max = capacity_bytes // ARENA_SHARES
+        self._running_bytes = RUNNING_BYTES_MAX
         self._hits: deque[_Hit] = deque()  # the oldest first
         self._blocks = 0  # of `_hits`
         self._by_key: dict[tuple[NamespaceId, bytes], _Hit] = {}
@@ -179,7 +194,8 @@ class ReadAhead:
             return
         first = min(map(hit.positions.__getitem__, slots))
         wanted = range(first, first + len(slots))
-        for piece in hit.plan(wanted, self._admit(hit)):
+        # A pull reserves no more than that share at a time, and has one timeout for all its turns.
+        for piece in hit.plan(wanted, self._admit(hit), self._bytes_max):
             task = asyncio.create_task(self._run(hit, piece, hit.predecessors(piece)))
             hit.pieces[task] = piece
             task.add_done_callback(hit.pieces.pop)
@@ -210,8 +226,10 @@ class ReadAhead:
             hit.planned = 0
             hit.has_failed = False
             self._active.add(hit)
-        others_bytes = sum(one.ahead_bytes for one in self._active if one is not hit)
-        return min(HIT_BYTES_MAX, self._bytes_max - others_bytes)
+        others = self._active - {hit}
+        free_bytes = self._bytes_max - sum(one.ahead_bytes for one in others)
+        running = 1 + sum(bool(one.pieces) for one in others)
+        return min(HIT_BYTES_MAX, self._running_bytes // running, free_bytes)
 
     async def _run(self, hit: _Hit, piece: range, after: Sequence[asyncio.Task[None]]) -> None:
         if after:
@@ -223,7 +241,7 @@ class ReadAhead:
         slots = dict(zip(keys, hit.slots[piece.start : piece.stop], strict=True))
         lease = Touch(record.id, record.fingerprint.digest(), keys, round(LEASE_S * 1000))
         try:
-            await self._copy(record, slots)
+            await self._copy_and_adapt(record, slots)
             # A prompt's last blocks are evicted first, so the next piece could replace this one.
             misses, _ = await self._driver.apply(lease)
         except KvorumError:
@@ -232,6 +250,18 @@ class ReadAhead:
         hit.held_until_s = time.monotonic() + LEASE_S
         if any(miss is not None for miss in misses):
             hit.has_failed = True
+
+    async def _copy_and_adapt(self, record: NamespaceRecord, slots: Mapping[bytes, int]) -> None:
+        """Read less far ahead on a slow network, where parallel blocks would all arrive late."""
+        started_s, elapsed_s = time.monotonic(), math.inf
+        try:
+            await self._copy(record, slots)
+            elapsed_s = time.monotonic() - started_s
+        finally:  # a reader's deadline cancels it
+            if elapsed_s > _SLOW_S:
+                self._running_bytes = max(self._running_bytes // 4, _RUNNING_BYTES_MIN)
+            elif elapsed_s < _SLOW_S / 2:
+                self._running_bytes = min(self._running_bytes * 2, RUNNING_BYTES_MAX)
 
 
 def _is_run(hit: _Hit, keys: Mapping[bytes, int]) -> bool:

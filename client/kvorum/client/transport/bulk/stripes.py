@@ -173,8 +173,10 @@ class StripedTransfer:
                 window = self._waiting.pop()
                 self._active[window.start] = conn
             try:
-                if more and self._waiting:
-                    self._start_stripe(more - 1)
+                # Two at a time, or the handshakes of new connections would follow one another.
+                for count in (more - more // 2, more // 2)[: len(self._waiting)]:
+                    if count:
+                        self._start_stripe(count - 1)
                 more = 0
                 if not move(conn, window):
                     self._stop()
