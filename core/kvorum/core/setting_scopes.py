@@ -42,10 +42,6 @@ _NOT_EDGES: Final = ("member", "host")
 _SPREAD: Final = ("spread",)
 _ON_MEMBERS: Final = ("spread", "local", "writer")
 _ONLY_PINS: Final = "it covers only pins and stores that were sent to members"
-_ONE_SIDED: Final = Scope(
-    localities=_ON_MEMBERS,
-    on_hosts="only a client on another machine than its host node uses it, and remote hits do not",
-)
 
 SCOPES: Final[Mapping[str, Mapping[str, Scope]]] = {
     "NodeConfig": _by_name(
@@ -55,9 +51,8 @@ SCOPES: Final[Mapping[str, Mapping[str, Scope]]] = {
             metrics_token_file log_format memory memory_limit part_max index_max eviction bulk
             bulk_port unix_dir share_arena_across_tenants staging_max io_threads poll_s offload
             tls_cert tls_key tls_ca concurrent_calls_max concurrent_gets_max call_s_max
-            scrub_max""",
+            scrub_max one_sided_transport""",
         ),
-        (_ONE_SIDED, "one_sided_transport"),
         (Scope(("host", "edge")), "host_token_file"),
         (
             Scope(_NOT_EDGES),
@@ -103,7 +98,13 @@ SCOPES: Final[Mapping[str, Mapping[str, Scope]]] = {
             """filter_age_s hedge_quantile hedge_lookup_s hedge_fetch_s hedge_min_s hedge_budget
             hedge_burst""",
         ),
-        (_ONE_SIDED, "one_sided_transport"),
+        (
+            Scope(
+                localities=_ON_MEMBERS,
+                on_hosts="only a client on another machine than its host node uses it",
+            ),
+            "one_sided_transport",
+        ),
         (Scope(localities=("host",)), "host"),
     ),
 }

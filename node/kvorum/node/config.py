@@ -147,7 +147,8 @@ class NodeConfig:
         share_arena_across_tenants: allow shared memory and `one_sided_transport` even if there are
             several tenants. This is faster, but each such client can read every tenant's blocks.
         one_sided_transport: name of a transport plug-in, such as "nixl", through which clients read
-            the arena directly and without TLS; empty for none. See docs/guides/transports.md.
+            the arena directly and without TLS, and host nodes each other's; empty for none. See
+            docs/guides/transports.md.
         staging_max: shared memory outside the arena in which local clients stage stores; 0 disables
             staging.
         io_threads: most threads that send, receive, encrypt and checksum large transfers. 0

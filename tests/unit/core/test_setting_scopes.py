@@ -32,7 +32,7 @@ def test_every_locality_is_classified():
     ("role", "names"),
     [
         ("member", {"host_token_file"}),
-        ("host", {"repair_s", "one_sided_transport"}),
+        ("host", {"repair_s"}),
         ("edge", {"repair_s", "drain_s"}),
     ],
 )

@@ -58,6 +58,7 @@ class PeerChannels:
         compressor: shared by all replication streams.
         addresses: where each peer is dialed, by name.
         traffic: payload bytes that this node's calls to peers sent and received, by transport.
+        one_sided_transport: the plug-in for pulls from the peers that offer it; empty for none.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class PeerChannels:
         self.addresses: dict[str, str] = {}
         self._open: defaultdict[str, list[ReopeningChannel]] = defaultdict(list)
         self.traffic = Counter({BULK: 0, GRPC: 0})
+        self.one_sided_transport = ""
         self._peers: dict[Member, Peer] = {}
         self._bulk: dict[str, PeerBulk] = {}
         self._batches: dict[str, BatchChannel] = {}
@@ -117,6 +119,7 @@ class PeerChannels:
                 self.open(member),
                 self.metadata,
                 None if self._tls is None else Tls.following(self._tls),
+                one_sided_transport=self.one_sided_transport,
             )
         return self._bulk.get(name)
 

@@ -25,6 +25,7 @@ from kvorum.client.transport.bulk.executor import TRANSFER_THREADS_MAX, IoExecut
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
+from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.ipc.messages import PullSource
 from kvorum.placement import split_address
 from kvorum.system.proxy import peer_proxy
@@ -56,6 +57,7 @@ class PeerBulk:
         channel: a gRPC channel to it.
         metadata: the peer token.
         tls: this node's certificates.
+        one_sided_transport: the plug-in to request for pulls; empty for none.
     """
 
     def __init__(
@@ -65,11 +67,16 @@ class PeerBulk:
         channel: grpc.aio.Channel,
         metadata: Sequence[tuple[str, str]],
         tls: Tls | None,
+        *,
+        one_sided_transport: str = "",
     ) -> None:
         self._address = address
         self._stub = bulk_pb2_grpc.BulkServiceStub(channel)
         self._metadata = metadata
         self._tls = tls
+        self._one_sided_transport = one_sided_transport
+        self._one_sided: OneSidedAccess | None = None
+        self._incarnation = 0
         self._pool = ConnectionPool(name, TRANSFER_THREADS_MAX, _renew_now)
         self._executor = IoExecutor()
         self._renewal: asyncio.Task[None] | None = None
@@ -88,9 +95,8 @@ class PeerBulk:
         self.is_ready()
         if not pool.ready or not self._pulls_paused_until <= time.monotonic() < self._expires_at:
             return None
-        return PullSource(
-            pool.node, tuple((one.address, one.ip) for one in pool.endpoints), pool.token
-        )
+        addresses = tuple((one.address, one.ip) for one in pool.endpoints)
+        return PullSource(pool.node, addresses, pool.token, self._one_sided, self._incarnation)
 
     def pause_pulls(self) -> None:
         """Stop pulling for `PULL_PAUSE_S`, and check the session."""
@@ -151,7 +157,11 @@ class PeerBulk:
     async def _hello(self) -> float:
         """Get a session, open a connection with it, and return the session's lifetime."""
         pool, sent_at = self._pool, time.monotonic()
-        request = bulk_pb2.BulkServiceHelloRequest(context=request_context(b""), session=pool.token)
+        request = bulk_pb2.BulkServiceHelloRequest(
+            context=request_context(b""),
+            session=pool.token,
+            one_sided_transport=self._one_sided_transport,
+        )
         try:  # a node without calls rejects the peer token
             response = await self._stub.Hello(request, metadata=self._metadata, timeout=CONNECT_S)
         except grpc.aio.AioRpcError as error:
@@ -164,6 +174,8 @@ class PeerBulk:
         endpoints = await self._executor.run_lookup(pool.node, partial(resolved, offered))
         ttl_s = response.session_ttl_ms / 1000
         self._expires_at = sent_at + ttl_s
+        self._incarnation = response.answerer.incarnation
+        self._one_sided = self._offered_access(response)
         pool.set_session(response.session, self._expires_at, endpoints, b"")
         warm_up = partial(pool.warm_up, time.monotonic() + CONNECT_S, CONNECT_S)
         if not await self._executor.run_lookup(pool.node, warm_up):
@@ -172,6 +184,14 @@ class PeerBulk:
             pool.forget()
             raise UnavailableError("the session was dropped during its renewal", field="session")
         return ttl_s
+
+    def _offered_access(self, response: bulk_pb2.BulkServiceHelloResponse) -> OneSidedAccess | None:
+        if not (self._one_sided_transport and response.HasField("one_sided")):
+            return None
+        offer = response.one_sided
+        return OneSidedAccess(
+            self._one_sided_transport, offer.connection_data, offer.arena_bytes, offer.board_slots
+        )
 
     def _with_port_of(self, offered: str) -> str:
         """Use the host that gRPC dials, so that both verify the certificate for the same name."""

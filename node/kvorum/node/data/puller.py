@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain, groupby
 from operator import attrgetter
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.one_sided import OneSidedReader
 from kvorum.client.transport.bulk.stream import LONG_SLICE_S, Timeouts
 from kvorum.client.transport.bulk.stripes import windows_of
 from kvorum.core import limits
@@ -32,8 +33,8 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas
 from kvorum.node.ipc.messages import PullReplicas
-from kvorum.v1.bulk import Opcode
-from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
+from kvorum.v1.bulk import LOCATE, Header, Opcode
+from kvorum.v1.bulk.pulls import PullArgs, PullItem, PullLocation, pack_pull, parse_location
 
 _Result: TypeAlias = "Outcome | Miss | KvorumError"
 
@@ -41,6 +42,8 @@ _ARENA_SHARES: Final = 4
 """Blocks in flight from one peer reserve at most one such share of the arena."""
 _WINDOWS_MIN: Final = 2
 """A share is reserved in at least so many windows, and exceeded by less than one."""
+_LEASED_BYTES_MAX: Final = 16 << 20
+"""Blocks whose locations are requested together. They count against the sender's grant limit."""
 _SIZE: Final = attrgetter("size")
 _PARENT: Final = attrgetter("parent")
 _MISSES: Final = {bytes((miss,)): miss for miss in Miss}
@@ -103,7 +106,9 @@ class ReplicaPuller:
                 if targets:
                     read = _Read(self._driver, targets, arrived, timeouts)
                     sizes = list(map(_SIZE, targets))
-                    await self._peers.read(request.source, sizes, read.move, timeouts)
+                    await self._peers.read(
+                        request.source, sizes, read.move, timeouts, read.move_one_sided
+                    )
             finally:
                 stale = [one.position for one in targets if one.block.slot in discarded]
                 arrived.update(dict.fromkeys(stale, Miss.INVALIDATED))
@@ -162,26 +167,97 @@ class _Read(NamedTuple):
 
     def move(self, conn: Connection, window: slice) -> bool:
         """Read the targets of a window that have not arrived yet."""
+        for target, header, body in self._pull(conn, window, 0):
+            self.arrived[target.position] = self._receive(conn, target, header, body)
+        return True
+
+    def move_one_sided(self, conn: Connection, reader: OneSidedReader) -> bool:
+        """Read targets through a transport until one fails; return whether all have arrived."""
+        try:
+            for window in windows_of(list(map(_SIZE, self.targets)), _LEASED_BYTES_MAX):
+                if not self._move_located(conn, reader, window):
+                    return False
+        except KvorumError as error:
+            if error is not conn.node_error:  # a node may refuse a lease and still send the block
+                raise
+            return False
+        return True
+
+    def _move_located(self, conn: Connection, reader: OneSidedReader, window: slice) -> bool:
+        is_working = True
+        for target, header, body in self._pull(conn, window, LOCATE):
+            if not header.flags & LOCATE:  # a miss, or the node no longer offers locations
+                self.arrived[target.position] = self._receive(conn, target, header, body)
+                continue
+            location = conn.parse_body(parse_location, header, body)
+            _check_location(conn, header, location, target, reader)
+            is_working = is_working and self._copy(reader, location, target)
+            conn.pending_releases.append(location.lease)
+            if is_working:
+                self.arrived[target.position] = None
+        return is_working
+
+    def _pull(
+        self, conn: Connection, window: slice, flags: int
+    ) -> Iterator[tuple[_Target, Header, bytes]]:
+        """Request the targets that have not arrived, and yield each with its response frame."""
         targets = [one for one in self.targets[window] if one.position not in self.arrived]
         for namespace, group in groupby(targets, lambda target: target.block.namespace):
             run = list(group)
             items = [PullItem(one.block.key, one.block.group, one.size) for one in run]
             body = pack_pull(PullArgs(namespace.tenant, namespace.name, items))
-            request = conn.send(Opcode.PULL, body, self.timeouts, count=len(items))
+            request = conn.send(Opcode.PULL, body, self.timeouts, count=len(items), flags=flags)
             for target in run:
-                self.arrived[target.position] = self._receive(conn, request, target)
+                yield target, *conn.receive(request, Opcode.PULL, self.timeouts)
             # Any frame ends the sender's `SendfilePins`, which keep whole prefixes from eviction.
+            # The pending releases of leases are sent with it.
             conn.send(Opcode.CANCEL, b"", self.timeouts)
-        return True
 
-    def _receive(self, conn: Connection, request: int, target: _Target) -> Miss | None:
-        header, body = conn.receive(request, Opcode.PULL, self.timeouts)
+    def _receive(
+        self, conn: Connection, target: _Target, header: Header, body: bytes
+    ) -> Miss | None:
         miss = _MISSES.get(body)
         if header.payload_bytes != (0 if miss else target.size):
             message = f"{conn.node} sent {header.payload_bytes} bytes for a block of {target.size}"
             conn.fail(ChecksumError(message, field="header.payload_bytes"))
         if miss is None:
             sums = FrameSums(chain.from_iterable(target.block.frame_sizes))
-            conn.fill(list(map(self.driver.view, target.grant.extents)), self.timeouts, sums)
-            sums.verify(list(chain.from_iterable(target.block.frame_crc32c)))
+            conn.fill(self._memory(target), self.timeouts, sums)
+            _verify(sums, target)
         return miss
+
+    def _copy(self, reader: OneSidedReader, location: PullLocation, target: _Target) -> bool:
+        """Read one block one-sidedly; return whether it is intact."""
+        sums = FrameSums(chain.from_iterable(target.block.frame_sizes))
+        reader.read(location.runs, self._memory(target), sums)
+        if not reader.valid((location.lease,)):
+            return False
+        try:
+            _verify(sums, target)
+        except ChecksumError:
+            reader.disconnect("it read wrong bytes")
+            return False
+        return True
+
+    def _memory(self, target: _Target) -> list[memoryview]:
+        return list(map(self.driver.view, target.grant.extents))
+
+
+def _verify(sums: FrameSums, target: _Target) -> None:
+    sums.verify(list(chain.from_iterable(target.block.frame_crc32c)))
+
+
+def _check_location(
+    conn: Connection,
+    header: Header,
+    location: PullLocation,
+    target: _Target,
+    reader: OneSidedReader,
+) -> None:
+    """A short location would leave frames unread, and so unverified."""
+    is_whole = sum([size for _, size in location.runs]) == target.size
+    is_inside = max([offset + size for offset, size in location.runs]) <= reader.capacity
+    is_leased = location.lease.slot < reader.board_slots
+    if header.payload_bytes or not (is_whole and is_inside and is_leased):
+        message = f"{conn.node} sent an invalid location for a block of {target.size} bytes"
+        conn.fail(ChecksumError(message, field="location"))

@@ -259,7 +259,8 @@ class NonVotingNode(abc.ABC):
             interceptor, self._address, self._certificates, connections_max(config)
         )
         reads = CacheReads(node, view.policies)
-        bulk = BulkService(node, split_address(own.address)[0], child.endpoints, node.admission)
+        host, is_host = split_address(own.address)[0], self.kind == "host"
+        bulk = BulkService(node, host, child.endpoints, node.admission, is_host=is_host)
         self._control.on_tokens_changed.append(bulk.limit_sessions)
         get: grpc.RpcMethodHandler[Any, Any] = grpc.unary_stream_rpc_method_handler(
             reads.Get, cache_pb2.GetRequest.FromString, frames.encode

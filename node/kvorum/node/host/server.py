@@ -68,6 +68,7 @@ class HostNode(NonVotingNode):
         host = host_pb2.Host(
             name=own.name, zone=own.zone, address=own.address, incarnation=incarnation
         )
+        channels.one_sided_transport = self._config.one_sided_transport
         context = request_context(node.lifecycle.identity.map_digest)
         self._links = links = MemberLinks(host, context, channels)
         self._changes = ChangeFollower(node, control, channels, links, self._report)

@@ -90,11 +90,18 @@ class TakeSnapshot(Event[Snapshot | Miss]):
 
 @dataclass(frozen=True, slots=True)
 class PullSource:
-    """A member's bulk session, and its endpoints as pairs of `host:port` and IP address."""
+    """A member's bulk session, and its endpoints as pairs of `host:port` and IP address.
+
+    Attributes:
+        one_sided: set if both nodes have the same one-sided transport.
+        incarnation: the run of the node that has offered it.
+    """
 
     node: str
     addresses: tuple[tuple[str, str], ...]
     token: bytes = field(repr=False)
+    one_sided: OneSidedAccess | None = None
+    incarnation: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,12 +62,23 @@ class _Session(NamedTuple):
 
 
 class BulkService(bulk_pb2_grpc.BulkServiceServicer):
-    """Handlers of `BulkService`. `host` is the address at which callers reach this node."""
+    """Handlers of `BulkService`. `host` is the address at which callers reach this node.
+
+    A one-sided transport may allow writes. So hosts get it only from other hosts, whose arenas
+    hold nothing that they are not trusted with.
+    """
 
     def __init__(
-        self, node: ReadContext, host: str, endpoints: Endpoints, admission: Admission
+        self,
+        node: ReadContext,
+        host: str,
+        endpoints: Endpoints,
+        admission: Admission,
+        *,
+        is_host: bool = False,
     ) -> None:
         self._node = node
+        self._is_host = is_host
         self._caller_zone = admission.caller_zone
         self._sessions: dict[bytes, _Session] = {}  # by digest, least recently renewed first
         self._endpoints = _endpoints(host, endpoints)
@@ -87,7 +98,7 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
                 request.session, tenant, bearer, self._caller_zone(context.invocation_metadata())
             )
             response.endpoints.extend(self._endpoints)
-            if request.one_sided_transport and tenant != HOST:  # it could write to the arena
+            if request.one_sided_transport and (self._is_host or tenant != HOST):
                 access = await self._node.driver.apply(GetOneSided())
                 if access is not None and access.transport == request.one_sided_transport:
                     response.one_sided.connection_data = access.connection_data

@@ -61,7 +61,8 @@ class Flag(enum.IntFlag):
         FATAL: in ERROR: the connection closes after this frame.
         FDS: file descriptors are attached to the frame's first byte as ancillary data.
         LOCATE: in LOOKUP with DESCRIBE: return shared-memory locations if possible. In its
-            response: locations follow the states.
+            response: locations follow the states. In PULL: return locations for one-sided reads
+            if possible. In its response: the body has them, and there is no payload.
         TRAILER: in a PUT: the checksums are at the end of the payload. In the AUTH response: the
             node supports this for one whole block.
         MODE: in LOOKUP: two bits for the `LookupMode`. In the AUTH response: both are set if the

@@ -9,10 +9,13 @@ from typing import Final, NamedTuple
 from kvorum.core import limits
 from kvorum.core.validation import check_name, check_range
 from kvorum.v1.bulk.header import Header, Octets, check_length
+from kvorum.v1.bulk.session import ViewLease
 
 _NAMES: Final = struct.Struct("<HH")
 _ITEM: Final = struct.Struct(f"<{limits.KEY_BYTES}sQQ")
 _RANGE: Final = struct.Struct("<III")
+_LEASE: Final = struct.Struct("<II")
+_RUN: Final = struct.Struct("<QQ")
 
 CHUNK_BYTES: Final = 1 << 20
 """Payload per response frame of PULL_FILE; the last frame of a range has the rest."""
@@ -42,6 +45,13 @@ class PullArgs(NamedTuple):
     items: Sequence[PullItem]
 
 
+class PullLocation(NamedTuple):
+    """The arena offset and the size of each part of a block, valid while `lease` is."""
+
+    lease: ViewLease
+    runs: Sequence[tuple[int, int]]
+
+
 def pack_pull(pull: PullArgs) -> bytes:
     """Return the body of PULL."""
     names = pull.tenant.encode(), pull.namespace.encode()
@@ -62,6 +72,19 @@ def parse_pull(header: Header, body: Octets) -> PullArgs:
         check_name(names[tenant_bytes:], "namespace.name"),
         [PullItem(*fields) for fields in _ITEM.iter_unpack(body[_NAMES.size : end])],
     )
+
+
+def pack_location(location: PullLocation) -> bytes:
+    """Return the body of a response frame of PULL with LOCATE."""
+    return b"".join([_LEASE.pack(*location.lease), *[_RUN.pack(*run) for run in location.runs]])
+
+
+def parse_location(_: Header, body: Octets) -> PullLocation:
+    """Parse that body; raise `InvalidArgumentError` if it is malformed."""
+    count = max((len(body) - _LEASE.size) // _RUN.size, 1)
+    check_length(body, _LEASE.size + count * _RUN.size)
+    runs = list(_RUN.iter_unpack(body[_LEASE.size :]))
+    return PullLocation(ViewLease(*_LEASE.unpack_from(body)), runs)
 
 
 def pack_file_pull(ranges: Sequence[FileRange]) -> bytes:

@@ -45,7 +45,13 @@ class PullingDriver(DirectDriver):
 class Link:
     def __init__(self, rig, client, target):
         self.rig, self.client, self.source, self.target = rig, client, rig.fake_node, target
-        source = PullSource(rig.role.name, ((rig.endpoints.tcp_address, ""),), PEER_TOKEN)
+        source = PullSource(
+            rig.role.name,
+            ((rig.endpoints.tcp_address, ""),),
+            PEER_TOKEN,
+            rig.server.one_sided,
+            rig.role.incarnation,
+        )
         self.peer = SimpleNamespace(pull_source=lambda: source, pause_pulls=Mock())
         self.driver = PullingDriver(target)
         self.stream = ReplicaStream(self.driver, peer=self.peer)
@@ -89,10 +95,10 @@ class Link:
 
 
 @asynccontextmanager
-async def linked(target_bytes=128 * MIB):
-    async with running(64 * MIB) as rig:
+async def linked(target_bytes=128 * MIB, principal=PEER, **settings):
+    async with running(64 * MIB, **settings) as rig:
         expires_ms = rig.fake_node.driver.clock.now_ms() + 60_000
-        rig.sessions.open(hashlib.sha256(PEER_TOKEN).digest(), PEER, expires_ms)
+        rig.sessions.open(hashlib.sha256(PEER_TOKEN).digest(), principal, expires_ms)
         link = Link(rig, await rig.client(), fake_node(target_bytes))
         try:
             yield link

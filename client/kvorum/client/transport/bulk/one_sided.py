@@ -1,7 +1,8 @@
 """Reads another host's arena through a transport plug-in, such as RDMA.
 
 The plug-in runs on its own thread and fills its own buffer, so a hung call blocks no fetch and a
-late write cannot reach the caller's memory. `BulkGet` fetches with `GET` whatever is not read here.
+late write cannot reach the caller's memory. Whatever is not read here is sent on the bulk
+connection: to a client with `GET`, and to a host node with `PULL`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from kvorum.client.transport.bulk.stream import SocketStream
 from kvorum.core.checksum import FrameSums
@@ -22,13 +23,31 @@ from kvorum.core.runs import split_rows
 from kvorum.offload import transports
 from kvorum.offload.plugin_thread import PluginThread
 from kvorum.offload.transports import READ_BYTES_MAX, READ_RANGES_MAX, Region
-from kvorum.v1 import bulk_pb2
+
+if TYPE_CHECKING:  # a node's data process does without protobuf
+    from kvorum.v1 import bulk_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
 CONNECT_S: Final = 10.0
 CLOSE_S: Final = 2.0
 _SLOT_BYTES: Final = 4
+
+
+class Access(Protocol):
+    """A node's offer of one-sided reads; see `OneSidedAccess` in `bulk.proto`."""
+
+    @property
+    def connection_data(self) -> bytes:
+        """The plug-in's own addresses and keys."""
+
+    @property
+    def arena_bytes(self) -> int:
+        """The size of the arena."""
+
+    @property
+    def board_slots(self) -> int:
+        """The number of slots of the lease board."""
 
 
 class Link(NamedTuple):
@@ -68,8 +87,12 @@ class RemoteArena:
             if link is not None:
                 self.disconnect(link, "the node no longer offers them")
         elif link is None or link.incarnation != incarnation:
-            connect = partial(self._connect, response.one_sided, incarnation, loopback=loopback)
-            self._submit(partial(self._call, connect, CONNECT_S))
+            self.connect(response.one_sided, incarnation, loopback=loopback)
+
+    def connect(self, access: Access, incarnation: int, *, loopback: bool) -> None:
+        """Replace the link in the background."""
+        connect = partial(self._connect, access, incarnation, loopback=loopback)
+        self._submit(partial(self._call, connect, CONNECT_S))
 
     def disconnect(self, link: Link, why: object) -> None:
         """Stop using a link; the next `update` connects again."""
@@ -136,9 +159,7 @@ class RemoteArena:
             except Exception as error:  # noqa: BLE001  # whatever a plug-in raises
                 self._warn(error)
 
-    def _connect(
-        self, access: bulk_pb2.OneSidedAccess, incarnation: int, *, loopback: bool
-    ) -> None:
+    def _connect(self, access: Access, incarnation: int, *, loopback: bool) -> None:
         self._close_reader(self._reader)
         transport = transports.load(self.name)
         self._reader = reader = transport.connect(access.connection_data, loopback=loopback)
@@ -211,6 +232,10 @@ class OneSidedReader:
             self._read(Region.LEASE_BOARD, [(slot * _SLOT_BYTES, _SLOT_BYTES)], found.extend)
             expected += generation.to_bytes(_SLOT_BYTES, "little")
         return not self._failed and found == expected
+
+    def disconnect(self, why: object) -> None:
+        """Stop using the transport, for all requests."""
+        self._arena.disconnect(self._link, why)
 
     def _read(
         self,

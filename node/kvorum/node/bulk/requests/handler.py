@@ -166,7 +166,10 @@ class RequestHandler:
             context.tenants.enter(session.tenant)
             if session.is_host:
                 self._shares = False
-                self._serve |= dict.fromkeys(self._serve.keys() - _FOR_HOSTS, _deny_host)
+                denied = self._serve.keys() - _FOR_HOSTS
+                if context.one_sided:
+                    denied.discard(bulk.Opcode.RELEASE)
+                self._serve |= dict.fromkeys(denied, _deny_host)
         self.session = session
         self._is_tallied = bool(header.flags & TALLIES)
         board = context.board if self._shares else None
@@ -239,7 +242,9 @@ class RequestHandler:
             raise PermissionDeniedError("PULL requires a node's session", field="session")
         if header.opcode == bulk.Opcode.PULL_FILE:
             return pull_file(self._context, parse_file_pull(header, body), header.request_id)
-        return pull(self._context, self.session.tenant, parse_pull(header, body), header.request_id)
+        views = self.views if header.flags & bulk.LOCATE and self._context.one_sided else None
+        request = parse_pull(header, body)
+        return pull(self._context, self.session.tenant, request, header.request_id, views)
 
     def _report(self, header: bulk.Header, body: bytes) -> Response:
         reading = bulk.parse_read(header, body)

@@ -1,30 +1,45 @@
 """Serves PULL and PULL_FILE: sends blocks and strong-tier payload to another node's data process.
 
-Unlike GET, a pull counts as no use of a block and ignores which shard owns the slot.
+Unlike GET, a pull counts as no use of a block and ignores which shard owns the slot. A node with a
+one-sided transport may request the blocks' locations instead, which are leased like views.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
 
 import numpy as np
 
 from kvorum.core.errors import ChecksumError
 from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.requests.get import promote
+from kvorum.node.bulk.requests.get import GrantedParts, promote
+from kvorum.node.bulk.requests.view import ViewLeases
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import Miss, NamespaceId
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.storage.files import read_all
 from kvorum.node.storage.payload_paths import segment_path
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.pulls import CHUNK_BYTES, FileRange, PullArgs
+from kvorum.v1.bulk.pulls import CHUNK_BYTES, FileRange, PullArgs, PullLocation, pack_location
+
+_LEASE_MS: Final = 5_000
+"""Of a block's location, unless the reader releases it."""
 
 
-def pull(context: ServerContext, principal: str, request: PullArgs, request_id: int) -> Job:
-    """Respond with one frame per block. A block that has changed counts as evicted."""
+def pull(
+    context: ServerContext,
+    principal: str,
+    request: PullArgs,
+    request_id: int,
+    views: ViewLeases | None,
+) -> Job:
+    """Respond with one frame per block: its payload, or with `views` its location.
+
+    A block that has changed counts as evicted.
+    """
     driver, namespace = context.driver, NamespaceId(request.tenant, request.namespace)
     reads_ahead = False
     for number, item in enumerate(request.items, 1):
@@ -39,6 +54,22 @@ def pull(context: ServerContext, principal: str, request: PullArgs, request_id: 
         miss, (grant_id, runs) = (found, (0, [])) if isinstance(found, Miss) else (0, found)
         granted, is_last = item.size if grant_id else 0, number == len(request.items)
         context.begin_read(principal, grant_id, granted)
+        if grant_id and views is not None:
+            slot, generation, _, _ = views.open(
+                GrantedParts(grant_id, granted, [], granted), _LEASE_MS
+            )
+            body = pack_location(PullLocation(bulk.ViewLease(slot, generation), runs))
+            head = reply(
+                context.role,
+                bulk.Opcode.PULL,
+                request_id,
+                body,
+                is_last=is_last,
+                flags=bulk.LOCATE,
+                count=1,
+            )
+            yield OutgoingFrame(head, is_last=is_last)
+            continue
         head = reply(
             context.role,
             bulk.Opcode.PULL,
