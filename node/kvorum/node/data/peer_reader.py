@@ -8,13 +8,12 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from kvorum.client.options import Tls, Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.executor import CancelHandle, IoExecutor
-from kvorum.client.transport.bulk.one_sided import OneSidedReader, RemoteArena
 from kvorum.client.transport.bulk.pool import IDLE_S_MAX, ConnectionPool
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import Move, StripedTransfer, is_large
@@ -25,6 +24,9 @@ from kvorum.node.ipc.messages import PEER_FLOWS_MAX, PULL_FLOWS_MAX, PullSource
 from kvorum.placement import split_address
 from kvorum.system.proxy import peer_proxy
 from kvorum.system.tls_files import TlsFiles
+
+if TYPE_CHECKING:  # it loads the plug-in modules, which take memory
+    from kvorum.client.transport.bulk.one_sided import OneSidedReader
 
 PULL_S_MAX: Final = 8.0
 """Timeout of one batch; below those of the IPC request and of the replication stream."""
@@ -143,6 +145,8 @@ class PeerReader:
         if access is None:
             return
         if pool.remote is None:
+            from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # takes memory
+
             pool.remote = RemoteArena(
                 access.transport, pool.node, STALL_S / 2, self._executor.submit
             )
@@ -169,5 +173,7 @@ def _one_sided_reader(
     link = None if pool.remote is None else pool.remote.link
     if pool.remote is None or link is None or link.incarnation != conn.incarnation:
         return None
+    from kvorum.client.transport.bulk.one_sided import OneSidedReader  # noqa: PLC0415  # takes memory
+
     halfway = (time.monotonic() + timeouts.deadline) / 2
     return OneSidedReader(pool.remote, link, conn.stream, halfway)

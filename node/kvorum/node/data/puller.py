@@ -12,10 +12,9 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.one_sided import OneSidedReader
 from kvorum.client.transport.bulk.stream import LONG_SLICE_S, Timeouts
 from kvorum.client.transport.bulk.stripes import windows_of
 from kvorum.core import limits
@@ -35,6 +34,9 @@ from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas
 from kvorum.node.ipc.messages import PullReplicas
 from kvorum.v1.bulk import LOCATE, Header, Opcode
 from kvorum.v1.bulk.pulls import PullArgs, PullItem, PullLocation, pack_pull, parse_location
+
+if TYPE_CHECKING:  # it loads the plug-in modules, which take memory
+    from kvorum.client.transport.bulk.one_sided import OneSidedReader
 
 _Result: TypeAlias = "Outcome | Miss | KvorumError"
 
