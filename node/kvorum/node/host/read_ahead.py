@@ -199,10 +199,12 @@ class ReadAhead:
             task = asyncio.create_task(self._run(hit, piece, hit.predecessors(piece)))
             hit.pieces[task] = piece
             task.add_done_callback(hit.pieces.pop)
-        needed = [task for task, piece in hit.pieces.items() if _overlap(piece, wanted)]
+        needed = {task: piece for task, piece in hit.pieces.items() if _overlap(piece, wanted)}
         hit.readers += 1
         try:
             await asyncio.wait(needed)
+            if hit.has_failed and list(needed.values()) != [wanted]:
+                await self._copy(record, slots)  # there may be room for these blocks alone
         except asyncio.CancelledError:
             if hit.readers == 1:  # the last reader has given up
                 hit.has_failed = True
