@@ -37,8 +37,8 @@ from kvorum.v1.frames import fill_frames
 FILL_S_MAX: Final = 30.0
 _PULL_BYTES: Final = 128 << 20
 """Pulled payload per message, which the edge must read within one timeout."""
-_HOST_PULL_BYTES: Final = 512 << 20
-"""The same for a host, which needs a block for each of its connections."""
+_HOST_PULL_BYTES: Final = 320 << 20
+"""The same for a host, which needs a block for each connection: half a segment of a 70B model."""
 
 MaySend: TypeAlias = "Callable[[edge_pb2.EdgeBlocks], Awaitable[bool]]"
 """Returns whether this node has applied the changes that a request for blocks needs."""
