@@ -101,7 +101,7 @@ def test_two_releases_share_no_directory(objects):
         assert getattr(first, name) != getattr(second, name)
 
 
-@pytest.mark.parametrize(("limit_gib", "staging_mib"), [(16, 512), (512, 2_048)])
+@pytest.mark.parametrize(("limit_gib", "staging_mib"), [(16, 512), (512, 8_192)])
 def test_the_arena_leaves_room_for_staging_and_the_drives(limit_gib, staging_mib):
     limit = {"host.resources.limits.memory": f"{limit_gib}Gi"}
     config = config_of(render(SITE | DRIVES | limit, FILE))

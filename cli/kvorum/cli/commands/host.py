@@ -13,8 +13,8 @@ from kvorum.cli.commands.node import node_options, serve
 from kvorum.node.config import NodeConfig, load_config
 
 _STAGING_BYTES_MIN: Final = 256 << 20
-_STAGING_BYTES_MAX: Final = 2 << 30
-"""Enough for 16 connections of each of eight ranks."""
+_STAGING_BYTES_MAX: Final = 8 << 30
+"""Enough for 16 connections of each of eight ranks, with the first 32 at the largest size."""
 _STAGING_SHARES: Final = 32
 
 
@@ -35,7 +35,7 @@ def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
 
     Needs --address, --join and --host-token-file. Prints "ready NAME ADDRESS"
     once it is registered and has restored its drives. Here --name defaults to the machine's name,
-    and --staging-max to 1/32 of --memory, from 256MiB to 2GiB. Engines of other users or in
+    and --staging-max to 1/32 of --memory, from 256MiB to 8GiB. Engines of other users or in
     containers need --unix-dir /run/kvorum for shared memory.
     """
     serve(host=True, load=host_config, **options)

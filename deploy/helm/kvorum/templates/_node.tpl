@@ -37,7 +37,7 @@
 {{- $settings := include "kvorum.flatten" $values.settings | fromJson -}}
 {{- $limitMib := div (include "kvorum.bytes" $values.resources.limits.memory) 1048576 -}}
 {{- if and (eq .component "host") (not (hasKey $settings "staging_max")) -}}
-{{- $_ := set $settings "staging_max" (div $limitMib 32 | max 256 | min 2048 | printf "%dMiB") -}}
+{{- $_ := set $settings "staging_max" (div $limitMib 32 | max 256 | min 8192 | printf "%dMiB") -}}
 {{- end -}}
 {{- if and (eq .component "node") (include "kvorum.hasHosts" .root) (not $settings.directory_max) -}}
 {{- $_ := set $settings "directory_max" (div (sub $limitMib 512) 4 | max 16 | min 65536 | printf "%dMiB") -}}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from itertools import cycle
 from typing import Any, Final
@@ -16,6 +15,7 @@ from kvorum.node.arena import Arena
 from kvorum.node.bulk.cold_tier import ColdTier
 from kvorum.node.bulk.connections.deliveries import PINNED_BYTES_MAX, SendfilePins
 from kvorum.node.bulk.connections.reactor import Reactor
+from kvorum.node.bulk.copy_threads import CopyThreads
 from kvorum.node.bulk.counters import Counters
 from kvorum.node.bulk.limits import ByteLimit, GrantLimit, TenantConnections
 from kvorum.node.bulk.role import Role
@@ -73,8 +73,6 @@ class ServerContext:
         reactor: the sockets of all connections, each of which owns its channel.
         board: generation counters in shared memory; None without a Unix socket and
             without one-sided reads.
-        copy_pool: threads that copy from staging buffers.
-        copies: how many copies those are running or have queued.
         cold_tier: None if there is no cold tier.
         granted: arena bytes held by reads, writes and views.
         staged: bytes of staging buffers.
@@ -91,7 +89,7 @@ class ServerContext:
     settings: BulkSettings
     reactor: Reactor[Any]
     board: LeaseBoard | None
-    copy_pool: Executor
+    copy_threads: CopyThreads
     cold_tier: ColdTier | None
     granted: GrantLimit
     staged: ByteLimit
@@ -101,7 +99,6 @@ class ServerContext:
     )
     background: set[asyncio.Future[Any]] = field(default_factory=set)
     one_sided: bool = False
-    copies: int = 0
     pins: SendfilePins = field(init=False)
     tenants: TenantConnections = field(init=False)
     poller: BusyPoller = field(init=False)
@@ -131,7 +128,8 @@ class ServerContext:
         for connection, frame in self.reactor.poll():
             connection.on_event(frame)
         self.driver.catch_up()
-        if not self.reactor.offloaded and not self.copies:  # the threads need the CPUs more
+        # While threads move payload, they need the CPUs more.
+        if not self.reactor.offloaded and not self.copy_threads.copies:
             self.poller.on_request()
 
     def observe(self, opcode: int, started_s: float) -> None:

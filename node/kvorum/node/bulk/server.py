@@ -26,9 +26,9 @@ from kvorum.node.bulk.connections.connection import Connection
 from kvorum.node.bulk.connections.listeners import limit_unsent_bytes, listen
 from kvorum.node.bulk.connections.reactor import Reactor
 from kvorum.node.bulk.context import ServerContext
+from kvorum.node.bulk.copy_threads import CopyThreads
 from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit, GrantLimit
 from kvorum.node.bulk.requests.calls import CallRelay
-from kvorum.node.bulk.requests.staging import copy_pool
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
@@ -203,7 +203,7 @@ class BulkServer:
             settings=settings,
             reactor=Reactor(arena.view(0, arena.capacity), arena.file, ARENA_HEAD_BYTES, threads),
             board=self._board() if settings.unix or settings.one_sided_transport else None,
-            copy_pool=copy_pool(cpus or 1),
+            copy_threads=CopyThreads(loop, cpus or 1),
             cold_tier=self.cold_tier,
             granted=GrantLimit(settings.grant_limit(self._driver.engine.settings.capacity_bytes)),
             staged=ByteLimit("staging_bytes_max", settings.staging_bytes_max),
@@ -289,7 +289,7 @@ class BulkServer:
         if context is not None:
             if context.background:
                 await asyncio.wait(context.background, timeout=self._settings.stall_s)
-            context.copy_pool.shutdown(wait=True)
+            context.copy_threads.close()
             context.loop.remove_reader(context.reactor.fileno())
             context.reactor.close()
             await asyncio.sleep(0)  # run the done callbacks of background work

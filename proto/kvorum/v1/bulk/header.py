@@ -78,6 +78,7 @@ class Flag(enum.IntFlag):
             miss or restored byte. In the response: the node supports this.
         REPEATED: in LOOKUP: another replica was sent these blocks for the same prompt.
         UNLEASE: in LOOKUP with the mode `PEEK`: the mode is `RELEASE` instead.
+        MULTIPLE: in STAGE: the node may grant a multiple of the size.
         NODE_CHECKSUMS: in COMMIT of the eventual tier: the node computes the checksums as it
             copies. In the AUTH response: the node supports this.
     """
@@ -99,6 +100,7 @@ class Flag(enum.IntFlag):
     REPEATED = TALLIES
     UNLEASE = 32768
     NODE_CHECKSUMS = UNLEASE
+    MULTIPLE = UNLEASE
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -119,6 +121,7 @@ TALLIES: Final = int(Flag.TALLIES)
 REPEATED: Final = int(Flag.REPEATED)
 UNLEASE: Final = int(Flag.UNLEASE)
 NODE_CHECKSUMS: Final = int(Flag.NODE_CHECKSUMS)
+MULTIPLE: Final = int(Flag.MULTIPLE)
 
 
 class Header(NamedTuple):

@@ -46,6 +46,7 @@ from kvorum.v1.bulk import (
 )
 from kvorum.v1.bulk.header import (
     BATCH_TRAILERS,
+    MULTIPLE,
     NODE_CHECKSUMS,
     STRIPES,
     STRONG_PUTS,
@@ -459,13 +460,16 @@ class Connection:
         return handle
 
     def open_stage(self, size: int, timeouts: Timeouts) -> StagingArea | None:
-        """Return the staging area, opening up to `size` bytes on first use; None if unsupported."""
+        """Return the staging area; None if unsupported.
+
+        The first call requests `size` bytes, and a node with room grants a multiple of that.
+        """
         if self.stage is not None or not self.welcome.stage_bytes_max:
             return self.stage
         from kvorum.client.buffers.shm import StagingArea  # noqa: PLC0415  # loads NumPy
 
         size = min(size, self.welcome.stage_bytes_max)
-        request = self.send(Opcode.STAGE, pack_stage(size), timeouts)
+        request = self.send(Opcode.STAGE, pack_stage(size), timeouts, flags=MULTIPLE)
         header, body, descriptors = self.receive_with_descriptors(timeouts)
         try:
             self.check(header, body, request, Opcode.STAGE)

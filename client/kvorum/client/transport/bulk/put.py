@@ -36,7 +36,7 @@ PENDING_MAX: Final = 8
 """Batches in flight; the node accepts 32 requests at once."""
 
 STAGE_BYTES: Final = 16 << 20
-"""Size of the staging area that a connection requests, unless one block is larger."""
+"""The least staging area that a connection requests, unless one block is larger."""
 
 TRAILER_BYTES_MIN: Final = 512 << 10
 """Below this size, checksumming first is cheaper than the two extra system calls."""

@@ -26,7 +26,9 @@ from kvorum.v1.bulk import REFUSED, PutResult
 
 _RESPONSE_STALLS: Final = 2
 _ITEM_BYTES: Final = 256
-_FIRST_BYTES: Final = 1 << 20
+_FIRST_WINDOW_SHARES: Final = 4
+_STAGED_WINDOWS: Final = 4
+"""Windows in a large staging area, so that the client fills one while the node copies others."""
 _FRAME_BYTES: Final = 8
 _BODY_BYTES: Final = limits.BULK_BODY_BYTES_MAX - 1_024
 _OUTCOME: Final = attrgetter("outcome")
@@ -114,9 +116,10 @@ class BulkPut:
             return windows_of(sizes, window_bytes(sum(sizes), 1, self._flight_bytes(conn)))
         if stage_bytes and isinstance(source, DeferredBlocks):
             return windows_of(sizes, stage_bytes)  # each gather waits for the GPU and the GIL
+        bytes_max = max(stage_bytes // _STAGED_WINDOWS, limits.BULK_WINDOW_BYTES)
         # The node gets a request only after a pass over its bytes, so the first ones are smaller.
-        bytes_max = min(stage_bytes or limits.BULK_WINDOW_BYTES, limits.BULK_WINDOW_BYTES)
-        return windows_of(sizes, bytes_max, _FIRST_BYTES)
+        first_bytes = bytes_max // _FIRST_WINDOW_SHARES
+        return windows_of(sizes, min(stage_bytes or bytes_max, bytes_max), first_bytes)
 
     def _flight_bytes(self, conn: Connection) -> int:
         """Return how much the node lets this store reserve. All ranks store at the same time."""

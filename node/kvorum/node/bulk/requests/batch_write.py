@@ -64,6 +64,8 @@ _CRC: Final = struct.Struct("<I")
 class BatchWrite:
     """Reserves and commits the items of one PUT or COMMIT, one window at a time.
 
+    If `window_bytes` is None, each window is as large as the node has room for at that time.
+
     Attributes:
         spans: the arena range of each accepted item in the open window, by item index.
         disk_wait: the latest wait for the cold tier; see `is_waiting`.
@@ -75,7 +77,7 @@ class BatchWrite:
         ns: NamespaceHandle,
         put: bulk.PutArgs,
         *,
-        window_bytes: int = WINDOW_BYTES,
+        window_bytes: int | None = WINDOW_BYTES,
     ) -> None:
         self.items = put.items
         self.spans: dict[int, WriteSpan] = {}
@@ -214,7 +216,11 @@ class BatchWrite:
     def _window(self, start: int) -> tuple[int, int]:
         """Return the size of the window at `start` and the index after its last item."""
         starts, last = self._starts, min(start + WINDOW_ITEMS, len(self.items))
-        end = bisect_left(starts, starts[start] + self._window_bytes, start, last)
+        window_bytes = self._window_bytes
+        if window_bytes is None:
+            store_bytes = self._context.granted.store_bytes(self._ns.namespace.tenant)
+            window_bytes = max(store_bytes, WINDOW_BYTES)
+        end = bisect_left(starts, starts[start] + window_bytes, start, last)
         return starts[end] - starts[start], end
 
     def _admitted(self, start: int, end: int) -> Sequence[int]:

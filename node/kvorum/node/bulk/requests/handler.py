@@ -23,7 +23,7 @@ from kvorum.node.bulk.requests.get import get, report
 from kvorum.node.bulk.requests.lookup import lookup
 from kvorum.node.bulk.requests.pull import pull, pull_file
 from kvorum.node.bulk.requests.put import put, trailer_size
-from kvorum.node.bulk.requests.staging import StagingBuffer, commit
+from kvorum.node.bulk.requests.staging import StagingBuffer, commit, enlarged_size
 from kvorum.node.bulk.requests.strong_put import (
     StrongPutForwarder,
     StrongPutReceiver,
@@ -37,7 +37,14 @@ from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import BATCH_TRAILERS, NODE_CHECKSUMS, STRIPES, STRONG_PUTS, TALLIES
+from kvorum.v1.bulk.header import (
+    BATCH_TRAILERS,
+    MULTIPLE,
+    NODE_CHECKSUMS,
+    STRIPES,
+    STRONG_PUTS,
+    TALLIES,
+)
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
 from kvorum.v1.bulk.tallies import parse_tally
 
@@ -284,6 +291,8 @@ class RequestHandler:
         if self._staging is not None:
             self._staging.close()
             self._staging = None
+        if header.flags & MULTIPLE:
+            size = enlarged_size(size, self._context.staged)
         self._staging = StagingBuffer(self._context, size)
         return self._with_files(header, bulk.pack_stage(size), (self._staging.descriptor(),))
 
@@ -298,9 +307,7 @@ class RequestHandler:
         context.counters.shared_bytes_in += put.size
         if self._forwarder is not None and self._is_strong(ns):
             return forward_write(context, self._forwarder, ns, put, header, self._staging)
-        store_bytes = context.granted.store_bytes(ns.namespace.tenant)
-        window_bytes = max(store_bytes, limits.BULK_WINDOW_BYTES)
-        write = BatchWrite(context, ns, put, window_bytes=window_bytes)
+        write = BatchWrite(context, ns, put, window_bytes=None)
         verify = not header.flags & NODE_CHECKSUMS
         return commit(context, self._staging, write, number, verify=verify)
 

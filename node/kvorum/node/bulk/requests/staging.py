@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from itertools import starmap
 from typing import Final, TypeAlias
 
@@ -19,7 +17,7 @@ from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame
 from kvorum.node.bulk.context import ServerContext
-from kvorum.node.bulk.limits import RETRY_AFTER_S
+from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit
 from kvorum.node.bulk.requests.batch_write import BatchWrite
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import shared_file
@@ -28,29 +26,19 @@ from kvorum.v1 import bulk
 INLINE_BYTES: Final = 1 << 20
 """Largest copy done on the event loop: 1 MiB takes 0.2 ms, and a thread handoff 0.1 ms more."""
 
-_COPY_THREADS_MAX: Final = 4
+_ENLARGED_BYTES_MAX: Final = 128 << 20
+"""The event loop's time is mostly spent per COMMIT, and this fits eight blocks of an 8B model."""
+_FREE_SHARES: Final = 32
+"""An enlarged buffer takes at most one such share of the free staging memory."""
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Copies: TypeAlias = tuple[list[memoryview], list[memoryview]]
 """Sources and their targets."""
 
 
-def copy_pool(cpus: int) -> ThreadPoolExecutor:
-    """Return the threads that copy from staging buffers, all of them running.
-
-    If `submit` had to start one and failed, it would raise but still run the work later, when the
-    caller has released the memory that the work writes to.
-    """
-    count = min(cpus, _COPY_THREADS_MAX)
-    pool = ThreadPoolExecutor(count, "kvorum-copy")
-    barrier = threading.Barrier(count + 1)
-    try:
-        for _ in range(count):
-            pool.submit(barrier.wait)
-        barrier.wait()
-    except BaseException:
-        barrier.abort()
-        raise
-    return pool
+def enlarged_size(size: int, staged: ByteLimit) -> int:
+    """Return the multiple of `size` to grant. It shrinks as staging fills, to leave others room."""
+    share_bytes = (staged.limit - staged.held) // _FREE_SHARES
+    return size * max(min(share_bytes, _ENLARGED_BYTES_MAX) // size, 1)
 
 
 class StagingBuffer:
@@ -151,25 +139,7 @@ def commit(
     try:
         if previous is not None and not previous.done():
             yield previous
-        start = 0
-        while start < len(write.items):
-            while not write.evict_ahead(start):
-                yield None
-            end, _ = write.open(start)
-            if write.is_waiting:
-                yield write.disk_wait
-                continue
-            targets = list(starmap(context.arena.view, write.spans.values()))
-            copies = [sources[index] for index in write.spans], targets
-            sums = write.new_sums()
-            if sum(map(len, copies[0])) <= INLINE_BYTES:
-                sums.copy(*copies)
-            else:
-                yield from _copy_in_thread(context, staging, write, copies, sums)
-            write.commit(sums.packed, b"" if verify else sums.packed)
-            start = end
-            if start < len(write.items):
-                yield None
+        yield from _commit_windows(context, staging, write, sources, verify=verify)
     except GeneratorExit:
         raise  # `_copy_in_thread` aborts once its copy has finished
     except BaseException:
@@ -182,6 +152,42 @@ def commit(
     yield OutgoingFrame(reply(context.role, _COMMIT, request_id, body, count=len(write.items)))
 
 
+def _commit_windows(
+    context: ServerContext,
+    staging: StagingBuffer,
+    write: BatchWrite,
+    sources: list[memoryview],
+    *,
+    verify: bool,
+) -> Job:
+    threads = context.copy_threads
+    needs_thread = sum(map(len, sources)) > INLINE_BYTES
+    start = 0
+    while start < len(write.items):
+        # A queued copy would hold arena memory, and so shrink the windows of all other stores.
+        if needs_thread and threads.is_busy:
+            yield threads.wait()
+            continue
+        if not write.evict_ahead(start):
+            yield None
+            continue
+        end, _ = write.open(start)
+        if write.is_waiting:
+            yield write.disk_wait
+            continue
+        targets = list(starmap(context.arena.view, write.spans.values()))
+        copies = [sources[index] for index in write.spans], targets
+        sums = write.new_sums()
+        if sum(map(len, copies[0])) <= INLINE_BYTES:
+            sums.copy(*copies)
+        else:
+            yield from _copy_in_thread(context, staging, write, copies, sums)
+        write.commit(sums.packed, b"" if verify else sums.packed)
+        start = end
+        if start < len(write.items):
+            yield None
+
+
 def _copy_in_thread(
     context: ServerContext,
     staging: StagingBuffer,
@@ -190,16 +196,10 @@ def _copy_in_thread(
     sums: FrameSums,
 ) -> Job:
     """Copy in a thread, keeping both buffers alive even if the connection closes."""
-
-    def release(_: object) -> None:
-        context.copies -= 1
-        staging.release()
-
-    task = context.loop.run_in_executor(context.copy_pool, sums.copy, *copies)
-    context.copies += 1
+    task = context.copy_threads.run(sums.copy, *copies)
     staging.retain()
     context.track(task)
-    task.add_done_callback(release)
+    task.add_done_callback(lambda _: staging.release())
     try:
         yield task
     except GeneratorExit:
