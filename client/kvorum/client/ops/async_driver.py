@@ -378,7 +378,9 @@ class AsyncDriver:
     ) -> list[StoredBlock]:
         put, chain = self.put_context(meta, call), meta.chain(call.tokens, call.extras)
         is_striped = is_large_store(call.source, indices, call.first_block)
-        if indices and (requests := self.planner.announcements(meta, chain, is_striped=is_striped)):
+        if indices and (
+            requests := self.planner.announcements(meta, chain, indices[0], is_striped=is_striped)
+        ):
             await self._lookups.broadcast(requests, (time.monotonic() + call.deadline) / 2)
         if meta.codec is CodecPolicy.RAW:
             return await self._store.run(put, chain, call.source, indices, call.deadline)

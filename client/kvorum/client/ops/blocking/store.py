@@ -69,7 +69,7 @@ class BlockingStores:
         pool = self._bulk.pool(member)
         is_local = pool is not None and pool.is_mapped
         is_striped = not is_local and is_large_store(source, indices, call.first_block)
-        if requests := planner.announcements(meta, chain, is_striped=is_striped):
+        if requests := planner.announcements(meta, chain, indices[0], is_striped=is_striped):
             lookup_all(self._bulk, requests, call.deadline, QUIET_S)
         if isinstance(source, DeferredBlocks) and (meta.strong or not is_local):
             source.gathered()  # before it holds a connection, and not in the thread of a stripe

@@ -220,7 +220,7 @@ class RequestPlanner:
         )
 
     def announcements(
-        self, meta: ClusterMetadata, chain: Chain, *, is_striped: bool = False
+        self, meta: ClusterMetadata, chain: Chain, first_block: int = 0, *, is_striped: bool = False
     ) -> LookupRequests:
         """Return the requests that precede a store: they give each replica its blocks' order.
 
@@ -231,6 +231,10 @@ class RequestPlanner:
         is_serial = len(chain.keys) <= meta.segment_blocks and not is_striped
         if meta.strong or chain.independent or is_serial:
             return requests
+        if meta.home is not None:
+            # It has all segments, and earlier stores have linked those before the previous one.
+            segment = max(first_block // meta.segment_blocks - 1, 0)
+            chain = chain._replace(keys=chain.keys[segment * meta.segment_blocks :])
         query = LookupQuery.of(meta, chain, 0.0)._replace(mode=LookupMode.ANNOUNCE, quiet=True)
         spans, members = self.lookup_spans(meta, chain)
         queries = query.by_replica(spans)
