@@ -1,4 +1,4 @@
-"""Measures the cold tier of a real node: its read rate, and its restart with a large index.
+"""Measures the cold tier: its read and write rates, and a restart with a large index.
 
 bench/README.md has the method.
 """
@@ -10,7 +10,7 @@ import json
 import tempfile
 from pathlib import Path
 
-from bench.disk import reads, restart
+from bench.disk import reads, restart, writes
 from kvorum.cli.output import Table
 from tests import machine_lock
 
@@ -27,6 +27,10 @@ def main() -> None:
     of_reads.add_argument("--prompts", type=int, default=12)
     of_reads.add_argument("--rounds", type=int, default=5)
     of_reads.add_argument("--transport", choices=("tcp", "tls", "auto"), default="tcp")
+    of_writes = commands.add_parser("writes", parents=[common], help=writes.__doc__)
+    of_writes.add_argument("--blocks", type=int, default=128, help="of 16 MiB each")
+    of_writes.add_argument("--rounds", type=int, default=5)
+    of_writes.add_argument("--cold-gib", type=int, default=2_048, help="the node's cold_max")
     of_restart = commands.add_parser("restart", parents=[common], help=restart.__doc__)
     of_restart.add_argument("--blocks", type=int, nargs="+", default=[300_000, 3_000_000])
     flags = parser.parse_args()
@@ -35,6 +39,8 @@ def main() -> None:
             rows = reads.measure(
                 Path(name), flags.tokens, flags.prompts, flags.rounds, flags.transport
             )
+        elif flags.command == "writes":
+            rows = writes.measure(Path(name), flags.blocks, flags.rounds, flags.cold_gib << 30)
         else:
             rows = restart.measure(Path(name), sorted(flags.blocks))
     columns = tuple(rows[0])

@@ -29,6 +29,12 @@ def test_reads_come_from_the_named_tier(tmp_path):
     assert shares["arena"] == 0
 
 
+def test_writes_report_a_rate(tmp_path):
+    rows = rows_of(tmp_path, "writes", "--blocks=4", "--rounds=1")
+    assert rows[0]["writer"] == "disk"
+    assert rows[0].keys() == {"writer", "gb_per_s", "of_fio", "of_fio_queued"}
+
+
 def test_restart_restores_every_block(tmp_path):
     [row] = rows_of(tmp_path, "restart", "--blocks=5000")
     assert (row["restored"], row["fetched_whole"]) == (5_000, 1.0)

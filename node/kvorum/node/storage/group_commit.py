@@ -26,6 +26,7 @@ class GroupCommit(Generic[ItemT, ResultT]):
         items_max: items per batch.
         bytes_max: bytes per batch. A larger item is committed alone.
         delay_s: how long a batch below `bytes_max` waits for more items.
+        prompt_bytes: a batch of this size does not wait either.
         concurrency: batches in progress at once.
     """
 
@@ -36,6 +37,7 @@ class GroupCommit(Generic[ItemT, ResultT]):
         items_max: int,
         bytes_max: int = sys.maxsize,
         delay_s: float = 0.0,
+        prompt_bytes: int = sys.maxsize,
         concurrency: int = 1,
     ) -> None:
         self.pending_bytes = 0
@@ -43,6 +45,7 @@ class GroupCommit(Generic[ItemT, ResultT]):
         self._items_max = items_max
         self._bytes_max = bytes_max
         self._delay_s = delay_s
+        self._prompt_bytes = min(prompt_bytes, bytes_max)
         self._concurrency = concurrency
         self._queue: deque[tuple[ItemT, int, asyncio.Future[ResultT]]] = deque()
         self._workers: set[asyncio.Task[None]] = set()
@@ -71,7 +74,7 @@ class GroupCommit(Generic[ItemT, ResultT]):
     async def _run(self) -> None:
         try:
             while self._queue:
-                if self._delay_s and self.pending_bytes < self._bytes_max:
+                if self._delay_s and self.pending_bytes < self._prompt_bytes:
                     await asyncio.sleep(self._delay_s)
                 if self._queue:  # another worker may have emptied it during the delay
                     await self._commit_batch()

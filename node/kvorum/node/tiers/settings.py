@@ -23,6 +23,10 @@ GRANULE_BYTES: Final = 4_096
 DRIVE_BYTES_MIN: Final = 4 * _MIB
 DRIVE_THREADS: Final = 12
 """I/O threads per drive, started on demand; each has a 1 MiB buffer."""
+WRITE_BYTES: Final = 32 * _MIB
+"""Payload after which a batch issues a write. The slowest usable drive does not seem hung in it."""
+_BATCH_BYTES_MAX: Final = 288 * _MIB
+"""Fits the largest demotion round with its headers."""
 _SEGMENTS_USUAL_MAX: Final = 2_048
 SEGMENTS_MIN: Final = 4
 """Segments that the quota must fit: one active, one being compacted and two retained."""
@@ -38,7 +42,8 @@ class SegmentSettings:
         segment_bytes: size at which a file is closed. 0 means 1/16 of `bytes_max`, between 1 and 64
             MiB, or more if that would exceed 2,048 files. A larger block gets its own file.
         index_bytes_max: index size at which a file is closed, which matters for small blocks.
-        batch_bytes_max: payload per group commit; capped at `segment_bytes`.
+        batch_bytes_max: payload per group commit; capped at `segment_bytes`. 0 means a third of
+            that, between 32 and 288 MiB, because a batch that does not fit closes the file.
         batch_records_max: records per group commit.
         batch_delay_s: how long a write waits for others to share its `fdatasync`.
         queue_bytes_max: payload that may be queued for writing.
@@ -51,10 +56,10 @@ class SegmentSettings:
     bytes_max: int
     segment_bytes: int = setting(0, SIZE, 0)
     index_bytes_max: int = setting(8 * _MIB, SIZE, 0)
-    batch_bytes_max: int = setting(32 * _MIB, SIZE, above=0)
+    batch_bytes_max: int = setting(0, SIZE, 0)
     batch_records_max: int = setting(256, INTEGER, 1)
     batch_delay_s: float = setting(0.002, DURATION, 0)
-    queue_bytes_max: int = setting(128 * _MIB, SIZE, above=0)
+    queue_bytes_max: int = setting(512 * _MIB, SIZE, above=0)
     compact_below: float = setting(0.5, NUMBER, 0, 0.9)
     compact_bytes_s: int = setting(64 * _MIB, SIZE_PER_S, 0)
     is_direct: bool = True
@@ -64,7 +69,8 @@ class SegmentSettings:
             largest = max(64 * _MIB, self.bytes_max // _SEGMENTS_USUAL_MAX)
             derived = min(max(self.bytes_max // 16, _MIB), largest)
             object.__setattr__(self, "segment_bytes", derived // GRANULE_BYTES * GRANULE_BYTES)
-        batch_bytes_max = min(self.batch_bytes_max, self.segment_bytes)
+        usual_bytes = min(max(self.segment_bytes // 3, WRITE_BYTES), _BATCH_BYTES_MAX)
+        batch_bytes_max = min(self.batch_bytes_max or usual_bytes, self.segment_bytes)
         object.__setattr__(self, "batch_bytes_max", batch_bytes_max)
         self.validate()
 
@@ -84,7 +90,7 @@ class TieringSettings:
     """Settings of demotion and promotion.
 
     Attributes:
-        demote_bytes_max: payload per demotion round of one drive.
+        demote_bytes_max: payload per demotion round of one drive. A slow drive takes less.
         daily_bytes_max: bytes written to all drives in any 24 hours; 0 for no limit.
         period_s: shortest interval between checks for unwritten blocks.
         reads_max: reads per drive beyond which none is started ahead of its reader.
@@ -94,7 +100,7 @@ class TieringSettings:
         drain_s: time spent demoting the blocks that the node's drain has left.
     """
 
-    demote_bytes_max: int = setting(64 * _MIB, SIZE, 1)
+    demote_bytes_max: int = setting(256 * _MIB, SIZE, 1)
     daily_bytes_max: int = 0
     period_s: float = setting(0.02, DURATION, above=0, high=60)
     reads_max: int = setting(8, INTEGER, 1)

@@ -62,6 +62,8 @@ class WriteOrder:
         table, rows = self._rows, self._unwritten(self._scan(is_forced=event.is_final))
         if event.slots:
             rows = rows[np.frombuffer(event.slots, np.bool_)[table.all_slot[rows]]]
+        if not len(rows):  # as after every drive's last round
+            return []
         parents = table.all_parent_row[rows]
         is_first = (parents == NO_ROW) | (table.all_flags[parents] & HAS_COPY != 0)
         rows, parents = rows[is_first], parents[is_first]

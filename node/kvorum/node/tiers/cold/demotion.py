@@ -36,7 +36,12 @@ _BURSTS_PER_DAY: Final = 24
 """One such share of `cold_daily_max` can be written at once."""
 _RETRY_S: Final = 0.25
 _FAILED_S: Final = 2.0
+_TICK_S: Final = 0.001
+"""Resolution of the event loop's clock."""
 _ROUND_BLOCKS: Final = 256
+_ROUND_BYTES: Final = 64 << 20
+_ROUND_S: Final = 0.25
+"""A round exceeds `_ROUND_BYTES` only if it ends within this time, as stores may wait for it."""
 _ARENA_SHARES: Final = 8
 """The blocks being written cannot be evicted, so they take at most one such share of the arena."""
 
@@ -209,13 +214,18 @@ class Demoter:
         if drive.store.is_full and not (self.knows_use or self._is_final):
             return False
         share = self._driver.engine.settings.capacity_bytes // _ARENA_SHARES // self._drives.usable
-        size = int(min(self._settings.demote_bytes_max, share, budget_bytes))
+        timely_bytes = max(drive.written_bytes_s * _ROUND_S, _ROUND_BYTES)
+        size = int(min(self._settings.demote_bytes_max, timely_bytes, share, budget_bytes))
         size = min(size, drive.store.space.segment_bytes)  # which `reclaim` keeps free
         largest = drive.store.block_bytes_max
         batch = self._driver.apply(BeginDemote(size, _ROUND_BLOCKS, slots, largest, self._is_final))
         if not batch.grant_id:
             return False
+        loop, counters = asyncio.get_running_loop(), drive.store.counters
+        started_s, before_bytes = loop.time(), counters.device_bytes
         await self._copy(batch)
+        elapsed_s = max(loop.time() - started_s, _TICK_S)
+        drive.written_bytes_s = (counters.device_bytes - before_bytes) / elapsed_s
         self._end_round(has_copied=True)
         return True
 

@@ -42,6 +42,7 @@ class Drive:
         holds_state: whether `state_dir` is on that file system.
         error: the error that failed it, if any did.
         paused_until_s: after a failed write, other drives take its slots until this time.
+        written_bytes_s: the rate of its latest demotion round.
         owed: completes when the drops are durable that the node has stopped waiting for.
     """
 
@@ -60,6 +61,7 @@ class Drive:
         self.holds_state = False
         self.error: OSError | None = None
         self.paused_until_s = 0.0
+        self.written_bytes_s = 0.0
         self.owed: asyncio.Future[None] | None = None
         self.threads = IoThreads(DRIVE_THREADS)
         self.health = DriveHealth(self.directory, self.threads)

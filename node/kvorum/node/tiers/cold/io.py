@@ -213,6 +213,11 @@ class AlignedWriter:
         self._run = 0
         self._views: list[memoryview] = []
 
+    @property
+    def buffered_bytes(self) -> int:
+        """What `flush` would write."""
+        return self.offset - self._start
+
     def put(self, data: memoryview) -> None:
         """Append a copy of `data`."""
         while data.nbytes:
@@ -282,8 +287,11 @@ class RecordLocation:
 class PayloadSource(Protocol):
     """Supplies the payload of a record being written."""
 
+    def verify(self, record: Record) -> None:
+        """Raise `ChecksumError` for corruption that `feed` does not detect. Runs beside `feed`."""
+
     def feed(self, record: Record, target: AlignedWriter) -> None:
-        """Verify and append the payload; each part starts on a granule unless it is inline.
+        """Append the payload; each part starts on a granule unless it is inline.
 
         Raises:
             ChecksumError: the payload is corrupt.
@@ -299,17 +307,24 @@ class MemorySource:
         self._parts = parts
         self._offloader = offloader
 
-    def feed(self, record: Record, target: AlignedWriter) -> None:
+    def verify(self, record: Record) -> None:
         """See `PayloadSource`."""
         block = record.block
         for data, sizes, sums in zip(
             self._parts, block.frame_sizes, block.frame_crc32c, strict=True
         ):
             check_part(data, sizes, sums, self._offloader)
-            if record.is_inline:
-                target.put(data)
-            else:
-                target.put_zero_copy(data)
+
+    def feed(self, record: Record, target: AlignedWriter) -> None:
+        """See `PayloadSource`."""
+        sizes = tuple([data.nbytes for data in self._parts])
+        if sizes != record.part_bytes:  # a scan of the file would not find the next record
+            raise ChecksumError(
+                f"part size mismatch: expected {record.part_bytes}, got {sizes}", field="cold_dir"
+            )
+        put = target.put if record.is_inline else target.put_zero_copy
+        for data in self._parts:
+            put(data)
 
 
 class FileSource:
@@ -318,6 +333,9 @@ class FileSource:
     def __init__(self, disk: SegmentDirectory, place: RecordLocation) -> None:
         self._disk = disk
         self._place = place
+
+    def verify(self, record: Record) -> None:
+        """Do nothing, because `feed` verifies what it reads."""
 
     def feed(self, record: Record, target: AlignedWriter) -> None:
         """See `PayloadSource`."""

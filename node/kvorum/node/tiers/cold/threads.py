@@ -100,6 +100,12 @@ class IoThreads:
 
     async def run(self, work: Callable[..., T], *args: object, is_read: bool = False) -> T:
         """Run `work` in a thread, even if the caller is cancelled; may raise `AbandonedError`."""
+        return await self.submit(work, *args, is_read=is_read)
+
+    def submit(
+        self, work: Callable[..., T], *args: object, is_read: bool = False
+    ) -> asyncio.Future[T]:
+        """Like `run`, but return at once."""
         if self.is_closed:
             raise AbandonedError
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -110,7 +116,7 @@ class IoThreads:
             thread = threading.Thread(target=self._work, name="cold", daemon=True)
             thread.start()
             self._threads.append(thread)
-        return await result
+        return result
 
     def abandon_reads(self) -> None:
         """Release the callers of all pending reads."""

@@ -1,8 +1,13 @@
-"""The cold tier's write path: `WriteQueue` batches, `SegmentLog` rotates, `ActiveFile` writes."""
+"""The cold tier's write path: `WriteQueue` batches, `SegmentLog` rotates, `ActiveFile` writes.
+
+A second thread verifies a batch while the first writes it, so the drive waits for no checksum. A
+corrupt record is then deleted like any other. If a crash comes first, reading it fails.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import mmap
 import os
 import time
@@ -24,7 +29,7 @@ from kvorum.node.tiers.cold.recovery import write_footer
 from kvorum.node.tiers.cold.retention import SegmentRetention
 from kvorum.node.tiers.cold.threads import IoThreads, report_progress
 from kvorum.node.tiers.errors import ColdSpaceError, ColdStoreError, disk_error
-from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
+from kvorum.node.tiers.settings import GRANULE_BYTES, WRITE_BYTES, SegmentSettings
 
 _FOOTER_SPARE = 3 * GRANULE_BYTES
 Outcomes = list["RecordLocation | KvorumError"]
@@ -71,7 +76,13 @@ class ActiveFile:
         """
         with self._disk.writing(self.number) as fd:
             writer = AlignedWriter(fd, self.end, self._scratch)
-            placed = [self._write(job, writer) for job in jobs]
+            placed = []
+            for job in jobs:
+                if writer.buffered_bytes + job.size > WRITE_BYTES and writer.buffered_bytes:
+                    writer.flush()
+                    if not self._disk.is_direct:  # limits the page cache and the last sync's time
+                        self._disk.sync(fd)
+                placed.append(self._write(job, writer))
             writer.flush()
             self._disk.sync(fd)
         for job, place in zip(jobs, placed, strict=True):
@@ -111,6 +122,18 @@ class ActiveFile:
         return RecordLocation(self.number, start // GRANULE_BYTES, job.record.granules)
 
 
+def _verify(jobs: Sequence[WriteJob]) -> dict[int, KvorumError]:
+    """Return the error of each corrupt job, by its position."""
+    mismatches = {}
+    for at, job in enumerate(jobs):
+        report_progress()
+        try:
+            job.source.verify(job.record)
+        except KvorumError as error:
+            mismatches[at] = error
+    return mismatches
+
+
 class SegmentLog:
     """Appends batches to the active segment, rotating files and enforcing the quota."""
 
@@ -137,7 +160,7 @@ class SegmentLog:
     async def _append(self, jobs: Sequence[WriteJob]) -> list[RecordLocation | KvorumError]:
         try:
             active = await self._ready(sum(job.size for job in jobs))
-            outcomes = await self._threads.run(active.append, jobs)
+            outcomes, mismatches = await self._write_and_verify(active, jobs)
         except OSError as error:
             return await self._fail(jobs, error)
         except ColdStoreError as error:
@@ -147,12 +170,30 @@ class SegmentLog:
         self._retention.catalog.grow(segment, active.end - active.counted)
         self._retention.counters.device_bytes += active.end - active.counted
         active.counted = active.end
-        for job, outcome in zip(jobs, outcomes, strict=True):
-            if isinstance(outcome, RecordLocation):
+        for at, (job, outcome) in enumerate(zip(jobs, outcomes, strict=True)):
+            if not isinstance(outcome, RecordLocation):
+                continue
+            if at in mismatches:
+                self._retention.discard(job.record.sequence, outcome)
+                outcomes[at] = mismatches[at]
+            else:
                 self._place(job, outcome)
         if self._retention.active_lost:
             self._abandon()
         return outcomes
+
+    async def _write_and_verify(
+        self, active: ActiveFile, jobs: Sequence[WriteJob]
+    ) -> tuple[Outcomes, dict[int, KvorumError]]:
+        """Return the results of `ActiveFile.append` and `_verify`, once both have ended."""
+        verifying = self._threads.submit(_verify, jobs)
+        try:
+            outcomes = await self._threads.run(active.append, jobs)
+        except OSError:
+            with contextlib.suppress(OSError):  # the write's error says more
+                await verifying
+            raise
+        return outcomes, await verifying
 
     async def _seal(self) -> None:
         active, self._active = self._active, None
@@ -236,6 +277,7 @@ class WriteQueue:
             items_max=settings.batch_records_max,
             bytes_max=settings.batch_bytes_max,
             delay_s=settings.batch_delay_s,
+            prompt_bytes=WRITE_BYTES,
         )
 
     def start(self) -> None:
