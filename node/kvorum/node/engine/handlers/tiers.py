@@ -150,8 +150,10 @@ class ColdTierHandler:
 
     def _demotion(self, row: int) -> Demotion:
         namespace = self._namespaces.numbered(self._rows.ns_id[row])
-        extents = tuple(map(self._parts.extent, self._parts.runs_of(self._rows.run[row])))
-        return Demotion(self._store.replica(namespace, row), extents)
+        block = self._store.replica(namespace, row)
+        offsets = map(self._parts.allocator.offset, self._parts.runs_of(self._rows.run[row]))
+        extents = map(Extent, offsets, block.frame_sizes, block.frame_crc32c, block.codecs)
+        return Demotion(block, tuple(extents))
 
     def _check_handle(self, handle: int) -> None:
         if not 0 < handle < HANDLE_END or self._copies.row(handle) is not None:

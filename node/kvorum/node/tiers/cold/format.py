@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from itertools import compress
+from itertools import compress, repeat
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -77,7 +77,7 @@ class Record(NamedTuple):
     @property
     def part_bytes(self) -> tuple[int, ...]:
         """Bytes of each part."""
-        return tuple(sum(sizes) for sizes in self.block.frame_sizes)
+        return tuple(map(sum, self.block.frame_sizes))
 
     @property
     def is_inline(self) -> bool:
@@ -98,7 +98,8 @@ class Record(NamedTuple):
 
 def pack_record(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
     """Return a block's record and packed header; raise `TooLargeError` for too many frames."""
-    tail = b"".join(_pack_part(block, part) for part in range(len(block.frame_sizes)))
+    codecs = block.codecs or repeat(0)
+    tail = b"".join(map(_pack_part, block.frame_sizes, block.frame_crc32c, codecs))
     tenant, name = block.namespace.tenant.encode(), block.namespace.name.encode()
     names = block.fingerprint_digest + block.key + block.parent + tenant + name
     header_bytes = FIXED.size + len(names) + len(tail) + _U32.size
@@ -108,7 +109,7 @@ def pack_record(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
             field="frame_sizes",
             limit=f"{HEADER_BYTES_MAX} bytes",
         )
-    part_bytes = tuple(sum(sizes) for sizes in block.frame_sizes)
+    part_bytes = tuple(map(sum, block.frame_sizes))
     granules = _granules(header_bytes, part_bytes)
     fixed = FIXED.pack(
         MAGIC,
@@ -177,9 +178,7 @@ def header_length(data: memoryview) -> int:
     return header_bytes
 
 
-def _pack_part(block: ReplicaBlock, part: int) -> bytes:
-    sizes, checksums = block.frame_sizes[part], block.frame_crc32c[part]
-    codec = block.codecs[part] if block.codecs else 0
+def _pack_part(sizes: tuple[int, ...], checksums: tuple[int, ...], codec: int) -> bytes:
     uniform = len(sizes) > 0 and sizes.count(sizes[0]) == len(sizes)
     written = sizes[:1] if uniform else sizes
     return PART.pack(codec, uniform, len(sizes)) + struct.pack(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -123,6 +124,18 @@ def test_a_store_first_sends_the_pending_refreshes():
     half = len(modes) // 2
     assert modes == [LookupMode.RETAIN] * half + [LookupMode.ANNOUNCE] * half
     assert lookup.planner.take_follow_ups() == []
+
+
+@pytest.mark.parametrize(("first_block", "segment"), [(0, 0), (SEGMENT, 0), (9 * SEGMENT + 1, 8)])
+def test_a_store_announces_to_a_home_from_the_previous_segment(first_block, segment):
+    at_home = replace(META, home=META.replicas_of(0)[0])
+    [(_, query)] = planner_without(()).announcements(at_home, CHAIN, first_block)
+    assert tuple(query.keys) == KEYS[segment * SEGMENT :]
+
+
+def test_a_store_announces_the_whole_prompt_to_members():
+    requests = planner_without(()).announcements(META, CHAIN, 9 * SEGMENT)
+    assert {key for _, query in requests for key in query.keys} == set(KEYS)
 
 
 def test_pending_refreshes_are_bounded():

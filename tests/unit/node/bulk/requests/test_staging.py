@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import threading
+from functools import partial
 from typing import Any
 
 import pytest
@@ -16,7 +17,11 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     OverloadedError,
 )
+from kvorum.node.bulk.limits import ByteLimit
+from kvorum.node.bulk.requests.staging import enlarged_size
+from kvorum.system import cgroups
 from kvorum.v1 import bulk
+from kvorum.v1.bulk.header import MULTIPLE
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, item, map_file, refused, running, wanted
 
@@ -233,4 +238,56 @@ async def test_area_replaced_while_a_commit_is_queued_is_counted_once() -> None:
                 os.close(fd)
         assert rig.server.status()["staged_bytes"] == MIB
         client.close()
+        await rig.settled()
+
+
+@pytest.mark.parametrize(
+    ("limit_mib", "flags", "granted_mib"),
+    [(8_192, MULTIPLE, 128), (1_536, MULTIPLE, 48), (64, MULTIPLE, 16), (8_192, 0, 16)],
+)
+async def test_area_is_enlarged_on_request_if_there_is_room(limit_mib, flags, granted_mib):
+    async with running(staging_bytes_max=limit_mib * MIB) as rig:
+        client = await rig.client("unix")
+        request = partial(client.round_trip, flags=flags)
+        reply = await rig.call(request, bulk.Opcode.STAGE, bulk.pack_stage(16 * MIB))
+        os.close(*reply.files)
+        assert bulk.parse_stage(reply.body) == granted_mib * MIB
+        assert rig.server.status()["staged_bytes"] == granted_mib * MIB
+        client.close()
+
+
+@pytest.mark.parametrize(("limit_mib", "connections"), [(256, 16), (2_048, 80), (8_192, 128)])
+def test_enlarged_areas_leave_room_for_later_connections(limit_mib, connections):
+    memory = ByteLimit("staging_bytes_max", limit_mib * MIB)
+    for _ in range(connections):
+        memory.held += enlarged_size(16 * MIB, memory)
+    assert memory.held <= memory.limit
+
+
+async def test_commits_that_wait_for_a_thread_reserve_nothing(monkeypatch):
+    """Method: the only thread is blocked, and the first commit that waits for it disconnects."""
+    monkeypatch.setattr(cgroups, "spare_cpus", lambda: 1)
+    go_on, copy = threading.Event(), FrameSums.copy
+
+    def blocked(*work):
+        go_on.wait(20)
+        copy(*work)
+
+    async with running(128 * MIB) as rig:
+        clients = [await rig.client("unix") for _ in range(5)]
+        threads = rig.server._context.copy_threads
+        monkeypatch.setattr(FrameSums, "copy", blocked)
+        for count, client in enumerate(clients, 1):
+            area = await rig.call(staged, client, 2 * MIB)
+            area[:] = data = DATA[count:][: 2 * MIB]
+            client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(data)], "rig"), count=1)
+            await eventually_async(lambda n=count: threads.copies + len(threads._waiters) == n)
+        assert rig.fake_node.open_grants == 2
+        clients.pop(2).close()
+        await eventually_async(lambda: rig.server.status()["connections"] == 4)
+        go_on.set()
+        for client in clients:
+            reply = await rig.call(client.receive)
+            assert refused(bulk.parse_results(reply.header, reply.body)) == [None]
+            client.close()
         await rig.settled()

@@ -206,3 +206,29 @@ async def test_disk_that_does_not_keep_up_takes_no_repair(tmp_path):
     await tiered.copied()
     assert not tiered.tiers.is_behind
     await tiered.tiers.close()
+
+
+@pytest.mark.parametrize(("bytes_s", "blocks"), [(0, 1), (14 * SIZE, 3), (1e12, 5)])
+async def test_a_round_grows_with_the_rate_of_its_drive(tmp_path, monkeypatch, bytes_s, blocks):
+    """The largest round here is an eighth of the arena."""
+    monkeypatch.setattr(demotion, "_ROUND_BYTES", SIZE)
+    tiered = await open_tiered(tmp_path)
+    [drive] = tiered.tiers._drives.all
+    drive.written_bytes_s = bytes_s
+    put_prompt(tiered, range(10))
+    await tiered.tiers.next_round()
+    assert tiered.tiers.demoter.counters.copied_blocks == blocks
+    assert drive.written_bytes_s not in (0, bytes_s)
+    await tiered.tiers.close()
+
+
+async def test_a_block_that_is_corrupt_in_the_arena_gets_no_copy(tmp_path):
+    tiered = await open_tiered(tmp_path)
+    tiered.put(0)
+    batch = tiered.driver.apply(BeginDemote(SIZE))
+    tiered.driver.view(batch.blocks[0].extents[0])[5] ^= 1
+    tiered.driver.apply(EndRead(batch.grant_id))
+    await tiered.copied()
+    assert not tiered.is_present(0)
+    assert (tiered.tiers.demoter.counters.corrupt, tiered.count("records")) == (1, 0)
+    await tiered.tiers.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from kvorum.core.errors import (
     OverloadedError,
     TooLargeError,
 )
+from kvorum.node.tiers.cold import io, writer
 from kvorum.node.tiers.cold.removals import read_tombstones
 from kvorum.node.tiers.errors import ColdDiskError, ColdSpaceError
 from tests.unit.node.tiers.blocks import (
@@ -435,3 +437,65 @@ async def test_compacted_file_is_removed_only_after_the_tombstones_of_its_copies
     await opened.store.close()
     assert durable == [True]
     assert handles[0] in read_tombstones(retention.disk, 2)
+
+
+async def test_a_batch_is_verified_while_it_is_written(tmp_path, monkeypatch):
+    """Method: the check and the write each wait for the other to start."""
+    opened = await open_cold_store(tmp_path)
+    both = threading.Barrier(2, timeout=20)
+
+    def after_both(function):
+        def call(*arguments):
+            both.wait()
+            function(*arguments)
+
+        return call
+
+    with monkeypatch.context() as patch:
+        patch.setattr(io, "check_part", after_both(io.check_part))
+        patch.setattr(io, "write_all", after_both(io.write_all))
+        [handle] = await opened.write(0)
+    assert await opened.read(handle, 0) == payload(0, 65_536)
+    await opened.store.close()
+
+
+@pytest.mark.parametrize("fault", ["flipped", "truncated"])
+async def test_a_corrupt_block_of_a_batch_is_refused_and_not_restored(tmp_path, fault):
+    opened = await open_cold_store(tmp_path)
+    items = [block(number) for number in range(3)]
+    parts = items[1][1]
+    if fault == "flipped":
+        parts[0][7] ^= 1
+    else:
+        parts[0] = parts[0][:4_096]
+    first, refused, last = await opened.store.write(items)
+    assert isinstance(refused, ChecksumError)
+    assert len(opened.store.catalog) == 2
+    assert await opened.read(first, 0) == payload(0, 65_536)
+    assert await opened.read(last, 2) == payload(2_000, 65_536)
+    await opened.store.sync()
+    crash(opened)
+    again = await open_cold_store(tmp_path)
+    assert again.numbers() == {0, 2}
+    await again.store.close()
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+async def test_a_large_batch_is_written_in_bounded_pieces(tmp_path, monkeypatch, is_direct):
+    """Goal: no single call is so long that a slow drive seems hung."""
+    opened = await open_cold_store(tmp_path, is_direct=is_direct)
+    sizes, syncs, write_all = [], [], io.write_all
+
+    def record(fd, views, offset):
+        sizes.append(sum(view.nbytes for view in views))
+        write_all(fd, views, offset)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(writer, "WRITE_BYTES", 150_000)
+        patch.setattr(io, "write_all", record)
+        patch.setattr(os, "fdatasync", syncs.append)
+        handles = await opened.write(*range(6))
+    assert sizes == [2 * (65_536 + 4_096)] * 3
+    assert len(syncs) == (1 if opened.store.disk.is_direct else 3)
+    assert await opened.read(handles[5], 5) == payload(5_000, 65_536)
+    await opened.store.close()
