@@ -266,7 +266,7 @@ def _hosts_per_engine(workload: Workload, site: Site) -> float:
 
 def _arena_bytes(limit_bytes: int, disk_bytes: int) -> int:
     """Return the arena that the chart gives a host node, beside its clients' staging memory."""
-    staging_mib = min(max(limit_bytes // _MIB // 32, 256), 2_048)
+    staging_mib = min(max(limit_bytes // _MIB // 32, 256), 8_192)
     return max(chart_arena_bytes(limit_bytes - staging_mib * _MIB, disk_bytes), _MIB)
 
 

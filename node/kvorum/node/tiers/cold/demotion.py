@@ -40,7 +40,7 @@ _TICK_S: Final = 0.001
 """Resolution of the event loop's clock."""
 _ROUND_BLOCKS: Final = 256
 _ROUND_BYTES: Final = 64 << 20
-_ROUND_S: Final = 0.25
+_ROUND_S: Final = 0.5
 """A round exceeds `_ROUND_BYTES` only if it ends within this time, as stores may wait for it."""
 _ARENA_SHARES: Final = 8
 """The blocks being written cannot be evicted, so they take at most one such share of the arena."""

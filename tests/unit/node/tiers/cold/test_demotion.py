@@ -208,7 +208,7 @@ async def test_disk_that_does_not_keep_up_takes_no_repair(tmp_path):
     await tiered.tiers.close()
 
 
-@pytest.mark.parametrize(("bytes_s", "blocks"), [(0, 1), (14 * SIZE, 3), (1e12, 5)])
+@pytest.mark.parametrize(("bytes_s", "blocks"), [(0, 1), (7 * SIZE, 3), (1e12, 5)])
 async def test_a_round_grows_with_the_rate_of_its_drive(tmp_path, monkeypatch, bytes_s, blocks):
     """The largest round here is an eighth of the arena."""
     monkeypatch.setattr(demotion, "_ROUND_BYTES", SIZE)
