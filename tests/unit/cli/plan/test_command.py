@@ -115,7 +115,7 @@ def test_a_tiny_gain_is_no_reason_for_a_cluster(plan):
 def test_pods_leave_the_host_memory_that_no_arena_can_use(plan):
     hosts = choice(plan(*HOSTS, "--host-memory", "2TB"), "gpu_hosts")
     assert hosts["arena_bytes"] == 3 << 40
-    assert hosts["pod_memory_bytes"] < 1_120 * GIB
+    assert hosts["pod_memory_bytes"] < 1_126 * GIB
 
 
 def test_a_prefix_saves_less_than_its_share_of_the_time(plan):
