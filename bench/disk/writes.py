@@ -13,7 +13,7 @@ from typing import Final
 
 import numpy as np
 
-from bench.disk.node import Row
+from bench.disk.node import Row, wait_until
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import slot_of
 from kvorum.node.driver import Driver
@@ -49,6 +49,10 @@ async def _kvorum(directory: Path, blocks: int, cold_bytes: int) -> float:
         directory, memory=memory_bytes, cold_bytes_max=cold_bytes, settings=TieringSettings()
     )
     try:
+        # As a node does. Direct writes from small pages can be several times slower.
+        arena = node.driver._arena  # noqa: SLF001  # a driver exposes only views of it
+        arena.prefault()
+        wait_until("the arena is resident", lambda: not arena.is_prefaulting)
         _fill(node.driver, blocks)  # it does not yield, so no block is written meanwhile
         started_s = time.perf_counter()
         async with asyncio.timeout(_WAIT_S):
