@@ -14,7 +14,7 @@ from kvorum.node.config import NodeConfig, load_config
 
 _STAGING_BYTES_MIN: Final = 256 << 20
 _STAGING_BYTES_MAX: Final = 8 << 30
-"""Enough for 16 connections of each of eight ranks, with the first 32 at the largest size."""
+"""Enough for the largest areas on six connections of each of eight ranks."""
 _STAGING_SHARES: Final = 32
 
 

@@ -28,7 +28,7 @@ INLINE_BYTES: Final = 1 << 20
 
 _ENLARGED_BYTES_MAX: Final = 128 << 20
 """The event loop's time is mostly spent per COMMIT, and this fits eight blocks of an 8B model."""
-_FREE_SHARES: Final = 32
+_FREE_SHARES: Final = 16
 """An enlarged buffer takes at most one such share of the free staging memory."""
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Copies: TypeAlias = tuple[list[memoryview], list[memoryview]]

@@ -243,7 +243,7 @@ async def test_area_replaced_while_a_commit_is_queued_is_counted_once() -> None:
 
 @pytest.mark.parametrize(
     ("limit_mib", "flags", "granted_mib"),
-    [(8_192, MULTIPLE, 128), (1_536, MULTIPLE, 48), (64, MULTIPLE, 16), (8_192, 0, 16)],
+    [(8_192, MULTIPLE, 128), (1_536, MULTIPLE, 96), (64, MULTIPLE, 16), (8_192, 0, 16)],
 )
 async def test_area_is_enlarged_on_request_if_there_is_room(limit_mib, flags, granted_mib):
     async with running(staging_bytes_max=limit_mib * MIB) as rig:
@@ -256,7 +256,7 @@ async def test_area_is_enlarged_on_request_if_there_is_room(limit_mib, flags, gr
         client.close()
 
 
-@pytest.mark.parametrize(("limit_mib", "connections"), [(256, 16), (2_048, 80), (8_192, 128)])
+@pytest.mark.parametrize(("limit_mib", "connections"), [(256, 16), (2_048, 48), (8_192, 96)])
 def test_enlarged_areas_leave_room_for_later_connections(limit_mib, connections):
     memory = ByteLimit("staging_bytes_max", limit_mib * MIB)
     for _ in range(connections):
