@@ -47,7 +47,7 @@ ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = [
     ROOT / f"docs/reference/{name}.md"
     for name in ("api", "cli", "configuration", "limits", "metrics", "signals")
-] + [ROOT / "docs/guides/sizing.md"]
+] + [ROOT / "docs/guides/sizing.md", ROOT / "bench/README.md"]
 _SECTION: Final = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _EVERY_COMMAND: Final = {"--json", "--debug"}
 
@@ -445,6 +445,7 @@ SECTIONS: Final[dict[str, Callable[[], str]]] = {
     "machine limits": machine_limits,
     "when it pays": lambda: table(plans.HEADER, plans.situations()),
     "plan example": plans.example,
+    "route costs": lambda: table(plans.COSTS_HEADER, plans.costs()),
 }
 
 

@@ -1,4 +1,4 @@
-"""Runs `kvorum plan` for the generated sections of the sizing guide."""
+"""Runs `kvorum plan` for the generated sections of the sizing guide, and lists its CPU costs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.cli.main import run
+from kvorum.cli.plan.rates import Route, costs_of
 
 _ROOT: Final = Path(__file__).parents[1]
 _AGENTS: Final = "--prompt-tokens 32k --reuse 90% --reuse-after 20m"
@@ -43,6 +44,8 @@ _CHOICES: Final = {
     "own_nodes": "Kvorum on own nodes",
 }
 HEADER: Final = ", ".join(("Situation", "Flags", *_CHOICES.values()))
+COSTS_HEADER: Final = "Route, Operation, Engine, Nodes, Event loops, Limit of one node"
+_ROUTES: Final = {Route.DIRECT: "direct", Route.LATENT: "direct, equal KV", Route.TIER: "tier"}
 
 
 def _output(arguments: str) -> str:
@@ -64,6 +67,21 @@ def situations() -> Iterator[list[str]]:
         result = json.loads(_output(f"examples/models/{model} {flags} --json"))
         others = flags.removeprefix(_AGENTS).strip()
         yield [title, f"`{others}`" if others else "", *(_cell(result, name) for name in _CHOICES)]
+
+
+def costs() -> Iterator[list[str]]:
+    """Yield a row for each route and operation, with its CPU time in ms per GB."""
+    for route, title in _ROUTES.items():
+        found = costs_of(route)
+        operations = (
+            ("store", found.store, found.store),
+            ("local load", found.local_load, found.local_load),
+            ("disk load", found.disk_load, found.disk_load),
+            (f"remote load, over {found.flows:g} flows", found.remote_load, found.network),
+        )
+        for name, cost, of_one_node in operations:
+            limit = f"{of_one_node.loop_bytes_per_s / 1e9:.1f} GB/s"
+            yield [title, name, *(f"{ms:,.0f}" for ms in cost), limit]
 
 
 def _cell(result: dict[str, Any], name: str) -> str:

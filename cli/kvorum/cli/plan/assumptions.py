@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from kvorum.cli.errors import UsageError
-from kvorum.cli.plan import rates
 from kvorum.cli.plan.estimate import Disks, Pods, Site
 from kvorum.cli.plan.flags import flag_of
 from kvorum.cli.plan.gpus import GPUS
@@ -15,9 +14,11 @@ from kvorum.cli.plan.model.checkpoint import Checkpoint
 from kvorum.cli.plan.model.config import Config
 from kvorum.cli.plan.model.context import context_tokens
 from kvorum.cli.plan.model.sizes import Model, describe
+from kvorum.cli.plan.rates import Route, RouteCosts, costs_of, host_rates
 from kvorum.cli.plan.reuse import Traffic, traffic_of_log, traffic_of_rates
 from kvorum.cli.plan.workload import ZONES, Workload, in_whole_blocks
-from kvorum.core.zone_prices import GB, ZonePrices
+from kvorum.core import limits
+from kvorum.core.zone_prices import ZonePrices
 
 _WEIGHTS_SHARE_MAX: Final = 0.7
 _VLLM_MEMORY_SHARE: Final = 0.9
@@ -186,6 +187,7 @@ def _workload(model: Model, traffic: Traffic, flags: dict[str, Any]) -> Workload
     workload = Workload(
         token_bytes=flags["kv_bytes_per_token"],
         state_bytes=flags["state_size"],
+        route=_route(model, flags),
         gpus=gpus,
         gpu_price=flags["gpu_price"],
         prefill_s=tokens / flags["prefill_rate"],
@@ -225,23 +227,31 @@ def _gpu_cache_bytes(model: Model, workload: Workload, memory_bytes: float) -> f
     return free_bytes * distinct / held
 
 
-def _node_rates(flags: dict[str, Any]) -> None:
+def _route(model: Model, flags: dict[str, Any]) -> Route:
+    """Return the route that the connector takes by default."""
+    if flags["state_size"] or flags["block_tokens"] > limits.BLOCK_TOKENS_MAX:
+        return Route.TIER
+    return Route.LATENT if model.gpu_copies > 1 else Route.DIRECT
+
+
+def _node_rates(costs: RouteCosts, flags: dict[str, Any]) -> None:
     if (measured := flags["node_rate"]) is not None:
         # It tells how fast the CPUs are, and so the local rate too.
-        local = rates.node_rate(measured / GB * rates.TLS_CPU_S, rates.LOCAL_STORE_CPU_S)
+        local = costs.store.node_bytes_per_s(measured / costs.network.node_cpu_bytes_per_s)
         _default(flags, remote_rate=measured, local_rate=max(local, measured))
     _default(
         flags,
-        node_rate=rates.node_rate(flags["node_cpus"], rates.TLS_CPU_S),
-        remote_rate=rates.node_rate(flags["host_cpus"], rates.TLS_CPU_S),
-        local_rate=rates.node_rate(flags["host_cpus"], rates.LOCAL_STORE_CPU_S),
+        node_rate=costs.network.node_bytes_per_s(flags["node_cpus"]),
+        remote_rate=costs.network.node_bytes_per_s(flags["host_cpus"]),
+        local_rate=costs.store.node_bytes_per_s(flags["host_cpus"]),
     )
 
 
 def _site(workload: Workload, flags: dict[str, Any]) -> Site:
     _default(flags, host_memory=flags["host_gpus"] * _HOST_BYTES_PER_GPU)
     _default(flags, node_price=flags["node_cpus"] * flags["cpu_price"])
-    _node_rates(flags)
+    costs = costs_of(workload.route)
+    _node_rates(costs, flags)
     host_price = flags["host_cpus"] * flags["cpu_price"]
     blocks = math.ceil(workload.traffic.prompt_tokens / flags["block_tokens"])
     memory_price = flags["memory_price"] * flags["node_memory"] / _GIB
@@ -256,8 +266,7 @@ def _site(workload: Workload, flags: dict[str, Any]) -> Site:
             flags["node_price"] + memory_price,
         ),
         node_bytes_per_s=flags["node_rate"],
-        local_bytes_per_s=flags["local_rate"],
-        remote_bytes_per_s=flags["remote_rate"],
+        host_rates=host_rates(costs, flags["host_cpus"], flags["local_rate"], flags["remote_rate"]),
         block_bytes=workload.prompt_bytes / blocks,
         pinned_tokens=flags["pinned_tokens"],
         cpu_price=flags["cpu_price"],

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvorum.autoscaler.control import ControlSettings
+from kvorum.cli.plan.rates import HostRates
 from kvorum.cli.plan.workload import ZONES, Workload
 from kvorum.core import limits
 from kvorum.core.zone_prices import GB, ZonePrices
@@ -87,8 +88,6 @@ class Site:
     Attributes:
         shards: the size of the cluster; None to find the best.
         node_bytes_per_s: the rate of a pod on its own node.
-        local_bytes_per_s: that of a host node for stores through shared memory.
-        remote_bytes_per_s: that of a host node for copies to or from other hosts.
         block_bytes: KV per location in the directory of host nodes.
         pinned_tokens: what the members of host nodes must have room to pin.
         gib_price: of rented memory.
@@ -99,8 +98,7 @@ class Site:
     host_pods: Pods
     own_pods: Pods
     node_bytes_per_s: float
-    local_bytes_per_s: float
-    remote_bytes_per_s: float
+    host_rates: HostRates
     block_bytes: float
     pinned_tokens: int
     cpu_price: float

@@ -203,7 +203,7 @@ _HOSTS: Final = {
         None,
         1e6,
         1e12,
-        "A host node's rate of local stores; by default from --host-cpus.",
+        "A host node's rate of local stores; by default from --host-cpus and the model's route.",
     ),
     "remote_rate": _Flag(
         _LINK_RATE, None, 1e6, 1e12, "Its rate with other hosts; by default from --host-cpus."

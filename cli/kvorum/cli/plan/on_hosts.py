@@ -10,7 +10,6 @@ import math
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from kvorum.cli.plan import rates
 from kvorum.cli.plan.estimate import (
     GPU_HOSTS,
     HOURS_PER_MONTH,
@@ -23,17 +22,19 @@ from kvorum.cli.plan.estimate import (
     spare_rate,
 )
 from kvorum.cli.plan.flags import POD_BYTES_MIN
+from kvorum.cli.plan.rates import Route, costs_of
 from kvorum.cli.plan.reuse import ReuseCurve
 from kvorum.cli.plan.routing import RoutedCaches
 from kvorum.cli.plan.workload import ZONES, Workload
+from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core import limits
-from kvorum.core.zone_prices import GB
 from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
 from kvorum.node.memory_budget import chart_arena_bytes
 
 _MIB: Final = 1 << 20
 _GIB: Final = 1 << 30
 _OFFLOAD_BYTES_PER_S_PER_GPU: Final = 25e9
+_TRANSFER_THREADS: Final = ConnectorSettings().transfer_threads
 
 _MEMBER_CPUS: Final = 1
 _MEMBER_BYTES: Final = 2_560 * _MIB
@@ -183,6 +184,7 @@ class _HostNodes(_HostCache):
     def __init__(self, workload: Workload, site: Site) -> None:
         super().__init__(workload, site, workload.traffic.kvorum, reads_others=True)
         self._in_one_zone = replace(workload, same_zone=1.0)
+        self._costs = costs_of(workload.route)
 
     def option(self, disk_bytes: int) -> Option:
         """Return the estimate with this much disk on each host."""
@@ -200,14 +202,14 @@ class _HostNodes(_HostCache):
 
         restored = workload.requests_per_s * workload.fetched_bytes(hit)
         stored = workload.stored_bytes_per_s(workload.engine_hit_ratio + hit)
-        disk_traffic = disk_share * restored + site.hosts * writes.bytes_per_s
-        load = self._load(stored + disk_traffic, restored, remote_share)
+        load = self._load(stored, restored, disk_share, remote_share)
         disk_load = disk_share * restored / (site.hosts * writes.read_bytes_per_s)
 
         # A remote hit goes from the holder's disk to its arena, to this arena, and to the engine.
-        client_rate = min(workload.link_bytes_per_s, workload.gpus * rates.CLIENT_BYTES_PER_S)
+        client_rate = min(workload.link_bytes_per_s, self._client_bytes_per_s())
         link_load = max(stored, restored) / (workload.engines * client_rate)
-        remote_rate = min(workload.link_bytes_per_s, spare_rate(site.remote_bytes_per_s, load))
+        spare_remote_rate = spare_rate(site.host_rates.remote, load)
+        remote_rate = min(workload.link_bytes_per_s, site.host_rates.remote_hit, spare_remote_rate)
         disk_rate = spare_rate(writes.read_bytes_per_s, disk_load)
         byte_s = remote_share / remote_rate + disk_share / disk_rate
         fetch_rate = 1 / (1 / client_rate + byte_s / _hosts_per_engine(workload, site))
@@ -215,7 +217,7 @@ class _HostNodes(_HostCache):
             hit = restored = 0.0
 
         members = members_for(workload, site, max(arena_bytes, site.hosts * disk_bytes))
-        node_cost = self._cost(members, stored + restored)
+        node_cost = self._cost(members, stored, restored)
         saving, disk_cost = saving_of(workload, hit), site.disks.cost(site.hosts * disk_bytes)
         return Option(
             placement=GPU_HOSTS,
@@ -244,18 +246,29 @@ class _HostNodes(_HostCache):
     def _restored_share(self, cached: float) -> float:
         return self._added(self._in_one_zone.shared_hit_ratio(cached, cached))
 
-    def _load(self, copied: float, restored: float, remote_share: float) -> float:
-        """Return the busy share of the nodes' CPUs. A remote hit costs both of its hosts."""
-        site = self._site
-        local = copied + restored * rates.LOCAL_FETCH_CPU_S / rates.LOCAL_STORE_CPU_S
-        remote = 2 * remote_share * restored
-        return (local / site.local_bytes_per_s + remote / site.remote_bytes_per_s) / site.hosts
+    def _load(
+        self, stored: float, restored: float, disk_share: float, remote_share: float
+    ) -> float:
+        """Return the busy share of the nodes. A remote hit costs both of its hosts."""
+        rates = self._site.host_rates
+        restored_byte_s = (1 - disk_share) / rates.local_load + disk_share / rates.disk_load
+        restored_byte_s += 2 * remote_share / rates.remote
+        return (stored / rates.store + restored * restored_byte_s) / self._site.hosts
 
-    def _cost(self, members: Members, client_bytes_per_s: float) -> float:
+    def _client_bytes_per_s(self) -> float:
+        """Return what an engine loads from its hosts' memory, with up to one CPU for each GPU."""
+        cpus: float = self._workload.gpus
+        if self._workload.route is Route.TIER:  # one process on each host loads for all ranks
+            cpus = min(cpus, _TRANSFER_THREADS * _hosts_per_engine(self._workload, self._site))
+        return cpus * self._costs.local_load.engine_cpu_bytes_per_s
+
+    def _cost(self, members: Members, stored: float, restored: float) -> float:
         """Return the monthly cost of the nodes' CPUs, the engines' copies and the members."""
         site = self._site
         member = members.cpus * site.cpu_price + members.memory_bytes / _GIB * site.gib_price
-        copies = client_bytes_per_s / GB * rates.CLIENT_CPU_S * site.cpu_price
+        engine_cpus = stored / self._costs.store.engine_cpu_bytes_per_s
+        engine_cpus += restored / self._costs.local_load.engine_cpu_bytes_per_s
+        copies = engine_cpus * site.cpu_price
         hosts = site.hosts * site.host_pods.price
         return HOURS_PER_MONTH * (hosts + copies + members.shards * ZONES * member)
 

@@ -1,26 +1,122 @@
-"""The rates of a node, from the CPU time that a GB costs; see docs/reference/plan.md.
+"""The rates of a node, from the CPU time that a GB costs on each route; see docs/reference/plan.md.
 
-Each cost is the highest that was measured for its path.
+The costs are in `route_costs.json`. `python -m bench.host.publish` writes it from a benchmark run.
 """
 
 from __future__ import annotations
 
-from typing import Final
+import functools
+import json
+from enum import StrEnum
+from importlib import resources
+from typing import Final, NamedTuple
 
 from kvorum.core.zone_prices import GB
 
-TLS_CPU_S: Final = 0.93
-LOCAL_STORE_CPU_S: Final = 0.26
-LOCAL_FETCH_CPU_S: Final = 0.02
-CLIENT_CPU_S: Final = 0.21
-"""In the engine, for a store or a fetch through shared memory."""
-CLIENT_BYTES_PER_S: Final = 3.6 * GB
-"""What one rank fetches through shared memory."""
-
-_LOOP_CPU_S: Final = 0.1
-"""The part of a store that runs on the node's event loop, which more CPUs do not divide."""
+COSTS_FILE: Final = "route_costs.json"
 
 
-def node_rate(cpus: float, cpu_s: float) -> float:
-    """Return the bytes per second of a node on a path that costs `cpu_s` per GB."""
-    return GB / max(cpu_s / cpus, _LOOP_CPU_S)
+class Route(StrEnum):
+    """How vLLM's connector moves a model's KV."""
+
+    DIRECT = "direct"
+    LATENT = "direct_latent"
+    """The direct route, if several ranks load the same KV."""
+    TIER = "tier"
+
+
+class Cost(NamedTuple):
+    """The CPU time of one operation.
+
+    Attributes:
+        engine_ms_per_gb: in all ranks together.
+        node_ms_per_gb: in all threads of the nodes that take part.
+        loop_ms_per_gb: in the event loops that serve the payload, which more CPUs do not divide.
+    """
+
+    engine_ms_per_gb: float
+    node_ms_per_gb: float
+    loop_ms_per_gb: float
+
+    @property
+    def engine_cpu_bytes_per_s(self) -> float:
+        """The rate of one CPU of an engine."""
+        return _rate(self.engine_ms_per_gb)
+
+    @property
+    def node_cpu_bytes_per_s(self) -> float:
+        """The rate of one CPU of a node."""
+        return _rate(self.node_ms_per_gb)
+
+    @property
+    def loop_bytes_per_s(self) -> float:
+        """The limit of a node with any number of CPUs."""
+        return _rate(self.loop_ms_per_gb)
+
+    def node_bytes_per_s(self, cpus: float) -> float:
+        """Return the rate of a node that does nothing else."""
+        return min(cpus * self.node_cpu_bytes_per_s, self.loop_bytes_per_s)
+
+
+class RouteCosts(NamedTuple):
+    """The costs of one route. A store includes its write to a drive.
+
+    Attributes:
+        flows: the TCP connections that one remote hit keeps busy.
+    """
+
+    store: Cost
+    local_load: Cost
+    disk_load: Cost
+    remote_load: Cost
+    flows: float
+
+    @property
+    def network(self) -> Cost:
+        """What traffic over TLS costs one node: the mean of a remote load's two nodes."""
+        engine_ms, node_ms, loop_ms = self.remote_load
+        return Cost(engine_ms, node_ms / 2, loop_ms / 2)
+
+
+class HostRates(NamedTuple):
+    """The bytes per second of a host node that does only one thing.
+
+    Attributes:
+        remote: copies to or from other hosts.
+        remote_hit: the most that the flows of one remote hit carry.
+        is_limited_by_loop: whether more CPUs would leave the rate of stores as it is.
+    """
+
+    store: float
+    local_load: float
+    disk_load: float
+    remote: float
+    remote_hit: float
+    is_limited_by_loop: bool
+
+
+@functools.cache
+def costs_of(route: Route) -> RouteCosts:
+    """Return the highest costs that were measured for a route."""
+    entry = json.loads(resources.files(__package__).joinpath(COSTS_FILE).read_text())[route]
+    flows = entry.pop("flows")
+    return RouteCosts(flows=flows, **{name: Cost(**cost) for name, cost in entry.items()})
+
+
+def host_rates(costs: RouteCosts, cpus: float, store: float, remote: float) -> HostRates:
+    """Return all rates of a host node, given two. Those that were measured scale the others."""
+    local_speed = store / costs.store.node_bytes_per_s(cpus)
+    remote_speed = remote / costs.network.node_bytes_per_s(cpus)
+    return HostRates(
+        store=store,
+        local_load=local_speed * costs.local_load.node_bytes_per_s(cpus),
+        disk_load=local_speed * costs.disk_load.node_bytes_per_s(cpus),
+        remote=remote,
+        # A flow has one thread on each side.
+        remote_hit=remote_speed * costs.flows * costs.network.node_cpu_bytes_per_s,
+        is_limited_by_loop=costs.store.node_bytes_per_s(cpus) == costs.store.loop_bytes_per_s,
+    )
+
+
+def _rate(ms_per_gb: float) -> float:
+    return 1000 * GB / ms_per_gb

@@ -11,6 +11,7 @@ from kvorum.cli.output import Table, format_count, format_size
 from kvorum.cli.plan.estimate import GPU_HOSTS, OFFLOAD
 from kvorum.cli.plan.flags import FROM_LOG, flag_of, format_percent, format_rate, spelled
 from kvorum.cli.plan.helm import quantity
+from kvorum.cli.plan.rates import Route
 from kvorum.cli.plan.workload import ZONES
 from kvorum.node.memory_budget import chart_cold_max
 
@@ -92,10 +93,11 @@ def _workload_lines(result: Mapping[str, Any]) -> list[str]:
             f"in {given['weight_size'] / 1e9:,.1f} GB"
         )
     state = f", and {format_size(result['state_bytes'])} per prompt" * bool(result["state_bytes"])
+    route = "tier" if result["route"] == Route.TIER else "direct"
     return [
         model,
         *result["notes"],
-        f"KV: {format_size(result['kv_bytes_per_token'])} per token{state}",
+        f"KV: {format_size(result['kv_bytes_per_token'])} per token{state}, on the {route} route",
         (
             f"A prompt of {given['prompt_tokens']:,} tokens: {format_size(result['prompt_bytes'])}"
             f", computed in {_time(result['prefill_s'])}, "

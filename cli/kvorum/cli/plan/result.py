@@ -42,6 +42,7 @@ def summarize(inputs: Inputs) -> dict[str, Any]:
         "active_parameters": model.active_parameters,
         "kv_bytes_per_token": workload.token_bytes,
         "state_bytes": round(workload.state_bytes),
+        "route": workload.route.value,
         "prompt_bytes": round(workload.prompt_bytes),
         "prefill_s": workload.prefill_s,
         "fetch_s": workload.prompt_bytes / cluster.fetch_bytes_per_s,
@@ -115,8 +116,8 @@ def _verdict(inputs: Inputs, comparison: Comparison) -> str:
     if comparison.hosts is not None and comparison.hosts.load > LOAD_MAX:
         return (
             f"{verdict} Host nodes are overloaded at a rate of "
-            f"{format_rate(site.local_bytes_per_s)} within a host and "
-            f"{format_rate(site.remote_bytes_per_s)} between hosts."
+            f"{format_rate(site.host_rates.store)} within a host and "
+            f"{format_rate(site.host_rates.remote)} between hosts."
         )
     if not cluster.carries:
         return verdict
@@ -154,9 +155,14 @@ def _obstacle(workload: Workload, site: Site, option: Option) -> str | None:
     pods = site.host_pods if option.placement == GPU_HOSTS else site.own_pods
     if option.load > LOAD_MAX and option.placement == GPU_HOSTS:
         factor = math.ceil(10 * option.load / LOAD_MAX) / 10
+        advice = "see --host-cpus"
+        if site.host_rates.is_limited_by_loop:
+            advice = (
+                "a node's event loop limits the local rate, so more --host-cpus do not raise it"
+            )
         return (
             f"Kvorum is overloaded: it needs {factor:g} times the --local-rate and --remote-rate; "
-            "see --host-cpus."
+            f"{advice}."
         )
     if option.load > LOAD_MAX:
         rate = math.ceil(site.node_bytes_per_s * option.load / LOAD_MAX / 1e8) * 1e8

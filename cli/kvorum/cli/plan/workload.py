@@ -10,6 +10,7 @@ from typing import Final
 
 import numpy as np
 
+from kvorum.cli.plan.rates import Route
 from kvorum.cli.plan.reuse import ReuseCurve, Traffic
 from kvorum.cli.plan.routing import Hits, RoutedCaches
 
@@ -38,6 +39,7 @@ class Workload:
 
     token_bytes: int
     state_bytes: float
+    route: Route
     gpus: int
     gpu_price: float
     prefill_s: float

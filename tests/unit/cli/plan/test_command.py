@@ -11,6 +11,8 @@ import pytest
 import yaml
 
 from kvorum.cli.main import run
+from kvorum.cli.plan import assumptions, on_hosts
+from kvorum.cli.plan.rates import Cost, Route, RouteCosts, costs_of
 
 MODELS = Path(__file__).parents[4] / "examples/models"
 LLAMA = str(MODELS / "llama-3-8b.json")
@@ -29,6 +31,23 @@ HOSTS = (*ROUND, "--host-memory", "512GiB")
 # Reuse comes far too late for memory.
 LATE = (*HOSTS, "--reuse-after", "1d", "--disk-price", "0", "--disk-writes-per-day", "100")
 GIB = 2**30
+# Round figures in ms per GB for the engine, the nodes and their loops.
+DIRECT_COSTS = RouteCosts(
+    store=Cost(100, 250, 100),
+    local_load=Cost(250, 20, 10),
+    disk_load=Cost(250, 200, 50),
+    remote_load=Cost(250, 2_000, 200),
+    flows=16,
+)
+
+
+@pytest.fixture(autouse=True)
+def costs(monkeypatch):
+    """Replace the measured costs, so that a new measurement changes no expected value."""
+    table = dict.fromkeys(Route, DIRECT_COSTS)
+    for module in (assumptions, on_hosts):
+        monkeypatch.setattr(module, "costs_of", table.__getitem__)
+    return table
 
 
 @pytest.fixture
@@ -155,6 +174,65 @@ def test_cpus_set_the_rates_and_are_charged(plan):
     assert added == close_to(730 * 0.1 * small["hosts"])
 
 
+@pytest.mark.parametrize(
+    ("flags", "route"),
+    [
+        ((LLAMA_70B,), "direct"),
+        ((DEEPSEEK, "--gpu", "h200"), "direct_latent"),
+        ((DEEPSEEK, "--gpu", "h200", "--tensor-parallel", "1"), "direct"),
+        ((LLAMA, "--block-tokens", "4k"), "tier"),
+        ((LLAMA, "--state-size", "1MiB"), "tier"),
+    ],
+)
+def test_the_route_selects_the_costs(plan, costs, flags, route):
+    costs[route] = DIRECT_COSTS._replace(store=Cost(100, 1_000, 100))
+    found = plan(*flags, "--host-cpus", "2")
+    assert (found["route"], found["assumptions"]["local_rate"]) == (route, 2e9)
+
+
+def test_sliding_windows_take_the_tier_route(plan, config):
+    layers = ["sliding_attention", "full_attention"] * 40
+    assert plan(model=config(layer_types=layers, sliding_window=128))["route"] == "tier"
+
+
+@pytest.mark.parametrize("route", Route)
+def test_every_route_has_measured_costs(route):
+    *operations, flows = costs_of(route)
+    assert min(flows, *(ms for cost in operations for ms in cost)) > 0
+
+
+def test_the_event_loop_limits_a_node_with_many_cpus(plan):
+    busy = ("--requests-per-s", "100", "--engines", "8")
+    few, many = (plan(*busy, "--host-cpus", cpus) for cpus in ("1", "64"))
+    assert [many["assumptions"][name] for name in ("local_rate", "remote_rate")] == [10e9, 10e9]
+    assert "event loop" in many["obstacles"][0]
+    assert "see --host-cpus" in few["obstacles"][0]
+
+
+def test_the_load_of_host_nodes_equals_a_calculation_by_hand(plan):
+    flags = ("--host-cpus", "2", "--local-rate", "4GB/s", "--remote-rate", "1GB/s")
+    hosts = choice(plan(*HOSTS, *flags, "--sticky", "70%"), "gpu_hosts")
+    # The local rate is half of the measured one, so loads have half of their 100 GB/s.
+    seconds = 0.5 * GIB / 4e9 + 0.5 * GIB / 50e9 + 2 * hosts["remote_hit_ratio"] * GIB / 1e9
+    assert hosts["load"] == close_to(seconds / 3)
+
+
+def test_the_flows_limit_a_remote_hit(plan, costs):
+    costs[Route.DIRECT] = DIRECT_COSTS._replace(flows=2)
+    flags = ("--host-cpus", "8", "--remote-rate", "8GB/s", "--link-rate", "1TB/s", "--sticky", "0")
+    hosts = choice(plan(*HOSTS, *flags), "gpu_hosts")
+    remote_share = hosts["remote_hit_ratio"] / hosts["hit_ratio"]
+    assert remote_share > 0.5
+    assert hosts["fetch_bytes_per_s"] == close_to(1 / (1 / 4e9 + remote_share / 2e9))
+
+
+@pytest.mark.parametrize(("state_size", "cpus"), [("0", 8), ("1", 3)], ids=["direct", "tier"])
+def test_the_route_sets_the_cpus_with_which_an_engine_loads(plan, state_size, cpus):
+    flags = ("--gpus", "8", "--engines", "1", "--link-rate", "1TB/s", "--state-size", state_size)
+    hosts = choice(plan(*HOSTS, *flags), "gpu_hosts")
+    assert hosts["fetch_bytes_per_s"] == close_to(cpus * 4e9)
+
+
 def test_offload_gets_the_same_disks_at_the_same_price(plan):
     flags = ("--host-disk", "1PiB", "--disk-price", "1e-7", "--sticky", "1")
     free, hosts, _ = plan(*LATE, *flags)["choices"]
@@ -252,7 +330,7 @@ def test_a_fetch_is_limited_by_its_disks(plan):
         plan(*LATE, "--host-disk", "256TiB", "--disk-rate", "1GiB/s", "--sticky", "1"), "gpu_hosts"
     )
     # Writes and other reads each take 1/6 GiB/s of a disk. The engine then copies the blocks.
-    assert hosts["fetch_bytes_per_s"] == pytest.approx(1 / (1.5 / GIB + 1 / 3.6e9), rel=0.03)
+    assert hosts["fetch_bytes_per_s"] == pytest.approx(1 / (1.5 / GIB + 1 / 4e9), rel=0.03)
 
 
 def test_hits_of_the_engines_own_cache_save_nothing(plan):

@@ -1,0 +1,219 @@
+"""The vLLM connector's workers, with the calls that an engine would make. Imports vLLM.
+
+All ranks run in this process. A GPU copies its pages by DMA, so those copies are left out.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import secrets
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Final, Protocol, TypeAlias
+from unittest import mock
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from bench.host.shapes import Shape
+from kvorum.cli.plan.rates import Route
+from kvorum.client import ClientSettings, Fingerprint, Hit, KeyExtras
+from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
+from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.vllm import messages, pages, worker
+from kvorum.client.engines.vllm.ranks import Position
+from kvorum.client.engines.vllm.tier.mover import Assignment, Move, MoveKind, Mover
+from kvorum.client.engines.vllm.tier.rows import Names, Row, RowGroup, RowStore
+from kvorum.core import limits
+
+Prompt: TypeAlias = npt.NDArray[np.uint32]
+
+_PAGE_TOKENS: Final = 16
+_BLOCK_TOKENS: Final = limits.BLOCK_TOKENS_DEFAULT
+_STEP_TOKENS: Final = 8_192
+"""One step of a chunked prefill."""
+_QUEUED_STEPS_MAX: Final = 4
+"""A worker drops a save that has waited for too long."""
+_TIMEOUT_S: Final = 120.0
+_LOOKUP_S: Final = 5.0
+_STALL_S: Final = 10.0
+_POLL_S: Final = 0.01
+
+
+class Engine(Protocol):
+    """One engine. One thread at a time calls it."""
+
+    def store(self, prompt: Prompt) -> int:
+        """Look a new prompt up and save it step by step; return the tokens that were stored."""
+
+    def load(self, prompt: Prompt) -> int:
+        """Look a prompt up and load it; return the tokens that all ranks received."""
+
+    def close(self) -> None:
+        """Close its workers and clients."""
+
+
+class _Settings(ConnectorSettings):
+    """The defaults, for a machine whose few cores do the work of many."""
+
+    def _client_settings(self) -> ClientSettings:
+        return replace(super()._client_settings(), stall_s=_STALL_S, poll_s=0.0)
+
+
+def patch_device_copies() -> None:
+    """Leave out the copies between the pages and host memory, from now on."""
+
+    def skip(*_: object, **__: object) -> None:
+        """Unlike a `Mock`, this keeps no arguments and takes no time."""
+
+    for method in ("_gather", "scatter"):
+        mock.patch.object(pages.StagingBuffer, method, skip).start()
+
+
+def start(
+    name: str, shape: Shape, options: dict[str, str], *, row_tokens: int, has_payload: bool
+) -> Engine:
+    """Return an engine of a shape, which is connected to its host node."""
+    settings = _Settings.parse(options)
+    if shape.route is Route.TIER:
+        return _TierEngine(name, shape, settings, row_tokens, has_payload=has_payload)
+    return _DirectEngine(name, shape, settings, has_payload=has_payload)
+
+
+class _DirectEngine:
+    """A client for the scheduler's lookups, and a `Worker` for each rank."""
+
+    def __init__(
+        self, name: str, shape: Shape, settings: ConnectorSettings, *, has_payload: bool
+    ) -> None:
+        parts = shape.ranks // shape.replicas
+        fingerprint = Fingerprint(
+            **dict.fromkeys(("model", "weights_revision", "tokenizer", "adapter", "rope"), name),
+            tp_size=parts,
+            pp_size=1,
+            cp_size=1,
+            kv_dtype="uint8",
+            layout="opaque",
+            layers=32,
+            kv_heads=8,
+            head_size=128,
+            block_tokens=_BLOCK_TOKENS,
+            codec_class="lossless",
+        )
+        # Further ranks with the same KV never call the node, and only work on payload.
+        ranks = shape.ranks if has_payload else parts
+        hosts = {(0, rank): "here" if rank < ranks else "absent" for rank in range(shape.ranks)}
+        session = messages.Session(fingerprint, secrets.token_hex(8), shape.replicas, hosts)
+        self._client = settings.open_client(fingerprint)
+        self._save_ids = itertools.count()
+        self._workers = []
+        for rank in range(ranks):
+            page = torch.zeros((1, _PAGE_TOKENS * shape.rank_token_bytes), dtype=torch.uint8)
+            kv, position = pages.PagedKv([page], 1), Position(0, rank)
+            self._workers.append(
+                worker.Worker(settings, kv, session, _PAGE_TOKENS, position, formats={})
+            )
+
+    def store(self, prompt: Prompt) -> int:
+        self._look_up(prompt)
+        previous_id = -1
+        for number, step in enumerate(_steps(len(prompt), _STEP_TOKENS)):
+            if number % _QUEUED_STEPS_MAX == 0:
+                self._finish_saves()
+            save = messages.Save(
+                save_id=next(self._save_ids),
+                tokens=prompt[: step.stop],
+                extras=KeyExtras(),
+                first_block=step.start // _BLOCK_TOKENS,
+                pages=[0] * (len(step) // _PAGE_TOKENS),
+                timeout_s=_TIMEOUT_S,
+                previous_id=previous_id,
+            )
+            previous_id = save.save_id
+            for rank in self._workers:
+                rank.start_save(save)
+        self._finish_saves()
+        results = [save for rank in self._workers for save in rank.take_results()[0].saves]
+        return len(prompt) if all(result.is_stored for result in results) else 0
+
+    def load(self, prompt: Prompt) -> int:
+        hit = self._look_up(prompt)
+        if not hit.tokens:
+            return 0
+        load = messages.Load("request", hit, 0, [0] * (hit.tokens // _PAGE_TOKENS), _TIMEOUT_S)
+        for rank in self._workers:
+            rank.start_load(load)
+        return _PAGE_TOKENS * min(map(_loaded_pages, self._workers))
+
+    def close(self) -> None:
+        for rank in self._workers:
+            rank.close()
+        self._client.close()
+
+    def _finish_saves(self) -> None:
+        for rank in self._workers:
+            rank.finish_saves()
+
+    def _look_up(self, prompt: Prompt) -> Hit:
+        """Return a hit as it arrives in another process."""
+        hit = self._client.lookup(prompt, extras=KeyExtras(), budget_s=_LOOKUP_S)
+        return replace(hit, located=None, billed=None)
+
+
+class _TierEngine:
+    """A `Mover` for one group of full attention. Its host cache holds the rows of one step."""
+
+    def __init__(
+        self,
+        name: str,
+        shape: Shape,
+        settings: ConnectorSettings,
+        row_tokens: int,
+        *,
+        has_payload: bool,
+    ) -> None:
+        self._row_tokens = row_tokens
+        self._step_rows = _STEP_TOKENS // row_tokens
+        self._move_ids = itertools.count()
+        self._store = KeyedStore(settings, keyed_fingerprint(name, "rows"), row_tokens)
+        groups = {0: RowGroup(row_tokens, is_sparse=False, extra_rows=0)}
+        self._rows = RowStore(self._store, groups, row_tokens * shape.token_bytes, 0)
+        cache = np.empty(_STEP_TOKENS * shape.token_bytes, np.uint8)
+        if has_payload:
+            cache.fill(1)
+        self._mover = Mover(self._rows, cache.data, Assignment({}), settings.transfer_threads)
+
+    def store(self, prompt: Prompt) -> int:
+        names = self._rows.find(prompt, KeyExtras(), _LOOKUP_S).names
+        steps = _steps(len(prompt) // self._row_tokens, self._step_rows)
+        return self._move(MoveKind.SAVE, names, steps)
+
+    def load(self, prompt: Prompt) -> int:
+        found = self._rows.find(prompt, KeyExtras(), _LOOKUP_S)
+        return self._move(MoveKind.LOAD, found.names, [range(found.tokens // self._row_tokens)])
+
+    def close(self) -> None:
+        with contextlib.closing(self._store):
+            self._mover.close()
+
+    def _move(self, kind: MoveKind, names: Names, moves: Iterable[range]) -> int:
+        """Run moves of numbered rows, and return the tokens that were moved."""
+        for numbers in moves:
+            slots = {Row(0, number): number % self._step_rows for number in numbers}
+            self._mover.start(Move(next(self._move_ids), kind, slots, names, _TIMEOUT_S))
+        self._mover.drain()
+        return self._row_tokens * sum(len(result.rows) for result in self._mover.take_results())
+
+
+def _steps(count: int, size: int) -> Sequence[range]:
+    return [range(begin, min(begin + size, count)) for begin in range(0, count, size)]
+
+
+def _loaded_pages(rank: worker.Worker) -> int:
+    """Wait for the only load of a worker, which ends by its timeout."""
+    while not (loads := rank.take_results()[0].loads):
+        time.sleep(_POLL_S)
+    return loads[0].pages
