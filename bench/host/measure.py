@@ -27,7 +27,7 @@ _DRIVES: Final = 4
 _FLOW_BYTES_PER_S: Final = 16_000_000
 """Low enough that two cores can encrypt for some dozen flows."""
 _VOCABULARY: Final = 100_000
-_RETRIES: Final = 4
+_RETRIES: Final = 8
 _ANNOUNCE_S: Final = 2.0
 """The time in which the member learns of a host's new blocks."""
 
@@ -122,6 +122,14 @@ def _tokens_in(size_bytes: int, name: str) -> int:
     return size_bytes // SHAPES[name].token_bytes
 
 
+def _reduced(prompts: list[Prompt]) -> list[Prompt]:
+    """Return the later half of several prompts. Of one, drop the tail, which is evicted first."""
+    if len(prompts) > 1:
+        return prompts[len(prompts) // 2 :]
+    blocks = len(prompts[0]) // limits.BLOCK_TOKENS_DEFAULT
+    return [prompts[0][: (blocks - blocks // 8) * limits.BLOCK_TOKENS_DEFAULT]]
+
+
 class _Run(contextlib.ExitStack):
     """One shape in one part of the benchmark. It closes its engines."""
 
@@ -170,22 +178,26 @@ class _Run(contextlib.ExitStack):
         stored = self._timed(STORE, home, later)
         if STORE in selected:
             yield stored
-        if LOCAL_LOAD in selected:
-            yield self._load_from_arena(home, later)
-        if remote:
-            yield self._timed(REMOTE_LOAD, remote, later)
+        if LOCAL_LOAD in selected or remote:
+            loaded, in_arena = self._load_from_arena(home, later)
+            if LOCAL_LOAD in selected:
+                yield loaded
+            if remote:
+                yield self._timed(REMOTE_LOAD, remote, in_arena)
         if DISK_LOAD in selected:
             yield self._timed(DISK_LOAD, home, earlier)
 
-    def _load_from_arena(self, home: list[Engine], prompts: list[Prompt]) -> Row:
-        """The eviction policy may prefer older prompts, so retry with fewer that were just read."""
+    def _load_from_arena(
+        self, home: list[Engine], prompts: list[Prompt]
+    ) -> tuple[Row, list[Prompt]]:
+        """Return a local load and its prompts, which are less if the node has evicted some."""
         row = self._timed(LOCAL_LOAD, home, prompts)
         for _ in range(_RETRIES):
             if not row["shares"]["read"]:
                 break
-            prompts = prompts[len(prompts) // 2 :]
+            prompts = _reduced(prompts)
             row = self._timed(LOCAL_LOAD, home, prompts)
-        return row
+        return row, prompts
 
     def count_flows(self, tokens: int) -> Row:
         """Return the rate of one remote hit in units of one connection's rate."""
