@@ -253,7 +253,10 @@ def _site(workload: Workload, flags: dict[str, Any]) -> Site:
     costs = costs_of(workload.route)
     _node_rates(costs, flags)
     host_price = flags["host_cpus"] * flags["cpu_price"]
-    blocks = math.ceil(workload.traffic.prompt_tokens / flags["block_tokens"])
+    stored_tokens = flags["block_tokens"]
+    if workload.route is Route.TIER:  # it stores short rows in packs
+        stored_tokens *= max(1, limits.BLOCK_TOKENS_DEFAULT // stored_tokens)
+    blocks = math.ceil(workload.traffic.prompt_tokens / stored_tokens)
     memory_price = flags["memory_price"] * flags["node_memory"] / _GIB
     return Site(
         shards=flags["shards"],
