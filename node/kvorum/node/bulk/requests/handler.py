@@ -292,7 +292,7 @@ class RequestHandler:
             self._staging.close()
             self._staging = None
         if header.flags & MULTIPLE:
-            size = enlarged_size(size, self._context.staged)
+            size = enlarged_size(size, self._context.staged, self._context.arena.capacity)
         self._staging = StagingBuffer(self._context, size)
         return self._with_files(header, bulk.pack_stage(size), (self._staging.descriptor(),))
 

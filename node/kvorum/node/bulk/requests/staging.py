@@ -30,14 +30,16 @@ _ENLARGED_BYTES_MAX: Final = 128 << 20
 """The event loop's time is mostly spent per COMMIT, and this fits eight blocks of an 8B model."""
 _FREE_SHARES: Final = 16
 """An enlarged buffer takes at most one such share of the free staging memory."""
+_ARENA_SHARES: Final = 64
+"""And one such share of the arena, where a rank's parts wait for those of the other ranks."""
 _COMMIT: Final = int(bulk.Opcode.COMMIT)
 _Copies: TypeAlias = tuple[list[memoryview], list[memoryview]]
 """Sources and their targets."""
 
 
-def enlarged_size(size: int, staged: ByteLimit) -> int:
+def enlarged_size(size: int, staged: ByteLimit, arena_bytes: int) -> int:
     """Return the multiple of `size` to grant. It shrinks as staging fills, to leave others room."""
-    share_bytes = (staged.limit - staged.held) // _FREE_SHARES
+    share_bytes = min((staged.limit - staged.held) // _FREE_SHARES, arena_bytes // _ARENA_SHARES)
     return size * max(min(share_bytes, _ENLARGED_BYTES_MAX) // size, 1)
 
 

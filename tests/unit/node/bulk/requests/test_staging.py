@@ -242,17 +242,18 @@ async def test_area_replaced_while_a_commit_is_queued_is_counted_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("limit_mib", "flags", "granted_mib"),
-    [(8_192, MULTIPLE, 128), (1_536, MULTIPLE, 96), (64, MULTIPLE, 16), (8_192, 0, 16)],
+    ("limit_mib", "flags", "granted_kib"),
+    [(8_192, MULTIPLE, 2_048), (16, MULTIPLE, 1_024), (1, MULTIPLE, 256), (8_192, 0, 256)],
 )
-async def test_area_is_enlarged_on_request_if_there_is_room(limit_mib, flags, granted_mib):
-    async with running(staging_bytes_max=limit_mib * MIB) as rig:
+async def test_area_is_enlarged_on_request_if_there_is_room(limit_mib, flags, granted_kib):
+    """It stays small beside the arena, or one rank's parts could leave no room for the others'."""
+    async with running(128 * MIB, staging_bytes_max=limit_mib * MIB) as rig:
         client = await rig.client("unix")
         request = partial(client.round_trip, flags=flags)
-        reply = await rig.call(request, bulk.Opcode.STAGE, bulk.pack_stage(16 * MIB))
+        reply = await rig.call(request, bulk.Opcode.STAGE, bulk.pack_stage(256 << 10))
         os.close(*reply.files)
-        assert bulk.parse_stage(reply.body) == granted_mib * MIB
-        assert rig.server.status()["staged_bytes"] == granted_mib * MIB
+        assert bulk.parse_stage(reply.body) == granted_kib << 10
+        assert rig.server.status()["staged_bytes"] == granted_kib << 10
         client.close()
 
 
@@ -260,7 +261,7 @@ async def test_area_is_enlarged_on_request_if_there_is_room(limit_mib, flags, gr
 def test_enlarged_areas_leave_room_for_later_connections(limit_mib, connections):
     memory = ByteLimit("staging_bytes_max", limit_mib * MIB)
     for _ in range(connections):
-        memory.held += enlarged_size(16 * MIB, memory)
+        memory.held += enlarged_size(16 * MIB, memory, 32 * memory.limit)
     assert memory.held <= memory.limit
 
 
