@@ -13,8 +13,16 @@ from tests import machine_lock
 
 ROOT = Path(__file__).parents[1]
 HOLD = "print(flush=True); input()"
-NOT_BENCHMARKS = {"cases", "consensus_member", "plot", "plot_prompts", "vllm_fs", "worker"}
-"""Plots, and the children of benchmarks."""
+NOT_BENCHMARKS = {
+    "cases",
+    "consensus_member",
+    "plot",
+    "plot_prompts",
+    "publish",
+    "vllm_fs",
+    "worker",
+}
+"""Plots and tables, and the children of benchmarks."""
 TESTS = """
 import os, pytest
 
