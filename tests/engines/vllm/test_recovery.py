@@ -57,7 +57,7 @@ def damage_third_block(patch, change):
     def damage(memory):
         change(np.frombuffer(memory, np.float32))
 
-    def put(values, after=None):
+    def put(values, after=None, _tokens=None):
         if after == []:
             damage(values[2].runs[0])
 
