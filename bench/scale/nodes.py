@@ -49,11 +49,12 @@ from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.replication.replicator import Replicator
-from kvorum.node.rpc.context import Authorizer, ServiceContext
+from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import Admission
 from kvorum.node.service.blocks.cache import CacheService
 from kvorum.node.service.blocks.strong import StrongBlocks
 from kvorum.node.service.cluster import ClusterService
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.edge import EdgeService
 from kvorum.node.service.namespaces import NamespaceService
 from kvorum.node.service.replication import ReplicationService

@@ -1,23 +1,19 @@
-"""Builds a node's gRPC server and registers its services."""
+"""Builds a member's gRPC server and registers its services."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import grpc.aio
-from google.protobuf.message import Message
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from kvorum.core.errors import UnavailableError
-from kvorum.node.cluster.channels import MESSAGE_OPTIONS, PeerChannels
+from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import NodeConfig
-from kvorum.node.data_launcher import (
-    DataProcessHandle,
-)
+from kvorum.node.data_launcher import DataProcessHandle
 from kvorum.node.groups.audit import AuditRecorder
 from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.groups.usage import UsageRecorder
@@ -31,10 +27,11 @@ from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.reporting.endpoint import MetricsEndpoint
 from kvorum.node.reporting.monitor import Monitor
+from kvorum.node.reporting.status import resident_bytes
 from kvorum.node.resp.forwarding import RespService
 from kvorum.node.resp.store import KeyStore
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import CallInterceptor
+from kvorum.node.rpc.server import listening_server, unary
 from kvorum.node.service.audit import AuditService
 from kvorum.node.service.autoscaler import AutoscalerService
 from kvorum.node.service.backup import BackupService
@@ -43,7 +40,8 @@ from kvorum.node.service.blocks.cache import CacheService
 from kvorum.node.service.blocks.strong import ForwardedPuts, StrongBlocks
 from kvorum.node.service.bulk_calls import BulkCalls
 from kvorum.node.service.bulk_sessions import BulkService
-from kvorum.node.service.cluster import ClusterService, Drain, resident_bytes
+from kvorum.node.service.cluster import ClusterService, Drain
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.edge import EdgeService
 from kvorum.node.service.groups import GroupService
 from kvorum.node.service.hosts.holder import MemberHolder
@@ -59,7 +57,6 @@ from kvorum.node.service.usage import UsageService
 from kvorum.node.strong.peer_service import StrongService
 from kvorum.node.strong.tier import StrongHost
 from kvorum.node.tls.certificates import NodeCertificates
-from kvorum.system.grpc_poller import make_poller_nonblocking
 from kvorum.v1 import (
     audit_pb2,
     audit_pb2_grpc,
@@ -103,23 +100,6 @@ from kvorum.v1 import (
     usage_pb2_grpc,
 )
 
-_OPTIONS: Final = (
-    *MESSAGE_OPTIONS,
-    ("grpc.so_reuseport", 0),
-    # BDP probing would grow each stream's window, and its buffers, to the network's capacity. A
-    # window that grows with the message being read is just as fast.
-    ("grpc.http2.bdp_probe", 0),
-    # Bytes a caller may send before the node has read the message length. With HTTP/2's 64 KiB, the
-    # caller would stall for a window update on every message.
-    ("grpc.http2.lookahead_bytes", 256 << 10),
-    ("grpc.max_concurrent_streams", 1_024),
-    ("grpc.server_handshake_timeout_ms", 15_000),
-    ("grpc.keepalive_time_ms", 30_000),
-    ("grpc.keepalive_timeout_ms", 10_000),
-    ("grpc.http2.ping_timeout_ms", 10_000),
-    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),  # Raft replicas ping every 2 s
-    ("grpc.keepalive_permit_without_calls", 1),
-)
 SERVICES: Final = tuple(
     service.full_name
     for module in (
@@ -218,33 +198,6 @@ def make_server(
         (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
     return server, (*streaming, batches, resp, directory, audit)
-
-
-def unary(handler: Callable[..., Any], request: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
-    """Return the gRPC handler of a unary method."""
-    return grpc.unary_unary_rpc_method_handler(
-        handler, request.FromString, lambda response: response.SerializeToString()
-    )
-
-
-def listening_server(
-    interceptor: CallInterceptor,
-    address: str,
-    certificates: NodeCertificates | None,
-    connections: int,
-) -> grpc.aio.Server:
-    """Return an unstarted server without services, or raise `UnavailableError`."""
-    options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections))
-    server = grpc.aio.server(interceptors=(interceptor,), options=options)
-    make_poller_nonblocking()
-    try:
-        if certificates is not None:
-            server.add_secure_port(address, certificates.server_credentials())
-        else:
-            server.add_insecure_port(address)
-    except RuntimeError as error:
-        raise UnavailableError(f"cannot listen on {address}: {error}", field="listen") from error
-    return server
 
 
 def _add_services(

@@ -22,15 +22,10 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.peer import Peer
 from kvorum.node.driver import EngineClient
-from kvorum.node.engine.events import (
-    DropSlots,
-    Effect,
-    NamespaceId,
-    Refetch,
-)
+from kvorum.node.engine.events import DropSlots, Effect, NamespaceId, Refetch
 from kvorum.node.engine.events.cluster import Block, Invalidate
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
-from kvorum.node.service.edge import Filler, block_messages
+from kvorum.node.replication.fills import Filler, block_messages
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import edge_pb2
 

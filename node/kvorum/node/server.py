@@ -1,4 +1,4 @@
-"""Assembles a node from its configuration and runs its gRPC server and background tasks."""
+"""Assembles a member from its configuration and runs its gRPC server and background tasks."""
 
 from __future__ import annotations
 
@@ -26,12 +26,7 @@ from kvorum.node.cluster.prefix_pruner import PrefixPruner
 from kvorum.node.cluster.reconfiguration import Reconfigurer
 from kvorum.node.cluster.slot_map import ClusterMapStore
 from kvorum.node.config import NodeConfig
-from kvorum.node.data_launcher import (
-    DataProcessHandle,
-    LagReporter,
-    data_settings,
-    launch,
-)
+from kvorum.node.data_launcher import DataProcessHandle, LagReporter, data_settings, launch
 from kvorum.node.engine.events import (
     ApplyNamespace,
     Effect,
@@ -70,9 +65,10 @@ from kvorum.node.resp.eligibility import Eligibility
 from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.server import RespServer
 from kvorum.node.resp.store import KeyStore
-from kvorum.node.rpc.context import Authorizer, ServiceContext
+from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import Admission
 from kvorum.node.service.bulk_sessions import BulkService
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.hosts.holder import MemberHolder
 from kvorum.node.strong.quotas import ArenaQuotas
 from kvorum.node.strong.tier import StrongHost

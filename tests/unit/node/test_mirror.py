@@ -38,7 +38,7 @@ from kvorum.v1 import cache_pb2, frames
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE, DirectDriver, fake_node
 from tests.unit.node.fake_peer import fake_peer
-from tests.unit.node.service.test_replication_stream import stored
+from tests.unit.node.replication.test_receiver import stored
 
 DIGEST = OPAQUE.digest()
 MAP = ClusterMap("test", 1, (Member("core", "a", 0, "127.0.0.1:1"),), SlotMap.even(1))
@@ -124,7 +124,7 @@ class Edge(DirectDriver):
 
 @pytest.fixture
 async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Core, Edge]]:
-    monkeypatch.setattr("kvorum.node.service.edge.fill_frames", lambda core: core.fill)
+    monkeypatch.setattr("kvorum.node.replication.fills.fill_frames", lambda core: core.fill)
     monkeypatch.setattr(invalidations, "POLL_S", 0.01)
     monkeypatch.setattr(invalidations, "ENTRIES_MAX", 4)
     core = Core()

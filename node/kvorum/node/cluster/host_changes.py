@@ -21,6 +21,10 @@ _BATCH_S: Final = 0.02
 _ACTIONS: Final = {action.value: action for action in Action}
 
 
+CALLS_MAX: Final = 128
+"""Unanswered calls on one host's `Attach` stream to a member."""
+
+
 def change_messages(changes: Iterable[HostChange]) -> list[host_pb2.HostChange]:
     """Return the wire form of changes."""
     return [host_pb2.HostChange(**change._asdict()) for change in changes]

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Final, Protocol, TypeAlias
 
 from kvorum.consensus.machines.control.migrations import MoveEntry
+from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.cluster.state import ClusterState, contradiction, slot_difference
 from kvorum.node.config import NodeConfig
@@ -25,6 +26,9 @@ _LOG: Final = logging.getLogger(__name__)
 
 SlotsListener: TypeAlias = Callable[[SlotMap], Awaitable[None]]
 """Applies slot owners to the data process, before this process uses them."""
+
+
+ALL_SLOTS: Final = tuple(range(limits.SLOTS))
 
 
 class StateListener(Protocol):

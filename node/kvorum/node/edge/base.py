@@ -25,9 +25,8 @@ from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.cluster.state import RedactedState
 from kvorum.node.config import NodeConfig
 from kvorum.node.data_launcher import DataProcessHandle, data_settings, launch
-from kvorum.node.edge.follower import ControlFollower, EdgeContext
-from kvorum.node.edge.status import BaseStatus, StatusSources
-from kvorum.node.grpc_server import listening_server, unary
+from kvorum.node.edge.base_status import BaseStatus, StatusSources
+from kvorum.node.edge.follower import ControlFollower, NonVotingContext
 from kvorum.node.health.connections import connections_max
 from kvorum.node.health.probes import GrpcProbes, http_routes
 from kvorum.node.health.resources import Resources
@@ -37,6 +36,7 @@ from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import Admission, CallInterceptor
+from kvorum.node.rpc.server import listening_server, unary
 from kvorum.node.runtime import wait_for_event
 from kvorum.node.service.blocks.eventual import CacheReads
 from kvorum.node.service.bulk_sessions import BulkService
@@ -111,7 +111,7 @@ class NonVotingNode(abc.ABC):
             )
         self._arena = Arena(config.capacity_bytes + config.read_buffer_bytes)
         self._driver = driver = RemoteDriver(self._arena, clock)
-        self._node = EdgeContext(
+        self._node = NonVotingContext(
             state.map.cluster,
             cluster,
             dict(state.salts),

@@ -10,10 +10,10 @@ from typing import Final, NoReturn
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.edge.edge_mirror import EdgeMirror
-from kvorum.node.edge.follower import ControlFollower, EdgeContext
-from kvorum.node.groups.edge_registry import edge_message
+from kvorum.node.edge.follower import ControlFollower, NonVotingContext
 from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
+from kvorum.node.rpc.proto_conversion import edge_message
 from kvorum.placement.edges import EDGES_POLICY, Edge, decode_edges
 from kvorum.v1 import edge_pb2
 
@@ -32,7 +32,7 @@ class ControlLink:
 
     def __init__(
         self,
-        node: EdgeContext,
+        node: NonVotingContext,
         control: ControlFollower,
         mirror: EdgeMirror,
         channels: PeerChannels,

@@ -11,18 +11,18 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
+from kvorum.node.cluster.slot_map import ALL_SLOTS
 from kvorum.node.engine.events import ListOccupiedSlots, Pin
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import ListUsed, SetLease
 from kvorum.node.mirror import Mirror, Source
-from kvorum.node.service.edge import block_messages
+from kvorum.node.replication.fills import block_messages
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EdgeMap
 from kvorum.v1 import edge_pb2
 
 REPORT_S: Final = 2.0
 """Interval at which the edge reports the blocks in use, and updates its pins."""
-_ALL_SLOTS: Final = tuple(range(limits.SLOTS))
 
 
 class EdgeMirror(Mirror):
@@ -39,7 +39,7 @@ class EdgeMirror(Mirror):
     async def renew(self, until_s: float) -> None:
         """Extend the control group's lease. After a lapse, start with an empty cache."""
         if time.monotonic() >= self._control_until_s:
-            await self._drop(_ALL_SLOTS)  # slots may have moved through shards that are gone
+            await self._drop(ALL_SLOTS)  # slots may have moved through shards that are gone
         self._control_until_s = until_s
         self._publish_lease()
 
@@ -54,7 +54,7 @@ class EdgeMirror(Mirror):
     async def assign(self, edges: Iterable[Member]) -> None:
         """Drop the slots that other edges serve now."""
         self._assignment = EdgeMap(1.0, (self._own, *edges))
-        occupied = await self._driver.apply(ListOccupiedSlots(_ALL_SLOTS))
+        occupied = await self._driver.apply(ListOccupiedSlots(ALL_SLOTS))
         await self._drop(slot for slot in occupied if not self._is_assigned(slot))
 
     async def run(self) -> NoReturn:

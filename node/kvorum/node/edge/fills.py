@@ -8,9 +8,9 @@ from itertools import compress
 from kvorum.core.validation import check_count
 from kvorum.node.engine.events import BlockInfo, NamespaceRecord, Refetch, Touch
 from kvorum.node.mirror import Mirror
+from kvorum.node.replication.fills import FillSource
 from kvorum.node.rpc.context import ReadContext
 from kvorum.node.rpc.proto_conversion import check_blocks
-from kvorum.node.service.edge import FillSource
 from kvorum.v1 import edge_pb2
 
 

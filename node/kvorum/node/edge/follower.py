@@ -23,7 +23,7 @@ from kvorum.v1 import group_pb2, group_pb2_grpc
 
 
 @dataclass(frozen=True, slots=True)
-class EdgeContext:
+class NonVotingContext:
     """The components that the handlers of an edge or a host node share; see `ReadContext`."""
 
     cluster_name: str
@@ -56,7 +56,9 @@ class ControlFollower:
         on_rebuilt: called when the control group belongs to another incarnation of the cluster.
     """
 
-    def __init__(self, node: EdgeContext, cluster_map: ClusterMap, channels: PeerChannels) -> None:
+    def __init__(
+        self, node: NonVotingContext, cluster_map: ClusterMap, channels: PeerChannels
+    ) -> None:
         self.view = ControlView(self._updates, node.driver, self, _ignore_move)
         self.map = cluster_map
         self.on_map: Callable[[ClusterMap], Awaitable[None]] | None = None

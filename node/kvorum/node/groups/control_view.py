@@ -39,8 +39,7 @@ from kvorum.node.cluster.incarnation import CLUSTER_POLICY, decode_incarnation
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy, SetQuota
 from kvorum.node.groups.fencing import POLICY_PREFIX
-from kvorum.node.groups.group import ChangeNotifier, Group, KeepaliveTimer
-from kvorum.node.groups.replica import AppliedIndex
+from kvorum.node.groups.group import AppliedIndex, ChangeNotifier, Group, KeepaliveTimer
 from kvorum.node.ipc.messages import SetSynced
 from kvorum.placement import Member, SlotMap
 from kvorum.placement.credentials import Credential

@@ -17,6 +17,7 @@ from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.control_view import ControlView
 from kvorum.node.groups.group import require_control
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
+from kvorum.node.rpc.proto_conversion import edge_message
 from kvorum.placement.edges import (
     EDGES_MAX,
     EDGES_POLICY,
@@ -130,14 +131,3 @@ class OffloadFeed:
         )
         self.changed().set_result(None)
         self._changed = None
-
-
-def edge_message(edge: Edge) -> cluster_pb2.Member:
-    """Convert an edge to its protobuf message."""
-    return cluster_pb2.Member(
-        name=edge.name,
-        zone=edge.zone,
-        address=edge.address,
-        incarnation=edge.incarnation,
-        has_host_token=edge.has_host_token,
-    )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 from collections.abc import AsyncIterator, Callable
 from typing import Final, Generic, Protocol, TypeVar
 
@@ -156,3 +158,28 @@ class ChangeNotifier(Generic[M]):
             changed = self._changed
             yield self._group.machine
             await wait_for_event(changed, KEEPALIVE_S)
+
+
+class AppliedIndex:
+    """A replica's applied index, and the tasks that wait for it to advance."""
+
+    def __init__(self, index: int) -> None:
+        self.index = index
+        self._order = itertools.count()
+        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+
+    def advance(self, index: int) -> None:
+        """Record that everything up to `index` is applied."""
+        self.index = max(self.index, index)
+        while self._waiting and self._waiting[0][0] <= self.index:
+            _, _, future = heapq.heappop(self._waiting)
+            if not future.done():
+                future.set_result(None)
+
+    async def wait_applied(self, index: int) -> None:
+        """Wait until `index` is applied. The caller sets the timeout."""
+        if index <= self.index:
+            return
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiting, (index, next(self._order), future))
+        await future

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import heapq
-import itertools
 import secrets
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, Generic, TypeAlias, TypeVar
@@ -41,6 +39,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.write_id import WRITE_ID_FIELD
+from kvorum.node.groups.group import AppliedIndex
 from kvorum.node.groups.peer_client import GroupClient
 from kvorum.node.runtime import ignore_exception, wait_for_event
 
@@ -224,31 +223,6 @@ def _checked(result: Result) -> Result:
             )
         case _:
             return result
-
-
-class AppliedIndex:
-    """A replica's applied index, and the tasks that wait for it to advance."""
-
-    def __init__(self, index: int) -> None:
-        self.index = index
-        self._order = itertools.count()
-        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
-
-    def advance(self, index: int) -> None:
-        """Record that everything up to `index` is applied."""
-        self.index = max(self.index, index)
-        while self._waiting and self._waiting[0][0] <= self.index:
-            _, _, future = heapq.heappop(self._waiting)
-            if not future.done():
-                future.set_result(None)
-
-    async def wait_applied(self, index: int) -> None:
-        """Wait until `index` is applied. The caller sets the timeout."""
-        if index <= self.index:
-            return
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._waiting, (index, next(self._order), future))
-        await future
 
 
 class CoalescedCall:

@@ -20,14 +20,14 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.host_changes import page_of, position_message
-from kvorum.node.edge.follower import ControlFollower, EdgeContext
+from kvorum.node.edge.follower import ControlFollower, NonVotingContext
 from kvorum.node.engine.events import SetSkew
 from kvorum.node.groups.group import CONTROL_SHARD
+from kvorum.node.host import upgrade
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.change_messages import BeginRestore
 from kvorum.node.ipc.host_messages import HOST_POLL_S, ApplyHostChanges, DiscardMissed, LoadProgress
 from kvorum.node.ipc.mirror_messages import SetLease
-from kvorum.node.service.hosts import legacy
 from kvorum.placement import Member
 from kvorum.placement.host_changes import Action, Follower, Page, Poll, lease_s
 from kvorum.v1 import host_pb2
@@ -72,7 +72,7 @@ class ChangeFollower:
 
     def __init__(
         self,
-        node: EdgeContext,
+        node: NonVotingContext,
         control: ControlFollower,
         channels: PeerChannels,
         links: MemberLinks,
@@ -270,7 +270,7 @@ class ChangeFollower:
         context = request_context(self._node.lifecycle.identity.map_digest)
         caller = host_pb2.PollChangesRequest(context=context, report=await self._report())
         cluster_map, cursors = self._control.map, self._legacy_cursors
-        await legacy.catch_up(self._driver, self._channels, cluster_map, caller, cursors)
+        await upgrade.catch_up(self._driver, self._channels, cluster_map, caller, cursors)
 
 
 def _describe(member: Member, error: KvorumError | TimeoutError) -> str:

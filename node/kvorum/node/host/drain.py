@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn, TypeVar
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.edge.follower import EdgeContext
+from kvorum.node.edge.follower import NonVotingContext
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.ipc.messages import FlushCold, SetDraining
@@ -33,7 +33,7 @@ class HostDrain:
     """Drains a host from `begin` until it stops. `changes` keeps renewing the lease meanwhile."""
 
     def __init__(
-        self, node: EdgeContext, changes: ChangeFollower, pins: PinHandoff, drain_s: float
+        self, node: NonVotingContext, changes: ChangeFollower, pins: PinHandoff, drain_s: float
     ) -> None:
         self._lifecycle = node.lifecycle
         self._driver = node.driver

@@ -15,7 +15,8 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.edge.follower import ControlFollower, EdgeContext
+from kvorum.node.cluster.slot_map import ALL_SLOTS
+from kvorum.node.edge.follower import ControlFollower, NonVotingContext
 from kvorum.node.engine.events import (
     ListPins,
     ListPrefixes,
@@ -25,7 +26,6 @@ from kvorum.node.engine.events import (
     PinMark,
 )
 from kvorum.node.host.member_blocks import MemberBlocks
-from kvorum.node.replication.zone_copies import ALL_SLOTS
 from kvorum.node.runtime import wait_for_event
 from kvorum.node.service.holders.peers import blocks_message
 from kvorum.node.service.holders.pins import offer_pins
@@ -45,7 +45,7 @@ class PinHandoff:
     def __init__(
         self,
         own: host_pb2.Host,
-        node: EdgeContext,
+        node: NonVotingContext,
         control: ControlFollower,
         channels: PeerChannels,
         members: MemberBlocks,

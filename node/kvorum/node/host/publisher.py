@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.edge.follower import ControlFollower, EdgeContext
+from kvorum.node.edge.follower import ControlFollower, NonVotingContext
 from kvorum.node.engine.events import Replicate
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.host_messages import ListLocations, LocationChanges, TakeLocations
@@ -82,7 +82,9 @@ class _Outbox:
 class Publisher:
     """Keeps each member's listing equal to the host's blocks in that member's slots."""
 
-    def __init__(self, node: EdgeContext, control: ControlFollower, links: MemberLinks) -> None:
+    def __init__(
+        self, node: NonVotingContext, control: ControlFollower, links: MemberLinks
+    ) -> None:
         self._driver = node.driver
         self._control = control
         self._links = links

@@ -1,4 +1,4 @@
-"""Assembles a host node from the components of an edge node, and runs it."""
+"""Assembles a host node, and runs it."""
 
 from __future__ import annotations
 
@@ -17,9 +17,8 @@ from kvorum.core.tuning import TUNING_POLICY
 from kvorum.node.cluster.channels import request_context
 from kvorum.node.cluster.host_changes import OutboxSender, change_messages
 from kvorum.node.edge.base import NonVotingNode, Services
-from kvorum.node.edge.status import StatusSources
+from kvorum.node.edge.base_status import StatusSources
 from kvorum.node.groups.group import CONTROL_SHARD
-from kvorum.node.grpc_server import unary
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.drain import HostDrain
 from kvorum.node.host.link import MemberLinks
@@ -36,7 +35,8 @@ from kvorum.node.host.tuning import HostTuning
 from kvorum.node.host.usage import UsageRelay
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import EndWrites, SetDraining
-from kvorum.node.service.edge import FillSource
+from kvorum.node.replication.fills import FillSource
+from kvorum.node.rpc.server import unary
 from kvorum.node.service.holders.locator import Locator
 from kvorum.node.service.holders.peers import HostPeers
 from kvorum.placement import ClusterMap, Member

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from kvorum.core.validation import check_name
 from kvorum.node.rpc.context import Authorizer
 from kvorum.node.rpc.interceptor import Context, remaining_s
-from kvorum.node.service.usage import check_report
+from kvorum.node.rpc.proto_conversion import check_report
 from kvorum.v1 import host_pb2, usage_pb2
 
 

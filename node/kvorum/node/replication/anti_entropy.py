@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, NamespaceNotFoundError
 from kvorum.node.cluster.channels import PeerChannels
-from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.node.cluster.slot_map import ALL_SLOTS, ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.clock import COUNTER_BITS
@@ -33,7 +33,7 @@ from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.settled import SettledNamespaces, Versions
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.throttle import BackfillThrottle
-from kvorum.node.replication.zone_copies import ALL_SLOTS, ZoneCopies
+from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.runtime import wait_for_event
 
 _LOG: Final = logging.getLogger(__name__)

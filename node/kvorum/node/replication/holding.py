@@ -15,6 +15,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.cluster.channels import PeerChannels, request_context
+from kvorum.node.cluster.slot_map import ALL_SLOTS
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import (
     DropBlocks,
@@ -28,7 +29,6 @@ from kvorum.node.engine.events import (
 from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.replication.comparison import CALL_S
 from kvorum.node.replication.stream import ReplicationStream
-from kvorum.node.replication.zone_copies import ALL_SLOTS
 from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -22,7 +22,7 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError, ProtocolVersionError
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import Membership
-from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.node.cluster.slot_map import ALL_SLOTS, ServedSlots
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord, Replicate
@@ -33,7 +33,6 @@ from kvorum.node.replication.holding import HeldBlocks, HoldRequester
 from kvorum.node.replication.in_use import InUseComparer
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.stream import ReplicationStream
-from kvorum.node.replication.zone_copies import ALL_SLOTS
 from kvorum.node.runtime import wait_for_event
 from kvorum.placement import Member
 from kvorum.v1 import node_health_pb2

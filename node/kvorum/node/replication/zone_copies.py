@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping
-from typing import Final
 
-from kvorum.core import limits
 from kvorum.core.zone_prices import CopyBudget
+from kvorum.node.cluster.slot_map import ALL_SLOTS
 from kvorum.node.config import NodeConfig
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Refetch, Replicate, Stat
@@ -23,8 +22,6 @@ from kvorum.node.replication.replicator import Replicator
 from kvorum.node.replication.stream import ReplicationStream
 from kvorum.node.replication.throttle import BackfillThrottle
 from kvorum.v1.zone_traffic import restored_bytes
-
-ALL_SLOTS: Final = tuple(range(limits.SLOTS))
 
 
 class ZoneCopies:

@@ -7,15 +7,12 @@ import copy
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from kvorum.consensus.machines.control.namespaces import fingerprint_of
 from kvorum.core.histogram import Histogram
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.config import NodeConfig
-from kvorum.node.groups.control_view import ControlView
 from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.http import Access, Request, Response, Route
 from kvorum.node.ipc.messages import GetTimings
@@ -23,7 +20,8 @@ from kvorum.node.metrics import audits, autoscaler
 from kvorum.node.metrics.catalog import METRICS, Snapshot
 from kvorum.node.reporting.audits import audit_statuses
 from kvorum.node.reporting.monitor import Monitor
-from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.reporting.scrape import block_tokens_of, cold_disk_bytes, scrape
+from kvorum.node.service.context import ServiceContext
 from kvorum.system.exposition import families
 from kvorum.v1 import audit_pb2, cluster_pb2
 from kvorum.v1.audit_status import describe_audit
@@ -32,29 +30,7 @@ from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric as Family
 
-_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _DISK_S: Final = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class _Scrape:
-    """A collector of one snapshot."""
-
-    unread: Iterable[Family]
-
-    def collect(self) -> Iterable[Family]:
-        return self.unread
-
-    def render(self) -> bytes:
-        from prometheus_client import generate_latest  # noqa: PLC0415  # see `families`
-
-        return generate_latest(self)
-
-
-async def scrape(unread: Iterable[Family]) -> Response:
-    """Return the response to /metrics; `unread` comes from `families`."""
-    # In a thread, because a thousand namespaces would stall the loop.
-    return Response(200, await asyncio.to_thread(_Scrape(unread).render), _CONTENT_TYPE)
 
 
 class MetricsEndpoint:
@@ -157,21 +133,3 @@ def _audit_families(
     """Yield the audits' metrics. As a generator, it runs in the scrape's thread."""
     if described := [describe_audit(status) for status in statuses]:
         yield from families(audits.METRICS, described, labels)
-
-
-def block_tokens_of(view: ControlView) -> dict[str, int]:
-    """Return `Snapshot.block_tokens`."""
-    return {
-        f"{name.tenant}/{name.name}": fingerprint_of(entry.fingerprint).block_tokens
-        for name, entry in view.namespaces.items()
-    }
-
-
-def cold_disk_bytes(counters: Mapping[str, int]) -> dict[str, tuple[int, int]]:
-    """Return the size and free space that the drives' own threads have measured."""
-    found = {}
-    for number in range(counters.get("cold_drives", 0)):
-        if size_bytes := counters.get(f"cold_filesystem_{number}_size_bytes"):
-            free_bytes = counters[f"cold_filesystem_{number}_free_bytes"]
-            found[f"cold_dir_{number}" if number else "cold_dir"] = size_bytes, free_bytes
-    return found

@@ -14,7 +14,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.cluster.membership import AbsenceTracker, Membership
 from kvorum.node.replication.refill import PEER_WAIT_S, Refill, is_lost
 from kvorum.node.replication.stall_barrier import StallBarrier
-from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.service.context import ServiceContext
 
 _WAIT_S: Final = PEER_WAIT_S + 2.0
 """How long a batch waits for the barrier: longer than the barrier waits for a silent holder."""

@@ -33,8 +33,8 @@ from kvorum.node.groups.control_view import entry_policy
 from kvorum.node.resp.forwarding import Forwarder
 from kvorum.node.resp.operations import CURSOR_BITS, Action, Batch, Operation, Option, Result
 from kvorum.node.resp.store import KeyStore
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.proto_conversion import policy_of
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.strong.tier import TIER_STRONG
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import namespace_pb2

@@ -17,8 +17,8 @@ from kvorum.node.http.listener import accept, bind_near, listen
 from kvorum.node.resp.buffers import SEND_S_MAX, SMALL_BYTES_MAX, Budgets, Outbox
 from kvorum.node.resp.keyspace import Keyspace
 from kvorum.node.resp.session import AUTHENTICATION_S_MAX, Session, Shared
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.runtime import descriptor_limit
+from kvorum.node.service.context import ServiceContext
 from kvorum.placement import split_address
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 

@@ -55,7 +55,7 @@ from kvorum.node.resp.protocol import (
     keyword,
     quoted,
 )
-from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.service.context import ServiceContext
 
 AUTHENTICATION_S_MAX: Final = 60.0
 """Time for a RESP client to complete the TLS handshake, and then to authenticate."""

@@ -64,7 +64,7 @@ from kvorum.node.resp.operations import (
     block_key,
 )
 from kvorum.node.resp.protocol import CHUNK_BYTES, INTEGER_END, Chunks
-from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.service.context import ServiceContext
 
 OPERATIONS_MAX: Final = 32
 """Reads, and writes, of Redis keys that a node executes at once; further ones wait.

@@ -1,25 +1,18 @@
-"""Request authorization, and the node components that all gRPC handlers share."""
+"""Request authorization, and the components that the handlers of every kind of node have."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Protocol
 
 from kvorum.core import limits
 from kvorum.core.errors import IncarnationError, MapMismatchError, ProtocolVersionError
-from kvorum.core.keys import tenant_salt
 from kvorum.node.auth import Authenticator, Caller, wrong_token
-from kvorum.node.cluster.slot_map import ClusterMapStore, ServedSlots
+from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups import Groups
-from kvorum.node.groups.control_client import ControlClient
-from kvorum.node.groups.host_log import HostLog
-from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.rpc.interceptor import Admission, Context
 from kvorum.node.rpc.proto_conversion import check_namespace
-from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import HOST, PEER
 from kvorum.v1 import common_pb2
 
@@ -122,7 +115,7 @@ class Authorizer:
 
 
 class ReadContext(Protocol):
-    """The part of `ServiceContext` that reads need, and that an edge node has too."""
+    """The components that reads need: a `ServiceContext` or a `NonVotingContext`."""
 
     def salt(self, tenant: str) -> bytes:
         """Return a tenant's key salt."""
@@ -146,28 +139,3 @@ class ReadContext(Protocol):
     @property
     def admission(self) -> Admission:
         """The concurrency limits and call counts."""
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceContext:
-    """The node components that all handlers share. `cluster` is the file as of bootstrap."""
-
-    cluster: ClusterFile
-    map_store: ClusterMapStore
-    served_slots: ServedSlots
-    driver: EngineClient
-    authorizer: Authorizer
-    lifecycle: Lifecycle
-    admission: Admission
-    groups: Groups
-    control: ControlClient
-    prices: ClusterPrices
-    host_log: HostLog
-
-    def salt(self, tenant: str) -> bytes:
-        """Return a tenant's key salt."""
-        return tenant_salt(self.cluster.key_secret, tenant)
-
-    def owns(self, slot: int) -> bool:
-        """Whether this node's shard owns a slot in the current cluster map."""
-        return self.map_store.map.shard_of(slot) == self.lifecycle.identity.member.shard

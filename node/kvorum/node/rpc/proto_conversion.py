@@ -31,15 +31,17 @@ from kvorum.core.validation import (
     check_name,
     check_range,
 )
-from kvorum.node.engine.events import (
-    BlockInfo,
-    Miss,
-    NamespaceRecord,
-    Outcome,
-    Policy,
-    WriteReply,
+from kvorum.node.engine.events import BlockInfo, Miss, NamespaceRecord, Outcome, Policy, WriteReply
+from kvorum.placement.edges import Edge
+from kvorum.v1 import (
+    cache_pb2,
+    cluster_pb2,
+    common_pb2,
+    namespace_pb2,
+    replication_pb2,
+    status,
+    usage_pb2,
 )
-from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2, replication_pb2, status
 
 _LEASE_MS_MAX: Final = round(limits.LEASE_S_MAX * 1000)
 INDEX_MAX: Final = limits.PROMPT_TOKENS_MAX // limits.BLOCK_TOKENS_MULTIPLE - 1
@@ -420,4 +422,29 @@ def namespace_message(record: NamespaceRecord, key_salt: bytes = b"") -> namespa
         tenant=record.id.tenant,
         key_salt=key_salt,
         fingerprint_digest=record.fingerprint.digest(),
+    )
+
+
+def check_report(request: usage_pb2.ReportUsageRequest) -> None:
+    """Raise a `KvorumError` unless a report is valid."""
+    check_name(request.namespace, "namespace")
+    size = limits.USAGE_REPORTER_BYTES
+    check_range(len(request.reporter), size, size, "the length of reporter")
+    check_range(request.sequence, 1, 2**64 - 1, "sequence")
+    check_count(request.spans, limits.USAGE_SPANS_MAX, "spans")
+    for span in request.spans:
+        check_range(span.first_token, 0, limits.PROMPT_TOKENS_MAX - 1, "spans.first_token")
+        check_range(span.tokens, 1, limits.PROMPT_TOKENS_MAX - span.first_token, "spans.tokens")
+        check_range(span.free_tokens, 0, span.tokens, "spans.free_tokens")
+        check_range(span.count, 0, limits.USAGE_SPAN_REQUESTS_MAX, "spans.count")
+
+
+def edge_message(edge: Edge) -> cluster_pb2.Member:
+    """Convert an edge to its protobuf message."""
+    return cluster_pb2.Member(
+        name=edge.name,
+        zone=edge.zone,
+        address=edge.address,
+        incarnation=edge.incarnation,
+        has_host_token=edge.has_host_token,
     )

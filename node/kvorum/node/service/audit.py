@@ -11,8 +11,8 @@ from kvorum.core.validation import check_name, check_range
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups.audit import AuditRecorder, LedgerWatches
 from kvorum.node.groups.group import require_control
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import ConcurrencyLimit, Context, WatchStreams
+from kvorum.node.service.context import ServiceContext
 from kvorum.v1 import audit_pb2, audit_pb2_grpc
 from kvorum.v1.audit_messages import report_of
 

@@ -12,8 +12,8 @@ from kvorum.core.errors import InvalidArgumentError, TooLargeError, UnavailableE
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.groups.fencing import AUTOSCALER_LEASE, POLICY_PREFIX, check_fence
 from kvorum.node.groups.group import require_control
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
+from kvorum.node.service.context import ServiceContext
 from kvorum.v1 import autoscaler_pb2, autoscaler_pb2_grpc
 
 _ATTEMPTS: Final = 3

@@ -10,9 +10,9 @@ from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.backup.export import PageExport
 from kvorum.node.backup.restore import EntryImport
 from kvorum.node.groups.control_view import record_of
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.rpc.proto_conversion import namespace_message
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.strong.tier import StrongHost
 from kvorum.placement.credentials import effective
 from kvorum.v1 import backup_pb2, backup_pb2_grpc

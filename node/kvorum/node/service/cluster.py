@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import resource
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import asdict, replace
 from importlib.metadata import version
-from pathlib import Path
 from typing import Final, TypeAlias
 
 from kvorum.consensus import Status
@@ -18,8 +15,9 @@ from kvorum.node.groups.edge_registry import OffloadFeed
 from kvorum.node.replication.replicator import PeerReport, Replicator
 from kvorum.node.reporting.audits import STATUS_NAMESPACES_MAX, audit_statuses
 from kvorum.node.reporting.monitor import Monitor
-from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.reporting.status import namespace_status
 from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.strong.quotas import strong_usage
 from kvorum.placement import Member
 from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
@@ -29,11 +27,9 @@ Drain: TypeAlias = "Callable[[float | None], Awaitable[int]]"
 
 _StateValue = cluster_pb2.MemberState.ValueType
 
-_STATM: Final = Path("/proc/self/statm")
 WATCHES_MAX: Final = 1_024
 KEEPALIVE_S: Final = 20.0
 """Interval of the keepalive to topology watchers."""
-_PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 _VERSION: Final = version("kvorum")
 _GAUGES: Final = (
     "candidates",
@@ -257,13 +253,6 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         }
 
 
-def resident_bytes() -> int:
-    """Return the resident memory of this process, shared memory included."""
-    if _STATM.exists():
-        return int(_STATM.read_text().split()[1]) * _PAGE_BYTES
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024  # peak, not current
-
-
 def _group_status(status: Status) -> cluster_pb2.GroupStatus:
     return cluster_pb2.GroupStatus(
         name=status.group,
@@ -292,18 +281,4 @@ def _peer_status(peer: PeerReport) -> cluster_pb2.PeerStatus:
         capacity_bytes=peer.capacity_bytes,
         payload_bytes=peer.payload_bytes,
         wire_bytes=peer.wire_bytes,
-    )
-
-
-def namespace_status(
-    use: NamespaceUsage, tenant: str | None, cross_zone_bytes: int
-) -> cluster_pb2.NamespaceStatus:
-    """Return a namespace's usage. Operators see all tenants, so the name gets a prefix."""
-    return cluster_pb2.NamespaceStatus(
-        name=use.id.name if tenant else f"{use.id.tenant}/{use.id.name}",
-        blocks=use.blocks,
-        used_bytes=use.used_bytes,
-        lookup_hits=use.lookup_hits,
-        lookup_misses=use.lookup_misses,
-        cross_zone_bytes=cross_zone_bytes,
     )

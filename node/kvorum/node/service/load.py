@@ -9,8 +9,8 @@ from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.replication.replicator import Replicator
 from kvorum.node.reporting.load import LoadMeter
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context
+from kvorum.node.service.context import ServiceContext
 from kvorum.v1 import load_pb2, load_pb2_grpc
 
 

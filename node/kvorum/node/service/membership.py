@@ -13,19 +13,14 @@ from kvorum.consensus.machines.control.credentials import (
     set_credential,
 )
 from kvorum.core import limits
-from kvorum.core.errors import (
-    InvalidArgumentError,
-    TooLargeError,
-    UnavailableError,
-    shown,
-)
+from kvorum.core.errors import InvalidArgumentError, TooLargeError, UnavailableError, shown
 from kvorum.node.auth import wrong_token
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.groups.fencing import check_fence
 from kvorum.node.groups.group import CONTROL_SHARD, require_control
 from kvorum.node.groups.member_changes import MemberChange
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
+from kvorum.node.service.context import ServiceContext
 from kvorum.placement import Member
 from kvorum.placement.credentials import ADMIN, HOST, PEER, Credential, Token, effective
 from kvorum.v1 import common_pb2, membership_pb2, membership_pb2_grpc

@@ -47,14 +47,9 @@ from kvorum.node.engine.events import (
     WriteSpan,
 )
 from kvorum.node.engine.events import Condition as WriteCondition
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
-from kvorum.node.strong.named_values import (
-    ValueName,
-    WatchUpdate,
-    WriteResult,
-    decode_change,
-)
+from kvorum.node.service.context import ServiceContext
+from kvorum.node.strong.named_values import ValueName, WatchUpdate, WriteResult, decode_change
 from kvorum.node.strong.tier import TIER_STRONG, StrongHost
 from kvorum.v1 import common_pb2, named_pb2, named_pb2_grpc
 

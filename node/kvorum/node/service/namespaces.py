@@ -39,7 +39,6 @@ from kvorum.node.cluster.membership import Membership
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.groups.control_view import entry_policy
 from kvorum.node.groups.reports import ReleaseGate
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.rpc.proto_conversion import (
     HOST_LEASE_MS_DEFAULT,
@@ -47,6 +46,7 @@ from kvorum.node.rpc.proto_conversion import (
     namespace_message,
     policy_of,
 )
+from kvorum.node.service.context import ServiceContext
 from kvorum.placement.host_changes import Action, HostChange
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 

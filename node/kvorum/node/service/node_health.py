@@ -12,8 +12,8 @@ from kvorum.node.cluster.membership import Membership
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.health.monitor import HealthMonitor
 from kvorum.node.ipc.change_messages import ChangeKind, ReadChanges
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
+from kvorum.node.service.context import ServiceContext
 from kvorum.v1 import common_pb2, node_health_pb2, node_health_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)

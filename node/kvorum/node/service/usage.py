@@ -24,11 +24,11 @@ from kvorum.core.errors import (
 from kvorum.core.keys import chain_of, root_key, tenant_salt
 from kvorum.core.parsing.values import parse_date
 from kvorum.core.pricing import format_amount
-from kvorum.core.validation import check_count, check_name, check_range
+from kvorum.core.validation import check_name, check_range
 from kvorum.node.groups.usage import UsageRecorder
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
-from kvorum.node.rpc.proto_conversion import extras_of
+from kvorum.node.rpc.proto_conversion import check_report, extras_of
+from kvorum.node.service.context import ServiceContext
 from kvorum.v1 import common_pb2, prices, usage_pb2, usage_pb2_grpc
 
 PAGE_ROWS_MAX: Final = 2_048
@@ -191,20 +191,6 @@ def hot_keys(
     version = int.from_bytes(hashlib.sha256(last_keys).digest()[:8]) | 1
     keys = () if version == request.known_version else (one.keys for one in named.values())
     return usage_pb2.GetHotKeysResponse(version=version, keys=b"".join(keys))
-
-
-def check_report(request: usage_pb2.ReportUsageRequest) -> None:
-    """Raise a `KvorumError` unless a report is valid."""
-    check_name(request.namespace, "namespace")
-    size = limits.USAGE_REPORTER_BYTES
-    check_range(len(request.reporter), size, size, "the length of reporter")
-    check_range(request.sequence, 1, _UINT64_MAX, "sequence")
-    check_count(request.spans, limits.USAGE_SPANS_MAX, "spans")
-    for span in request.spans:
-        check_range(span.first_token, 0, limits.PROMPT_TOKENS_MAX - 1, "spans.first_token")
-        check_range(span.tokens, 1, limits.PROMPT_TOKENS_MAX - span.first_token, "spans.tokens")
-        check_range(span.free_tokens, 0, span.tokens, "spans.free_tokens")
-        check_range(span.count, 0, limits.USAGE_SPAN_REQUESTS_MAX, "spans.count")
 
 
 def _rows(

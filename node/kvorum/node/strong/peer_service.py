@@ -12,9 +12,9 @@ from kvorum.consensus.machines.shard.manifests import DIGEST_BYTES, WRITE_ID_BYT
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.validation import check_count, check_range
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import ConcurrencyLimit, Context
 from kvorum.node.rpc.proto_conversion import check_payload
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.strong.garbage_collection import PayloadCollector
 from kvorum.node.strong.payload import Payload, PayloadId, head_bytes
 from kvorum.node.strong.peer_client import PeerClient

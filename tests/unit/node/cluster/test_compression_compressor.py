@@ -18,9 +18,9 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.node.cluster.compression import Compressor
 from kvorum.node.engine.events import Miss, Replicate, Stat
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
-from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
+from kvorum.node.replication.encoder import ReplicationEncoder, TrafficStats
+from kvorum.node.replication.receiver import ReplicaStream
 from kvorum.node.service.blocks.put_stream import PutStream
-from kvorum.node.service.replication import ReplicaStream
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request

@@ -22,7 +22,7 @@ from kvorum.placement import ClusterMap, Member, SlotMap
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, SPACE, DirectDriver
 from tests.unit.node.fake_peer import fake_peer
-from tests.unit.node.service.test_replication_stream import stored
+from tests.unit.node.replication.test_receiver import stored
 from tests.unit.node.test_mirror import DIGEST, Core
 
 MEMBERS = tuple(Member(f"a-{shard}", "a", shard, f"127.0.0.1:{shard + 1}") for shard in range(3))
@@ -73,7 +73,7 @@ def lookup(item):
 
 @pytest.fixture(autouse=True)
 def direct_calls(monkeypatch):
-    monkeypatch.setattr("kvorum.node.service.edge.fill_frames", lambda owner: owner.fill)
+    monkeypatch.setattr("kvorum.node.replication.fills.fill_frames", lambda owner: owner.fill)
     monkeypatch.setattr(invalidations, "POLL_S", 0.01)
 
 

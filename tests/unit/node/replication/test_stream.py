@@ -16,8 +16,10 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import Replicate, ReplicateTombstone
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
+from kvorum.node.replication import encoder
 from kvorum.node.replication import stream as module
-from kvorum.node.replication.stream import ReplicationStream, read_batches
+from kvorum.node.replication.encoder import read_batches
+from kvorum.node.replication.stream import ReplicationStream
 from kvorum.placement import ClusterFile
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import SPACE, Time, fake_node
@@ -94,8 +96,8 @@ def test_acknowledgement_of_an_unsent_entry_raises(
 
 
 def test_entries_are_opened_in_runs_of_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_BATCH_ENTRIES", 3)
-    monkeypatch.setattr(module, "_BATCH_BYTES", 10)
+    monkeypatch.setattr(encoder, "_BATCH_ENTRIES", 3)
+    monkeypatch.setattr(encoder, "_BATCH_BYTES", 10)
     sizes = [1, 1, 1, 1, 20, 5, 5, 5]
     entries = tuple(
         QueueEntry(n, Replicate(SPACE, bytes(64), 0, 2, 1, size, overwrite=False), 0)

@@ -10,7 +10,7 @@ from typing import Any, Final
 import pytest
 
 from kvorum.node.cluster.membership import Membership
-from kvorum.node.groups.replica import AppliedIndex
+from kvorum.node.groups.group import AppliedIndex
 from kvorum.node.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.service import replication
 from kvorum.placement import ClusterMap, Member, SlotMap

@@ -6,19 +6,11 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from itertools import compress
 
-from kvorum.core.errors import (
-    InvalidArgumentError,
-    NotOwnerError,
-)
+from kvorum.core.errors import InvalidArgumentError, NotOwnerError
 from kvorum.core.lookup_mode import LookupMode
-from kvorum.node.engine.events import (
-    Delete,
-    NamespaceId,
-    NamespaceRecord,
-)
+from kvorum.node.engine.events import Delete, NamespaceId, NamespaceRecord
 from kvorum.node.replication.zone_copies import ZoneCopies
 from kvorum.node.rpc import proto_conversion
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context, remaining_s
 from kvorum.node.service.blocks.eventual import (
     COPY_SHARE,
@@ -28,6 +20,7 @@ from kvorum.node.service.blocks.eventual import (
 )
 from kvorum.node.service.blocks.get_stream import CopyAbsent
 from kvorum.node.service.blocks.strong import Frames, StrongBlocks
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.hosts.reads import HostReads
 from kvorum.placement.host_changes import Action
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2

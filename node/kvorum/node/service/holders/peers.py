@@ -20,8 +20,8 @@ from kvorum.core.errors import (
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.replication.fills import Filler
 from kvorum.node.rpc.context import ReadContext
-from kvorum.node.service.edge import Filler
 from kvorum.node.service.holders.holder_health import HolderHealth
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, edge_pb2, host_pb2

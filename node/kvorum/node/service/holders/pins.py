@@ -15,9 +15,9 @@ from kvorum.core.validation import check_count
 from kvorum.node.cluster.channels import PeerChannels
 from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import PINS_MAX, MergePins, NamespaceRecord, PinMark
+from kvorum.node.replication.fills import FILL_S_MAX
 from kvorum.node.rpc.interceptor import remaining_s
 from kvorum.node.service.blocks.eventual import COPY_SHARE
-from kvorum.node.service.edge import FILL_S_MAX
 from kvorum.node.service.holders.remote_blocks import RemoteBlocks
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import edge_pb2, host_pb2

@@ -12,8 +12,8 @@ from kvorum.node.cluster.host_search import locate
 from kvorum.node.cluster.hosts import HostEntry
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.engine.events.blocks import DropOverwritten
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.proto_conversion import check_blocks
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.hosts.holder import MemberHolder
 from kvorum.placement import Member
 from kvorum.placement.directory import HOSTS_MAX, unpack_ids

@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events.cluster import GetHeldSlots
-from kvorum.node.rpc.context import ServiceContext
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.hosts.log_follower import has_host_namespace
 from kvorum.node.storage.files import atomic_write
 

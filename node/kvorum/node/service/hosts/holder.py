@@ -12,9 +12,9 @@ from kvorum.node.cluster.membership import Membership
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import PINS_MAX, Lookup, NamespaceRecord
 from kvorum.node.engine.events.cluster import GetPinRoom
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context
 from kvorum.node.rpc.proto_conversion import check_blocks, check_lease
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.holders.peers import requested_record
 from kvorum.node.service.holders.pins import hold_pins, offer_pins
 from kvorum.node.service.hosts.held_slots import FILE_NAME, HeldSlots

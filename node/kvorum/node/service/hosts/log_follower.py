@@ -18,8 +18,8 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events import ApplyTombstone, NamespaceId
 from kvorum.node.engine.events.blocks import DropOverwritten
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.runtime import wait_for_event
+from kvorum.node.service.context import ServiceContext
 from kvorum.placement.host_changes import Action, Follower, HostChange
 from kvorum.v1 import edge_pb2
 

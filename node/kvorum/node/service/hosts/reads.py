@@ -13,9 +13,9 @@ from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.cluster.membership import Membership, MemberState
 from kvorum.node.engine.events import NamespaceRecord
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import remaining_s
 from kvorum.node.service.blocks.eventual import COPY_SHARE
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.holders.locator import Locator
 from kvorum.node.service.holders.peers import HostPeers
 from kvorum.node.service.holders.pins import replicas_of

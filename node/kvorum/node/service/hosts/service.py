@@ -12,8 +12,8 @@ from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.cluster.host_changes import changes_of, page_message, position_of
 from kvorum.node.groups.group import require_control
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import SILENCE_S_MAX, Context, WatchStreams, remaining_s
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.hosts.directory import HostDirectory
 from kvorum.node.service.hosts.holder import MemberHolder
 from kvorum.node.service.hosts.legacy import LegacyCalls

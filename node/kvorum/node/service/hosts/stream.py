@@ -26,14 +26,10 @@ from kvorum.core.errors import (
 )
 from kvorum.core.validation import check_count
 from kvorum.node.auth import presented_token
-from kvorum.node.cluster.host_changes import (
-    changes_of,
-    page_message,
-    position_of,
-)
+from kvorum.node.cluster.host_changes import CALLS_MAX, changes_of, page_message, position_of
 from kvorum.node.cluster.hosts import HostEntry
-from kvorum.node.rpc.context import ServiceContext
 from kvorum.node.rpc.interceptor import Context
+from kvorum.node.service.context import ServiceContext
 from kvorum.node.service.hosts.directory import HostDirectory
 from kvorum.node.service.usage import UsageService, hot_keys
 from kvorum.placement.host_changes import Action, Poll
@@ -41,8 +37,6 @@ from kvorum.v1 import host_pb2, status
 
 _LOG: Final = logging.getLogger(__name__)
 
-CALLS_MAX: Final = 128
-"""Unanswered calls on one stream."""
 _CONTROL_CHANGES_MAX: Final = 16
 """In a response, where each can take 64 KiB."""
 _TOKEN_CHECK_S: Final = 1.0

@@ -27,9 +27,9 @@ from kvorum.node.engine.events import (
     Stat,
 )
 from kvorum.node.engine.replication_queue import ReplicationQueue
-from kvorum.node.replication.stream import ReplicationEncoder, TrafficStats
+from kvorum.node.replication.encoder import ReplicationEncoder, TrafficStats
+from kvorum.node.replication.receiver import ReplicaStream
 from kvorum.node.service.blocks.put_stream import PutStream
-from kvorum.node.service.replication import ReplicaStream
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request, encode
 from tests.unit.node.fake_node import (

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from kvorum.node.engine.events import ApplyNamespace, Delete, Event, Miss
-from kvorum.node.service.replication import ReplicaStream
+from kvorum.node.replication.receiver import ReplicaStream
 from tests.unit.node.fake_node import OPAQUE, SPACE, fake_node
-from tests.unit.node.service.test_replication_stream import DATA, blocks, history, stored
+from tests.unit.node.replication.test_receiver import DATA, blocks, history, stored
 
 
 async def test_block_of_an_earlier_namespace_with_the_same_name_is_not_stored() -> None:

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.service import edge
+from kvorum.node.replication import fills
 from kvorum.v1 import edge_pb2, replication_pb2
 
 NAME = {"tenant": "t", "namespace": "n"}
@@ -32,9 +32,9 @@ async def test_a_fill_applies_only_the_requested_blocks(monkeypatch, changed):
     )
     call, stream = mock.MagicMock(), mock.Mock(receive=mock.AsyncMock(), pop_rejected=list)
     call.__aiter__.return_value = [mock.Mock(head=head)]
-    monkeypatch.setattr(edge, "fill_frames", lambda _: mock.Mock(return_value=call))
-    monkeypatch.setattr(edge, "ReplicaStream", mock.Mock(return_value=stream))
-    filler = edge.Filler(mock.Mock(), None, mock.Mock(bulk=lambda _: None), None)
+    monkeypatch.setattr(fills, "fill_frames", lambda _: mock.Mock(return_value=call))
+    monkeypatch.setattr(fills, "ReplicaStream", mock.Mock(return_value=stream))
+    filler = fills.Filler(mock.Mock(), None, mock.Mock(bulk=lambda _: None), None)
     with pytest.raises(InvalidArgumentError) if changed else nullcontext():
         await filler.fill(edge_pb2.FillRequest(blocks={**NAME, "blocks": [BLOCK]}), mock.Mock())
     assert stream.receive.called == (not changed)
