@@ -21,7 +21,7 @@ from kvorum.core import limits
 from kvorum.core.set_sketch import Sketch
 from kvorum.node.engine.events import BUCKETS, NamespaceDigest
 from kvorum.node.engine.index.namespaces import BucketSums
-from kvorum.node.replication.comparison import plan_sketches
+from kvorum.node.member.replication.comparison import plan_sketches
 from tests import machine_lock
 
 MISSING_COUNTS: Final = (0, 1, 10, 100, 1_000, 10_000)

@@ -26,7 +26,6 @@ import psutil
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import slot_of
-from kvorum.node import runtime
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -41,6 +40,7 @@ from kvorum.node.engine.events import (
     Policy,
     WriteItem,
 )
+from kvorum.node.runtime import process as runtime
 from tests import machine_lock
 
 BATCH: Final = 256

@@ -35,11 +35,10 @@ from kvorum.client.engines.settings import GeneratorSettings
 from kvorum.core.setting_scopes import LOCALITIES, ROLES, SCOPES, Scope
 from kvorum.core.settings import DURATION, SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
-from kvorum.node.metrics import audits as audit_metrics
-from kvorum.node.metrics import autoscaler as autoscaler_metrics
-from kvorum.node.metrics import catalog
+from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics
 from kvorum.offload import OffloadSettings
 from kvorum.system.exposition import Metric
 

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
-from kvorum.node.timers import SCALE_VARIABLE
+from kvorum.node.member.timers import SCALE_VARIABLE
 from tests import failure_report, machine_lock
 from tests.fork_server import ForkServers
 from tests.leaks import LeakCheck

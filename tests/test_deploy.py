@@ -9,9 +9,10 @@ import pytest
 
 from deploy.grafana import generate
 from kvorum.client import metrics
+from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
-from kvorum.node.metrics import audits, autoscaler, catalog
+from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics
 
 ROOT = Path(__file__).parents[1]
 ALERTS = (ROOT / "deploy/prometheus/alerts.yml").read_text()
@@ -40,8 +41,8 @@ def test_only_existing_metrics_are_named(path):
         metric.name
         for metric in (
             *catalog.METRICS,
-            *audits.METRICS,
-            *autoscaler.METRICS,
+            *audit_metrics.METRICS,
+            *autoscaler_metrics.METRICS,
             *metrics.METRICS,
             *EDGE_METRICS,
             *HOST_METRICS,

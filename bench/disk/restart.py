@@ -17,7 +17,7 @@ from kvorum.cli.engine.process import read_url
 from kvorum.cli.local.ports import LOOPBACK, free_ports
 from kvorum.client import Client
 from kvorum.node.config import NodeConfig
-from kvorum.node.memory_budget import bound_bytes
+from kvorum.node.control.memory_budget import bound_bytes
 
 # 80 frames, as one rank's 5 MiB block has, in 2,560 bytes.
 _FINGERPRINT: Final = fingerprint("float8_e4m3fn", 80, 1, 1, 16)

@@ -35,7 +35,7 @@ def patch_node() -> None:
     _patch_checksums()
     _patch_machine_size()
     _patch_drives()
-    _replace("kvorum.node.arena.Arena.prefault", lambda _: None)
+    _replace("kvorum.node.runtime.arena.Arena.prefault", lambda _: None)
 
 
 def _replace(target: str, value: object) -> None:

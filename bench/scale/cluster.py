@@ -18,8 +18,8 @@ from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.client import AsyncClient, ClientSettings
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import Chain, tenant_salt
-from kvorum.node.clock import Clock
 from kvorum.node.engine.events import BeginReplica, CommitReplica, ReplicaBlock, ReplicaGrant
+from kvorum.node.runtime.clock import Clock
 from kvorum.placement import ClusterFile
 
 ZONES: Final = 3

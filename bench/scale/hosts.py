@@ -26,11 +26,11 @@ from kvorum.client import AsyncClient
 from kvorum.client.cluster.usage_meter import REPORT_INTERVAL_S
 from kvorum.core import limits
 from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
-from kvorum.node import runtime
-from kvorum.node.cluster.channels import PeerChannels, request_context
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.host.publisher import PAUSE_S_MIN
+from kvorum.node.runtime import process
 from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import initial_host_token
 from kvorum.placement.directory import ENTRY_BYTES
@@ -212,7 +212,7 @@ class _Rig:
                 hosts.append(host)
                 await host.join()
                 tasks.append(group.create_task(host.poll()))
-            runtime.freeze_gc()  # a collection here would delay the lookups of all hosts
+            process.freeze_gc()  # a collection here would delay the lookups of all hosts
             rows = [await self._load(hosts, one, engine_cores) for one in shards]
             for task in tasks:
                 task.cancel()
@@ -278,4 +278,4 @@ def member_loads(
         flags = certificates.flags | {"directory-max": str(directory_bytes)}
         settings = LocalSettings(zones=1, memory_bytes=64 << 20, node_flags=flags, drain_s=0.0)
         with LocalCluster(settings) as cluster:
-            return runtime.run(_Rig(cluster, certificates, seconds).run(hosts, shards, seed))
+            return process.run(_Rig(cluster, certificates, seconds).run(hosts, shards, seed))

@@ -19,15 +19,13 @@ from bench.scale.machine import Machine, Process
 from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import Chain
-from kvorum.node.arena import Arena
-from kvorum.node.auth import Authenticator
-from kvorum.node.clock import Clock
-from kvorum.node.cluster.hot_slots import HotSlots
-from kvorum.node.cluster.membership import Membership
-from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.auth import Authenticator
+from kvorum.node.control.cluster.slot_map import ServedSlots
+from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
+from kvorum.node.control.rpc.context import Authorizer
+from kvorum.node.control.rpc.interceptor import Admission
 from kvorum.node.data.invalidations import InvalidationLog
-from kvorum.node.driver import Driver
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -43,21 +41,23 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.cluster import USES_MIN
 from kvorum.node.groups.prices import ClusterPrices
-from kvorum.node.hot.mirror import HotMirror
-from kvorum.node.hot.monitor import HotSlotMonitor
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.ipc.mirror_messages import SetLease
-from kvorum.node.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.replication.replicator import Replicator
-from kvorum.node.rpc.context import Authorizer
-from kvorum.node.rpc.interceptor import Admission
-from kvorum.node.service.blocks.cache import CacheService
-from kvorum.node.service.blocks.strong import StrongBlocks
-from kvorum.node.service.cluster import ClusterService
-from kvorum.node.service.context import ServiceContext
-from kvorum.node.service.edge import EdgeService
-from kvorum.node.service.namespaces import NamespaceService
-from kvorum.node.service.replication import ReplicationService
+from kvorum.node.member.cluster.hot_slots import HotSlots
+from kvorum.node.member.cluster.membership import Membership
+from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.hot.mirror import HotMirror
+from kvorum.node.member.hot.monitor import HotSlotMonitor
+from kvorum.node.member.replication.replicator import Replicator
+from kvorum.node.member.service.cache import CacheService
+from kvorum.node.member.service.cluster import ClusterService
+from kvorum.node.member.service.edge import EdgeService
+from kvorum.node.member.service.namespaces import NamespaceService
+from kvorum.node.member.service.replication import ReplicationService
+from kvorum.node.member.service.strong_blocks import StrongBlocks
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.driver import Driver
 from kvorum.placement import ClusterFile, Member, SlotMap
 
 ReplyT = TypeVar("ReplyT")

@@ -27,7 +27,7 @@ from kvorum.client.prompts.semantic.embedder import Embedder
 from kvorum.client.tuning import Tuning
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.core.pricing import PriceList
-from kvorum.node.cluster.state import ClusterState
+from kvorum.node.control.cluster.state import ClusterState
 from kvorum.placement.credentials import token_digest
 from tests.compat.stored_state import ADMIN_TOKEN, FINGERPRINT, KEPT, TIMEOUT_S, prompt
 from tests.integration.support.settling import eventually

@@ -5,7 +5,7 @@ A node starts without each of them, so the checks assert what the file's content
 
 import time
 
-from kvorum.node.cluster.incarnation import save_incarnation
+from kvorum.node.control.cluster.incarnation import save_incarnation
 from tests.compat.stored_state import PORTS, TIMEOUT_S, prompt
 from tests.integration.support.settling import eventually
 

@@ -27,10 +27,10 @@ from kvorum.client import metrics as client_metrics
 from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
-from kvorum.node.metrics import autoscaler as autoscaler_metrics
-from kvorum.node.metrics import catalog
+from kvorum.node.member.reporting import autoscaler_metrics
 from kvorum.placement.cluster_file_schema import ClusterDocument
 
 SOURCE = Path(kvorum.cli.__file__).parents[3]

@@ -14,9 +14,7 @@ from kvorum.cli.main import group
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_duration, parse_size
 from kvorum.node.config import load_config
-from kvorum.node.edge.server import EdgeNode
-from kvorum.node.engine.settings import default_index_bytes
-from kvorum.node.memory_budget import (
+from kvorum.node.control.memory_budget import (
     BUFFER_BYTES,
     COMMAND_BYTES,
     RESIDENT_BYTES,
@@ -24,6 +22,8 @@ from kvorum.node.memory_budget import (
     chart_arena_bytes,
     chart_cold_max,
 )
+from kvorum.node.edge.server import EdgeNode
+from kvorum.node.engine.settings import default_index_bytes
 from tests.helm.support import (
     NEEDS_HELM,
     PRODUCTION,

@@ -6,7 +6,7 @@ import pytest
 
 from deploy.helm.generate import CHART
 from kvorum.node.config import load_config
-from kvorum.node.memory_budget import chart_arena_bytes
+from kvorum.node.control.memory_budget import chart_arena_bytes
 from tests.helm.support import NEEDS_HELM, HelmError, environment, notes, pods, render
 
 pytestmark = NEEDS_HELM

@@ -14,7 +14,12 @@ from kvorum.client.cluster.home import SOCKET_DIRECTORY
 from kvorum.core.parsing.values import dial_address, split_address
 from kvorum.core.setting_scopes import locality_warnings, role_warnings
 from kvorum.node.config import load_config
-from kvorum.node.memory_budget import RESIDENT_BYTES, bound_bytes, chart_arena_bytes, chart_cold_max
+from kvorum.node.control.memory_budget import (
+    RESIDENT_BYTES,
+    bound_bytes,
+    chart_arena_bytes,
+    chart_cold_max,
+)
 from kvorum.placement.edges import EDGES_MAX
 from tests.helm.support import NEEDS_HELM, NODE_NAME, HelmError, environment, notes, pods, render
 from tests.k8s.kubelet.spec import expand

@@ -8,7 +8,7 @@ import yaml
 from deploy.helm.generate import CHART
 from kvorum.cli.main import run
 from kvorum.node.config import load_config
-from kvorum.node.memory_budget import RESIDENT_BYTES, bound_bytes
+from kvorum.node.control.memory_budget import RESIDENT_BYTES, bound_bytes
 from tests.helm.support import NEEDS_HELM, ZONES, environment, render
 
 pytestmark = NEEDS_HELM

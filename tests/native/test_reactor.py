@@ -13,8 +13,8 @@ import pytest
 
 from kvorum import native
 from kvorum.core.checksum import FrameSums, packed_checksums
-from kvorum.node.arena import Arena
 from kvorum.node.bulk.connections.reactor import UNSENT_HEAD_BYTES_MAX, PythonReactor
+from kvorum.node.runtime.arena import Arena
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.stream import PythonStream
 from tests.fuzz import connections

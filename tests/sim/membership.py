@@ -19,10 +19,10 @@ from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.credentials import set_credential
 from kvorum.consensus.machines.control.migrations import PlanMoves, StepMove
 from kvorum.core.errors import UnavailableError
-from kvorum.node.cluster.slot_map import ClusterMapStore
-from kvorum.node.cluster.state import ClusterState
 from kvorum.node.config import NodeConfig
-from kvorum.node.groups.control_view import ControlFeed, ControlView
+from kvorum.node.control.cluster.control_view import ControlFeed, ControlView
+from kvorum.node.control.cluster.slot_map import ClusterMapStore
+from kvorum.node.control.cluster.state import ClusterState
 from kvorum.placement import Batch, ClusterFile, Member, MoveStep
 from kvorum.placement.credentials import Credential, Token
 from tests.unit.consensus.machines.proposing import restored

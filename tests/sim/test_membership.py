@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvorum.node.groups import control_view
+from kvorum.node.control.cluster import control_view
 from tests.sim.membership import World
 
 

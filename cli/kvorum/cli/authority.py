@@ -29,7 +29,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvorum.cli.errors import FileError, UsageError
 from kvorum.core import limits
 from kvorum.core.parsing.documents import read_bytes
-from kvorum.node.storage.files import AtomicFiles
+from kvorum.node.runtime.storage.files import AtomicFiles
 
 NODES: Final = "nodes"
 CLIENTS: Final = "clients"

@@ -14,17 +14,21 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.setting_scopes import role_warnings
-from kvorum.node import runtime
-from kvorum.node.clock import Clock
-from kvorum.node.cluster import join
-from kvorum.node.cluster.incarnation import load_incarnation, new_incarnation, save_incarnation
-from kvorum.node.cluster.peer_token import token_reader
 from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
-from kvorum.node.edge.base import NonVotingNode
+from kvorum.node.control.cluster import join
+from kvorum.node.control.cluster.incarnation import (
+    load_incarnation,
+    new_incarnation,
+    save_incarnation,
+)
+from kvorum.node.control.cluster.peer_token import token_reader
+from kvorum.node.control.memory_budget import check_memory_limit, wait_for_memory
 from kvorum.node.edge.server import EdgeNode
 from kvorum.node.host.server import HostNode
-from kvorum.node.memory_budget import check_memory_limit, wait_for_memory
-from kvorum.node.server import Node
+from kvorum.node.member.server import Node
+from kvorum.node.nonvoting.server import NonVotingNode
+from kvorum.node.runtime import process
+from kvorum.node.runtime.clock import Clock
 from kvorum.placement import ClusterFile
 from kvorum.system import native_module
 
@@ -66,18 +70,18 @@ def run(
     cluster = None if cluster_file_text is None else ClusterFile.parse(cluster_file_text)
     check_memory_limit(config)
     native_module.log_if_unused()
-    runtime.tune_malloc()
-    runtime.freeze_gc()
+    process.tune_malloc()
+    process.freeze_gc()
     announce = None if ready is None else cache(ready)  # only once, also if it starts again
     read_token = token_reader(config, cluster_path, is_member=not (edge or host))
     if edge or host:
         kind = HostNode if host else EdgeNode
         kind.member(config)  # rejects bad settings before it waits for a seed
         _warn_of_ignored_settings(config, kind.kind)
-        runtime.run(_serve_non_voting(kind, config, cluster, announce, read_token))
+        process.run(_serve_non_voting(kind, config, cluster, announce, read_token))
     else:
         _warn_of_ignored_settings(config, "member")
-        runtime.run(_serve(config, cluster, announce, read_token))
+        process.run(_serve(config, cluster, announce, read_token))
 
 
 def _warn_of_ignored_settings(config: NodeConfig, role: str) -> None:

@@ -1,8 +1,8 @@
 """Former import path of `kvorum.node.migration`."""
 
+from kvorum.node.migration.assembly import MigrationHost
 from kvorum.node.migration.context import MigrationContext
 from kvorum.node.migration.coordinator import MigrationCoordinator, TierMigrator
-from kvorum.node.migration.host import MigrationHost
 
 __all__ = ["Carrier", "Ground", "Mover", "Moving"]
 

@@ -85,7 +85,7 @@ class KeyOperation(_message.Message):
     slot: _builtins.int
     """The key's slot."""
     options: _builtins.int
-    """The bits of `kvorum.node.resp.operations.Option`."""
+    """The bits of `kvorum.node.member.resp.operations.Option`."""
     ttl_ms: _builtins.int
     """The new time to live; absent for no expiry."""
     cursor: _builtins.int

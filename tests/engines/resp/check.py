@@ -29,7 +29,7 @@ def run_tests():
     with tempfile.TemporaryDirectory() as directory:
         report = Path(directory) / "report.xml"
         command = [sys.executable, "-m", "pytest", "-q", f"--junitxml={report}"]
-        command += ["tests/unit/node/resp", "tests/integration/resp"]
+        command += ["tests/unit/node/member/resp", "tests/integration/resp"]
         done = subprocess.run(command, cwd=ROOT, stdout=sys.stderr, check=False)
         cases = list(ET.parse(report).iter("testcase"))  # noqa: S314  # pytest's own
     skipped = [

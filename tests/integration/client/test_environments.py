@@ -15,8 +15,8 @@ import trustme
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, Tier, Tls
 from kvorum.client.transport.bulk import endpoints
-from kvorum.node.arena import Arena
 from kvorum.node.bulk.connections import listeners
+from kvorum.node.runtime.arena import Arena
 from kvorum.system.tls_files import TlsMaterial
 from kvorum.v1.bulk.stream import PythonStream, open_stream, tls_context
 from tests.integration.support.reduced_python import remove_missing_names

@@ -8,7 +8,7 @@ import pytest
 from kvorum.client import MissReason, NamespacePolicy
 from kvorum.core.errors import QuotaError
 from kvorum.core.keys import KnownKeys
-from kvorum.node.cluster.hosts import DOWN_AFTER_S
+from kvorum.node.member.cluster.hosts import DOWN_AFTER_S
 from tests.integration.edge.test_edges import TOKENS
 from tests.integration.hosts.fleet import (
     MIB,

@@ -16,7 +16,7 @@ import kvorum.v1
 from kvorum.client import NamespacePolicy
 from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import PermissionDeniedError, UnauthenticatedError
-from kvorum.node.auth import credentials
+from kvorum.node.control.auth import credentials
 from kvorum.placement import ClusterFile, split_address
 from kvorum.placement.credentials import HOST, PEER, concealed
 from kvorum.v1 import bulk, bulk_pb2

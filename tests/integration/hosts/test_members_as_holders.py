@@ -17,7 +17,7 @@ from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core.errors import OverloadedError
 from kvorum.core.keys import slot_of
-from kvorum.node.auth import credentials
+from kvorum.node.control.auth import credentials
 from kvorum.placement import ClusterFile
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, host_pb2, host_pb2_grpc
 from tests.integration.edge.test_edges import TOKENS

@@ -19,7 +19,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import slot_of
 from kvorum.node import Node, NodeConfig
-from kvorum.node.clock import Clock
+from kvorum.node.runtime.clock import Clock
 from kvorum.placement import SECRET_BYTES, ClusterFile, NamespaceSpec
 from kvorum.v1 import (
     cache_pb2,

@@ -19,7 +19,7 @@ from kvorum.core.errors import (
     TooLargeError,
     UnauthenticatedError,
 )
-from kvorum.node.auth import credentials
+from kvorum.node.control.auth import credentials
 from kvorum.node.ipc.calls import CALLS_MAX
 from kvorum.v1 import bulk, bulk_pb2, bulk_pb2_grpc, cache_pb2, replication_pb2, strong_pb2
 from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, Method, pack_call

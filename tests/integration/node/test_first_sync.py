@@ -8,7 +8,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, MissReason, NamespacePolicy
 from kvorum.core.errors import NamespaceNotFoundError, UnavailableError
-from kvorum.node.cluster.slot_map import ClusterMapStore
+from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.housekeeping import Housekeeper

@@ -14,7 +14,8 @@ from kvorum.consensus.machines.control.commands import set_quota
 from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.core import errors
 from kvorum.node import Node
-from kvorum.node.groups import control_client, host
+from kvorum.node.groups import control_client
+from kvorum.node.groups import groups as groups_module
 from kvorum.v1 import cluster_pb2, common_pb2, group_pb2, group_pb2_grpc, namespace_pb2
 from tests.integration.node.rig import CALL_S, Caller, local_file, running
 from tests.integration.support.settling import eventually_async
@@ -179,7 +180,7 @@ async def test_bad_commands_are_refused_before_they_are_proposed() -> None:
 
 async def test_drain_transfers_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: when a drain returns, its node leads no group, so no election timeout is needed."""
-    monkeypatch.setattr(host, "TRANSFER_TIMEOUT_S", CALL_S)  # on a machine however slow
+    monkeypatch.setattr(groups_module, "TRANSFER_TIMEOUT_S", CALL_S)  # on a machine however slow
     async with running(local_file(3), NAMES) as nodes:
         await eventually_async(lambda: leader_of(nodes) is not None)
         leader = leader_of(nodes)

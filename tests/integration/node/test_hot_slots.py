@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.node.cluster import hot_slots
-from kvorum.node.hot import monitor as hot_slot_monitor
+from kvorum.node.member.cluster import hot_slots
+from kvorum.node.member.hot import monitor as hot_slot_monitor
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import (
     OPAQUE,

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from kvorum.client import AsyncClient, AsyncNamedValues, ClientSettings, NamespacePolicy
-from kvorum.node.groups.control_view import ControlView
+from kvorum.node.control.cluster.control_view import ControlView
 from tests.integration.node.rig import OPAQUE, local_file, running
 from tests.integration.node.test_replication import NAMES
 from tests.integration.support.settling import eventually_async

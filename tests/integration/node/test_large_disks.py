@@ -16,9 +16,9 @@ from kvorum.core import limits
 from kvorum.core.errors import ProtocolVersionError
 from kvorum.node import Node
 from kvorum.node.engine.events import NamespaceId, Stat
+from kvorum.node.member.replication.comparison import ReplicaComparer
+from kvorum.node.member.service import migration
 from kvorum.node.migration import eventual
-from kvorum.node.replication.comparison import ReplicaComparer
-from kvorum.node.service import migration
 from kvorum.placement import ClusterFile, SlotMap
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import (

@@ -14,9 +14,9 @@ from kvorum.client import AsyncAdmin
 from kvorum.consensus.machines import Kind
 from kvorum.consensus.machines.control.commands import join_node
 from kvorum.core.errors import InvalidArgumentError, OutcomeUnknownError
-from kvorum.node.cluster import join
-from kvorum.node.cluster.channels import request_context
-from kvorum.node.cluster.state import ClusterState
+from kvorum.node.control.cluster import join
+from kvorum.node.control.cluster.channels import request_context
+from kvorum.node.control.cluster.state import ClusterState
 from kvorum.node.groups.peer_client import GroupClient
 from kvorum.v1 import host_pb2, host_pb2_grpc
 from tests.integration.consensus.etcd_server import EtcdServer

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from kvorum.node.memory_budget import CALL_BYTES, PROCESSES_BYTES
+from kvorum.node.control.memory_budget import CALL_BYTES, PROCESSES_BYTES
 from kvorum.v1 import cache_pb2
 from tests.integration.node.conftest import node_process
 from tests.integration.node.rig import MIB, Caller, Part, part

@@ -33,11 +33,11 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.pacing.adaptive_rate import IDLE_BYTES_PER_S, IDLE_S
 from kvorum.node import Node
+from kvorum.node.control.cluster.group import Group
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.engine.events import FindMissing, NamespaceId
-from kvorum.node.groups.group import Group
+from kvorum.node.member.service import migration
 from kvorum.node.migration import eventual
-from kvorum.node.service import migration
 from kvorum.placement import ClusterFile, MoveStep, SlotMap
 from kvorum.placement import moves as placement_moves
 from kvorum.v1 import cache_pb2

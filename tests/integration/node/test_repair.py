@@ -11,10 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.node.replication import settled
-from kvorum.node.replication.comparison import ReplicaComparer
-from kvorum.node.replication.handoff import Handoff
-from kvorum.node.replication.pins import PinSender
+from kvorum.node.member.replication import settled
+from kvorum.node.member.replication.comparison import ReplicaComparer
+from kvorum.node.member.replication.handoff import Handoff
+from kvorum.node.member.replication.pins import PinSender
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import MIB, Caller, Part, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, callers, holds

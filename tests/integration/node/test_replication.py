@@ -17,7 +17,7 @@ import pytest
 from kvorum.core import errors
 from kvorum.core.errors import MapMismatchError
 from kvorum.node import Node
-from kvorum.node.rpc.context import Authorizer
+from kvorum.node.control.rpc.context import Authorizer
 from kvorum.placement import ClusterFile
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, frames, replication_pb2
 from kvorum.v1.frames import Frame

@@ -12,13 +12,13 @@ import pytest
 from kvorum.cli.commands.status import Health, health
 from kvorum.client import AsyncAdmin
 from kvorum.node import Node
-from kvorum.node.cluster.incarnation import (
+from kvorum.node.control.cluster.incarnation import (
     FILE,
     load_incarnation,
     new_incarnation,
     save_incarnation,
 )
-from kvorum.node.health import monitor
+from kvorum.node.member.health import monitor
 from tests.integration.node.conftest import node_process
 from tests.integration.node.rig import Caller, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, holds

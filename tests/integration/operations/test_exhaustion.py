@@ -22,7 +22,7 @@ from kvorum.client import Client, ClientSettings, NamedValues, NamespacePolicy, 
 from kvorum.core.errors import ArenaFullError, QuotaError, UnavailableError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import load_config
-from kvorum.node.memory_budget import bound_bytes, limits_of
+from kvorum.node.control.memory_budget import bound_bytes, limits_of
 from tests.integration.operations.observed import http_get
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually

@@ -17,7 +17,7 @@ from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core import limits
-from kvorum.node.timers import SCALE_VARIABLE
+from kvorum.node.member.timers import SCALE_VARIABLE
 from tests.integration.node.rig import OPAQUE
 from tests.integration.support.settling import eventually
 

@@ -25,7 +25,7 @@ from kvorum.core.host_status import host_status, host_totals
 from kvorum.core.supply import Source
 from kvorum.node.config import NodeConfig
 from kvorum.node.http import Access, AccessPolicy, HttpServer, Response, Route
-from kvorum.node.reporting.status_page import STATIC_ROUTES, summary
+from kvorum.node.member.reporting.status_page import STATIC_ROUTES, summary
 from kvorum.placement import ClusterFile
 from kvorum.v1 import cluster_pb2, shard_pb2
 from tests.integration.operations.observed import http_get, observed_cluster

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvorum.cli.local.ports import free_ports
-from kvorum.node.auth import credentials
+from kvorum.node.control.auth import credentials
 from tests.integration.operations import host_client
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.support.prompts import TIMEOUT_S

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import redis
 
-from kvorum.node.resp.protocol import REQUEST_BYTES_MAX
+from kvorum.node.member.resp.protocol import REQUEST_BYTES_MAX
 from kvorum.placement import ClusterFile
 from tests.integration.resp.support import (
     MIB,

@@ -14,7 +14,7 @@ from kvorum.cli.local.ports import LOOPBACK, free_ports, taken_ports
 from kvorum.client import AsyncAdmin
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.config import load_config
-from kvorum.node.resp import buffers, session
+from kvorum.node.member.resp import buffers, session
 from tests.integration.node.rig import local_file, running
 from tests.integration.resp.support import MIB, Wire, client, in_ci, port_of, request
 from tests.integration.support.settling import eventually
@@ -44,7 +44,7 @@ async def test_the_automatic_port_follows_the_grpc_port_and_a_taken_one_is_an_er
     file, (port,) = local_file(), free_ports(1)
     # The real offset leads to a port that may belong to another test process.
     offset = port - port_of(file.map.members[0].address)
-    monkeypatch.setattr("kvorum.node.resp.server.PORT_OFFSET", offset)
+    monkeypatch.setattr("kvorum.node.member.resp.server.PORT_OFFSET", offset)
     async with running(file):
         assert not taken_ports([port])
     async with running(file, resp_port="auto", incarnation=2_000):

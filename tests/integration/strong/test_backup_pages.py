@@ -14,11 +14,11 @@ from kvorum.consensus.machines.shard.commands import Condition, Ownership, slot_
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import named_slot
 from kvorum.core.limits import SLOTS
-from kvorum.node.backup import export
-from kvorum.node.backup.export import PageExport
-from kvorum.node.backup.restore import EntryImport
-from kvorum.node.strong.named_values import ValueName
-from kvorum.node.strong.payload import PayloadId
+from kvorum.node.member.backup import export
+from kvorum.node.member.backup.export import PageExport
+from kvorum.node.member.backup.restore import EntryImport
+from kvorum.node.member.strong.named_values import ValueName
+from kvorum.node.member.strong.payload import PayloadId
 from kvorum.v1.backup_pb2 import (
     CatalogNamespace,
     EntryChunk,

@@ -19,13 +19,13 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
-from kvorum.node.strong.payload import PayloadId
+from kvorum.node.member.strong.payload import PayloadId
 from kvorum.v1 import common_pb2, strong_pb2
 from kvorum.v1.frames import Frame, encode, stage_frames
 from kvorum.v1.status import from_detail
 from tests.integration.strong.test_real_nodes import block, client_of, holds, retry, stored
 from tests.integration.strong.zones import Zones
-from tests.unit.node.strong.payloads import octets, payload_of
+from tests.unit.node.member.strong.payloads import octets, payload_of
 
 DATA = octets(1_000)
 

@@ -27,8 +27,8 @@ from kvorum.core.errors import (
     TooLargeError,
     UnauthenticatedError,
 )
-from kvorum.node import grpc_server
-from kvorum.node.strong.named_values import NamedValueStore
+from kvorum.node.member import grpc_server
+from kvorum.node.member.strong.named_values import NamedValueStore
 from kvorum.v1 import batch_pb2, batch_pb2_grpc, named_pb2, status
 from kvorum.v1.batching import CALL_BYTES_MAX, CALLS_MAX
 from tests.integration.node.rig import local_file, running

@@ -22,9 +22,9 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from kvorum.node.strong.garbage_collection import PayloadCollector
-from kvorum.node.strong.put import STAGE_MS, Stored
-from kvorum.node.strong.store.segments import PayloadDiskError
+from kvorum.node.member.strong.garbage_collection import PayloadCollector
+from kvorum.node.member.strong.put import STAGE_MS, Stored
+from kvorum.node.member.strong.store.segments import PayloadDiskError
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.strong.zones import KEY, NAMESPACE, Zone, Zones, get, item, put
 from tests.integration.support.settling import eventually_async

@@ -14,11 +14,11 @@ from kvorum.consensus.machines import Kind, Result
 from kvorum.consensus.machines.shard.commands import Condition
 from kvorum.core import limits
 from kvorum.core.errors import NotOwnerError
+from kvorum.node.member.service.migration import PassageService
+from kvorum.node.member.strong.garbage_collection import PayloadCollector
+from kvorum.node.member.strong.named_values import ValueName
+from kvorum.node.member.strong.put import STAGE_MS, Stored
 from kvorum.node.migration.strong import StrongMigrator
-from kvorum.node.service.migration import PassageService
-from kvorum.node.strong.garbage_collection import PayloadCollector
-from kvorum.node.strong.named_values import ValueName
-from kvorum.node.strong.put import STAGE_MS, Stored
 from kvorum.placement import Action, Batch, MoveStep, SlotMap
 from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import Fence

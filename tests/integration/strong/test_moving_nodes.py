@@ -39,7 +39,7 @@ from kvorum.cli.main import main
 from kvorum.consensus.machines.control import migrations
 from kvorum.consensus.machines.shard import slot_ownership
 from kvorum.node.migration import eventual
-from kvorum.node.service import migration as service
+from kvorum.node.member.service import migration as service
 from kvorum.placement import moves
 
 for module in (migrations, slot_ownership, service, moves):

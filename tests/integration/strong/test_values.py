@@ -11,9 +11,9 @@ import pytest
 from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.shard.commands import NamedPut
 from kvorum.core.errors import KvorumError, TooLargeError
-from kvorum.node.strong.garbage_collection import PayloadCollector
-from kvorum.node.strong.named_values import load_value, stage_value
-from kvorum.node.strong.put import STAGE_MS
+from kvorum.node.member.strong.garbage_collection import PayloadCollector
+from kvorum.node.member.strong.named_values import load_value, stage_value
+from kvorum.node.member.strong.put import STAGE_MS
 from tests.integration.strong.zones import Zones
 from tests.integration.support.settling import eventually_async
 

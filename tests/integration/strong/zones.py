@@ -30,14 +30,14 @@ from kvorum.consensus.machines.shard.commands import Ownership, slot_bits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.limits import SLOTS
-from kvorum.node.cluster.channels import PeerChannels
-from kvorum.node.groups.group import Group
-from kvorum.node.strong.context import StrongContext
-from kvorum.node.strong.peer_client import PeerClient
-from kvorum.node.strong.peer_service import StrongService
-from kvorum.node.strong.put import Stored
-from kvorum.node.strong.store.payload_store import PayloadStore
-from kvorum.node.strong.tier import StrongTier
+from kvorum.node.control.cluster.channels import PeerChannels
+from kvorum.node.control.cluster.group import Group
+from kvorum.node.member.strong.context import StrongContext
+from kvorum.node.member.strong.peer_client import PeerClient
+from kvorum.node.member.strong.peer_service import StrongService
+from kvorum.node.member.strong.put import Stored
+from kvorum.node.member.strong.store.payload_store import PayloadStore
+from kvorum.node.member.strong.tier import StrongTier
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame, generic_only, serve_strong_frames

@@ -6,9 +6,9 @@ Their processes are generators that yield the seconds to wait.
 import math
 
 from kvorum.consensus.machines.control.host_logs import Append, Enroll, HostLogs, RosterEntry
-from kvorum.node.cluster.hosts import SETTLE_S_MAX
 from kvorum.node.groups.host_log import BARRIER_AGE_S_MAX
 from kvorum.node.ipc.host_messages import HOST_POLL_S
+from kvorum.node.member.cluster.hosts import SETTLE_S_MAX
 from kvorum.placement.host_changes import Action, Follower, HostChange, lease_s
 from tests.sim.hosts.oracle import LEASES_MS, Version
 

@@ -12,9 +12,7 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import slot_of
-from kvorum.node.arena import Arena
-from kvorum.node.clock import Clock
-from kvorum.node.driver import Driver
+from kvorum.node.control.blocks.put_stream import PutStream
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -27,7 +25,9 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.ipc.messages import PromoteCold, SetSynced, SyncDeletes, TakeSnapshot
-from kvorum.node.service.blocks.put_stream import PutStream
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.driver import Driver
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
 

@@ -1,6 +1,6 @@
 """A `Peer` without a connection."""
 
-from kvorum.node.cluster.peer import Peer
+from kvorum.node.control.cluster.peer import Peer
 
 
 def fake_peer(stub):

@@ -163,7 +163,7 @@ def test_a_number_is_reused_only_after_its_entries_are_gone():
 def test_numpy_is_not_imported_before_the_first_listing():
     script = """
 import sys
-import kvorum.node.host.server, kvorum.node.server
+import kvorum.node.host.server, kvorum.node.member.server
 from kvorum.placement.directory import Directory
 one = Directory(1 << 20)
 one.sweep(1)

@@ -11,8 +11,8 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from kvorum.client.transport import rpc
 from kvorum.consensus.embedded.transport import grpc_streams
-from kvorum.node.cluster import channels
-from kvorum.node.rpc import server
+from kvorum.node.control.cluster import channels
+from kvorum.node.control.rpc import server
 from kvorum.system.channels import ReopeningChannel, open_channel
 from tests.integration.support.settling import eventually_async
 

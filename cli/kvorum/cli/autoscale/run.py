@@ -25,7 +25,7 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import print_result
 from kvorum.cli.signals import until_signal
-from kvorum.node.metrics.logs import use_json_logs
+from kvorum.node.runtime.logs import use_json_logs
 from kvorum.v1.autoscaler_pb2 import AutoscalerState
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from kvorum.cli.errors import FileError, UsageError
 from kvorum.core.errors import install_hint
-from kvorum.node.storage.files import sync_path
+from kvorum.node.runtime.storage.files import sync_path
 from kvorum.system.paths import exists
 
 _SCHEMES: Final = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss")

@@ -18,7 +18,7 @@ from kvorum.client.history.check import NEVER_WRITTEN
 from kvorum.client.history.linearizability import STEPS_MAX
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.auth import credentials
+from kvorum.node.control.auth import credentials
 from kvorum.node.engine.events import BUCKETS
 from kvorum.placement import ClusterFile, ClusterMap, Member
 from kvorum.system.channels import open_channel

@@ -22,7 +22,7 @@ from kvorum.core.setting_scopes import NODE_SCOPES
 from kvorum.core.settings import SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import ENVIRONMENT_PREFIX, NodeConfig, load_config
 from kvorum.node.main import run
-from kvorum.node.metrics.logs import use_json_logs
+from kvorum.node.runtime.logs import use_json_logs
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 

@@ -14,9 +14,9 @@ import click
 from click.core import ParameterSource
 
 from kvorum.cli.commands.data import selftest
-from kvorum.cli.doctor import host, tls_rate, vllm_check, vllm_hosts
-from kvorum.cli.doctor.host import Finding, finding
+from kvorum.cli.doctor import machine, tls_rate, vllm_check, vllm_hosts
 from kvorum.cli.doctor.host_nodes import check_hosts, shared_memory
+from kvorum.cli.doctor.machine import Finding, finding
 from kvorum.cli.doctor.nodes import check_node, keeps_one_copy, reach
 from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.errors import CommandError, ExitCode, UsageError
@@ -155,10 +155,10 @@ def _check_host(connection: Connection) -> list[Finding]:
         remedy = "check --tls-ca, --tls-cert and --tls-key"
         found.append(Finding("certificates", "fail", error.message, remedy))
     else:
-        found += host.certificates(tls.current()) if tls else ()
+        found += machine.certificates(tls.current()) if tls else ()
         if not _has_failed(found):
             nodes = asyncio.run(_check_cluster(connection, tls, found))
-    found += host.limits(nodes)
+    found += machine.limits(nodes)
     found.append(tls_rate.check())
     if not _has_failed(found):
         found += _selftest(connection)

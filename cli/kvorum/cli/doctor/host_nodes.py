@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.cli.commands.data.selftest import HostRoute
-from kvorum.cli.doctor.host import Finding, finding
+from kvorum.cli.doctor.machine import Finding, finding
 from kvorum.cli.doctor.nodes import check_node
 from kvorum.client.admin.hosts import HostInfo
 from kvorum.client.cluster.home import SOCKET_DIRECTORY

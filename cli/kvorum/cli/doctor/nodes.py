@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterable
 from importlib.metadata import version
 from typing import Final
 
-from kvorum.cli.doctor.host import Finding, finding
+from kvorum.cli.doctor.machine import Finding, finding
 from kvorum.client import Tls
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import (

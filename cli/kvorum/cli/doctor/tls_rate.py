@@ -15,7 +15,7 @@ from typing import Final
 from kvorum import native
 from kvorum.cli.bench.certificates import Certificates
 from kvorum.cli.bench.stream import Stream
-from kvorum.cli.doctor.host import Finding
+from kvorum.cli.doctor.machine import Finding
 from kvorum.cli.errors import CommandError
 from kvorum.core.checksum import FrameSums
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from kvorum.cli.doctor.host import Finding, finding
+from kvorum.cli.doctor.machine import Finding, finding
 from kvorum.cli.doctor.vllm_engine import CallHosts, Engine
 from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.engine.process import EngineError

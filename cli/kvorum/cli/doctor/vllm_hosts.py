@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from kvorum.cli.doctor import vllm_check
-from kvorum.cli.doctor.host import Finding
+from kvorum.cli.doctor.machine import Finding
 from kvorum.cli.doctor.peers import Follower, Leader
 from kvorum.cli.doctor.vllm_check import Result
 from kvorum.cli.doctor.vllm_engine import Ranks

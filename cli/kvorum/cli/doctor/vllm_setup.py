@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Self
 
-from kvorum.cli.doctor.host import Finding
+from kvorum.cli.doctor.machine import Finding
 from kvorum.cli.engine.server import CONNECTOR, Description, describe
 from kvorum.cli.errors import UsageError
 from kvorum.cli.options import Connection

@@ -21,7 +21,7 @@ from kvorum.cli.files.block_format import TokenArray
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.documents import parse_json, read_bytes, read_text
 from kvorum.core.tokens import token_array
-from kvorum.node.storage.files import atomic_write
+from kvorum.node.runtime.storage.files import atomic_write
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
@@ -195,13 +195,7 @@ def transfer_bar(label: str, *, quiet: bool) -> Iterator[TransferProgress]:
         yield TransferProgress(label)
         return
     from rich.console import Console  # noqa: PLC0415  # only a terminal needs them
-    from rich.progress import (  # noqa: PLC0415  # likewise
-        BarColumn,
-        DownloadColumn,
-        Progress,
-        TextColumn,
-        TransferSpeedColumn,
-    )
+    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn  # noqa: PLC0415  # likewise
 
     columns = (
         TextColumn("{task.description}"),

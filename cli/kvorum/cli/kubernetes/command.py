@@ -12,7 +12,7 @@ import click
 from kvorum.cli.kubernetes.probes import serve_probes
 from kvorum.cli.options import common_options
 from kvorum.cli.signals import until_signal
-from kvorum.node.metrics.logs import use_json_logs
+from kvorum.node.runtime.logs import use_json_logs
 
 
 @click.command("controller")

@@ -28,7 +28,7 @@ from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.setting_scopes import NODE_SCOPES
 from kvorum.core.validation import check_range
 from kvorum.node.config import UNIX_PATH_BYTES_MAX
-from kvorum.node.storage.files import atomic_write
+from kvorum.node.runtime.storage.files import atomic_write
 from kvorum.placement import SECRET_BYTES, ClusterFile, ClusterMap, Member, SlotMap, Tenant
 from kvorum.placement.credentials import initial_host_token
 

@@ -15,7 +15,7 @@ from kvorum.cli.plan.rates import HostRates
 from kvorum.cli.plan.workload import ZONES, Workload
 from kvorum.core import limits
 from kvorum.core.zone_prices import GB, ZonePrices
-from kvorum.node.memory_budget import chart_arena_bytes, chart_cold_max
+from kvorum.node.control.memory_budget import chart_arena_bytes, chart_cold_max
 
 OFFLOAD: Final = "offload"
 GPU_HOSTS: Final = "gpu_hosts"

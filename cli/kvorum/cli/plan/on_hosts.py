@@ -28,8 +28,8 @@ from kvorum.cli.plan.routing import RoutedCaches
 from kvorum.cli.plan.workload import ZONES, Workload
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core import limits
+from kvorum.node.control.memory_budget import chart_arena_bytes
 from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
-from kvorum.node.memory_budget import chart_arena_bytes
 
 _MIB: Final = 1 << 20
 _GIB: Final = 1 << 30

@@ -13,7 +13,7 @@ from kvorum.cli.plan.flags import FROM_LOG, flag_of, format_percent, format_rate
 from kvorum.cli.plan.helm import quantity
 from kvorum.cli.plan.rates import Route
 from kvorum.cli.plan.workload import ZONES
-from kvorum.node.memory_budget import chart_cold_max
+from kvorum.node.control.memory_budget import chart_cold_max
 
 _TITLES: Final = {
     OFFLOAD: "offload",

@@ -14,7 +14,7 @@ Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
 
 
 class ColdTier(Protocol):
-    """Implemented by `kvorum.node.tiers.host.Tiers`."""
+    """Implemented by `kvorum.node.tiers.tiers.Tiers`."""
 
     async def promote(
         self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose, /

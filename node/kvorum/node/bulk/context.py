@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.busy_poll import PollBudget
-from kvorum.node.arena import Arena
 from kvorum.node.bulk.cold_tier import ColdTier
 from kvorum.node.bulk.connections.deliveries import PINNED_BYTES_MAX, SendfilePins
 from kvorum.node.bulk.connections.reactor import Reactor
@@ -22,8 +21,9 @@ from kvorum.node.bulk.role import Role
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import EndRead, NamespaceId
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.driver import Driver
 from kvorum.system import cgroups
 from kvorum.v1.bulk import Opcode
 

@@ -17,7 +17,7 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     NotOwnerError,
 )
-from kvorum.node.driver import not_synced
+from kvorum.node.runtime.driver import not_synced
 from kvorum.v1 import bulk
 
 _EPOCH_BYTES = 8

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.histogram import Histogram
 from kvorum.core.parsing.values import is_loopback_host
-from kvorum.node.arena import Arena
 from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote
 from kvorum.node.bulk.connections.connection import Connection
 from kvorum.node.bulk.connections.listeners import limit_unsent_bytes, listen
@@ -34,10 +33,11 @@ from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
-from kvorum.node.driver import Driver
 from kvorum.node.ipc.data_settings import OneSidedAccess
-from kvorum.node.runtime import descriptor_limit
-from kvorum.node.tls.checks import node_files
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.driver import Driver
+from kvorum.node.runtime.process import descriptor_limit
+from kvorum.node.runtime.tls_checks import node_files
 from kvorum.system import cgroups
 from kvorum.system.tls_files import TlsFiles
 from kvorum.v1.bulk import ARENA_HEAD_BYTES, Opcode

@@ -33,7 +33,6 @@ from kvorum.node.data.tombstone_log import (
     decode_page,
     namespace_digest,
 )
-from kvorum.node.driver import Driver
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import (
     ApplyTombstone,
@@ -57,9 +56,10 @@ from kvorum.node.ipc.change_messages import (
 )
 from kvorum.node.ipc.host_messages import DiscardMissed
 from kvorum.node.ipc.server import Handlers
-from kvorum.node.runtime import wait_for_event
-from kvorum.node.storage.files import read_checksummed, write_checksummed
-from kvorum.node.tiers.host import Tiers
+from kvorum.node.runtime.driver import Driver
+from kvorum.node.runtime.process import wait_for_event
+from kvorum.node.runtime.storage.files import read_checksummed, write_checksummed
+from kvorum.node.tiers.tiers import Tiers
 from kvorum.system.paths import exists
 
 _LOG: Final = logging.getLogger(__name__)

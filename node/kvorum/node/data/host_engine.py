@@ -39,7 +39,7 @@ from kvorum.node.ipc.host_messages import (
     LocationPage,
     TakeLocations,
 )
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.directory import IDS_MAX, location_ids
 from kvorum.placement.host_changes import Action, HostChange, lease_s
 

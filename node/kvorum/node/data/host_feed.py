@@ -15,11 +15,11 @@ from kvorum.node.data.tombstone_log import (
     decode_page,
     namespace_digest,
 )
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import Pin
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangeKind
 from kvorum.node.ipc.host_messages import ApplyUnpins, OwnChanges, ReadOwnChanges
+from kvorum.node.runtime.driver import Driver
 from kvorum.placement.host_changes import Action, HostChange
 
 _BYTES_MAX: Final = 256 << 10

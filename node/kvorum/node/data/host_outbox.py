@@ -12,7 +12,7 @@ from kvorum.core import limits
 from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.node.engine.events import NamespaceRecord
 from kvorum.node.ipc.host_messages import HOST_POLL_S, ReadUnlogged
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.host_changes import Action, HostChange
 
 _LOG: Final = logging.getLogger(__name__)

@@ -17,11 +17,11 @@ from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.host_engine import DISCARD_BLOCKS, ApplyHostChange, DiscardBlocks
 from kvorum.node.data.host_outbox import HostOutbox, has_versions
 from kvorum.node.data.tombstone_log import decode_page, namespace_digest
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import ColdRows, NamespaceId, NamespaceRecord
 from kvorum.node.ipc.change_messages import BeginRestore, ChangeKind
 from kvorum.node.ipc.host_messages import ApplyHostChanges, LoadProgress, SavedProgress
 from kvorum.node.ipc.server import Handlers
+from kvorum.node.runtime.driver import Driver
 from kvorum.placement.host_changes import Action, HostChange, Position
 
 # No member can have these names.

@@ -9,7 +9,6 @@ from itertools import islice
 from typing import Final
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
@@ -28,7 +27,8 @@ from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import POLL_S, Invalidations, ReadInvalidations
 from kvorum.node.ipc.server import Handlers
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.runtime.driver import Driver
+from kvorum.node.runtime.process import wait_for_event
 
 ENTRIES_MAX: Final = 8_192
 """Invalidations that a node keeps. A mirror that falls further behind drops the shard's blocks."""

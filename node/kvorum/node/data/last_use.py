@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.node.engine.events import ColdRows
-from kvorum.node.storage.files import read_checksummed, write_checksummed
+from kvorum.node.runtime.storage.files import read_checksummed, write_checksummed
 from kvorum.system.paths import exists
 
 _MAGIC: Final = b"KVL1"

@@ -19,14 +19,14 @@ from typing import Final, cast
 import numpy.ma  # noqa: F401  # otherwise the first `np.unique` imports it, a 15 ms stall
 
 from kvorum.core.errors import InternalError, KvorumError
-from kvorum.node import runtime
-from kvorum.node.arena import Arena
-from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
 from kvorum.node.ipc.codec import ERROR, frame, receive_frame
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import NUMBERS, Boot, MessageKind, request_codec
-from kvorum.node.metrics.logs import use_json_logs
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.logs import use_json_logs
+from kvorum.node.runtime.process import freeze_gc, run
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -60,10 +60,10 @@ def main(arguments: Sequence[str]) -> int:
     try:
         arena = Arena.attach(file, settings.capacity_bytes + settings.read_buffer_bytes)
         process = DataProcess(settings, arena, clock, socket.socket(fileno=fd_socket))
-        runtime.freeze_gc()
+        freeze_gc()
         arena.prefault()
         with contextlib.closing(arena):
-            runtime.run(process.serve(connection, boot))
+            run(process.serve(connection, boot))
     except KvorumError as error:
         # Only startup raises these, so report the error as the reply to `Boot`.
         with contextlib.suppress(OSError):

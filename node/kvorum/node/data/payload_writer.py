@@ -21,8 +21,8 @@ from kvorum.core.errors import ChecksumError
 from kvorum.node.bulk.requests.strong_put import StrongPutReceiver
 from kvorum.node.data.peer_reader import PULL_S_MAX, STALL_S, PeerReader
 from kvorum.node.ipc.messages import PayloadCopy, PullSource, WritePayloads
-from kvorum.node.storage.files import write_all
-from kvorum.node.storage.payload_paths import segment_path
+from kvorum.node.runtime.storage.files import write_all
+from kvorum.node.runtime.storage.payload_paths import segment_path
 from kvorum.v1.bulk import Opcode
 from kvorum.v1.bulk.pulls import CHUNK_BYTES, pack_file_pull
 

@@ -22,12 +22,12 @@ from typing import Final, TypeAlias
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.node.data.tombstone_log import namespace_digest
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import PINS_MAX, ListPrefixes, NamespaceId, NamespaceRecord
 from kvorum.node.engine.index.pins import MarkState, RestorePins, SavedMark, TakePinChanges
-from kvorum.node.storage.files import errno_name, sync_path
-from kvorum.node.storage.group_commit import GroupCommit
-from kvorum.node.storage.record_log import RecordLog, read_log, replace_log
+from kvorum.node.runtime.driver import Driver
+from kvorum.node.runtime.storage.files import errno_name, sync_path
+from kvorum.node.runtime.storage.group_commit import GroupCommit
+from kvorum.node.runtime.storage.record_log import RecordLog, read_log, replace_log
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -17,14 +17,12 @@ from typing import Any, Final
 from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError, KvorumError
 from kvorum.core.reuse import HOST_GROWTH_MAX
 from kvorum.core.tuning import Tuning
-from kvorum.node.arena import Arena
 from kvorum.node.bulk.requests.calls import CallRelay
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import Role, shards_of
 from kvorum.node.bulk.server import BulkServer
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
-from kvorum.node.clock import Clock
 from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.edge_engine import EdgeEngine
 from kvorum.node.data.host_engine import HostEngine, LocationLog
@@ -38,7 +36,6 @@ from kvorum.node.data.pin_log import PinLog
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.data.tombstone_log import TombstoneLog
-from kvorum.node.driver import Driver, ReplyT, start_offloader, with_offload_counts
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -69,10 +66,10 @@ from kvorum.node.engine.events.cluster import (
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones
-from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.change_messages import ChangeKind
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
+from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.host_messages import ApplyUnpins, ReadOwnChanges, ReadUnlogged, TakeLocations
 from kvorum.node.ipc.messages import (
     EndWrites,
@@ -96,11 +93,14 @@ from kvorum.node.ipc.messages import (
 )
 from kvorum.node.ipc.mirror_messages import ServedAtEdge, SetLease
 from kvorum.node.ipc.server import Handlers, IpcServer
-from kvorum.node.metrics.requests import DataTimings
-from kvorum.node.storage.payload_paths import PAYLOAD_DIRECTORY
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.driver import Driver, ReplyT, start_offloader, with_offload_counts
+from kvorum.node.runtime.request_counts import DataTimings
+from kvorum.node.runtime.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.tiers.cold.drive_list import DriveList
-from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.settings import TieringSettings
+from kvorum.node.tiers.tiers import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.warm import WarmTier
 from kvorum.placement.host_changes import Action, HostChange
 

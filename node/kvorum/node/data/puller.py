@@ -21,7 +21,6 @@ from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.data.peer_reader import PULL_S_MAX, STALL_S, PeerReader
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     AbortReplica,
     EvictAhead,
@@ -32,6 +31,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas
 from kvorum.node.ipc.messages import PullReplicas
+from kvorum.node.runtime.driver import Driver
 from kvorum.v1.bulk import LOCATE, Header, Opcode
 from kvorum.v1.bulk.pulls import PullArgs, PullItem, PullLocation, pack_pull, parse_location
 

@@ -16,10 +16,10 @@ from typing import Final
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import Extent
 from kvorum.node.engine.handlers.reads import BeginScrub, EndScrub
-from kvorum.node.tiers.host import Tiers
+from kvorum.node.runtime.driver import Driver
+from kvorum.node.tiers.tiers import Tiers
 
 _LOG: Final = logging.getLogger(__name__)
 

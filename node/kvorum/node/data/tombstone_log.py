@@ -28,8 +28,8 @@ from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangePage
-from kvorum.node.storage.files import errno_name, sync_existing
-from kvorum.node.storage.record_log import CRC_BYTES, RecordLog, parse_log, read_log
+from kvorum.node.runtime.storage.files import errno_name, sync_existing
+from kvorum.node.runtime.storage.record_log import CRC_BYTES, RecordLog, parse_log, read_log
 
 _LOG: Final = logging.getLogger(__name__)
 

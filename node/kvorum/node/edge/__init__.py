@@ -1,1 +1,1 @@
-"""Edge nodes; see docs/guides/edge.md. Runs in an edge node's control process."""
+"""The control process of an edge node; see docs/guides/edge.md."""

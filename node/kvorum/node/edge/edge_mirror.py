@@ -11,12 +11,12 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.slot_map import ALL_SLOTS
+from kvorum.node.control.cluster.slot_map import ALL_SLOTS
+from kvorum.node.control.copies.fills import block_messages
+from kvorum.node.control.copies.mirror import Mirror, Source
 from kvorum.node.engine.events import ListOccupiedSlots, Pin
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import ListUsed, SetLease
-from kvorum.node.mirror import Mirror, Source
-from kvorum.node.replication.fills import block_messages
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EdgeMap
 from kvorum.v1 import edge_pb2

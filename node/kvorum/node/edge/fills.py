@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from itertools import compress
 
 from kvorum.core.validation import check_count
+from kvorum.node.control.copies.fills import FillSource
+from kvorum.node.control.copies.mirror import Mirror
+from kvorum.node.control.rpc.context import ReadContext
+from kvorum.node.control.rpc.proto_conversion import check_blocks
 from kvorum.node.engine.events import BlockInfo, NamespaceRecord, Refetch, Touch
-from kvorum.node.mirror import Mirror
-from kvorum.node.replication.fills import FillSource
-from kvorum.node.rpc.context import ReadContext
-from kvorum.node.rpc.proto_conversion import check_blocks
 from kvorum.v1 import edge_pb2
 
 

@@ -7,15 +7,15 @@ from typing import Any, NoReturn
 
 import grpc
 
-from kvorum.node.edge.base import NonVotingNode, Services
-from kvorum.node.edge.base_status import StatusSources
-from kvorum.node.edge.control import ControlLink
+from kvorum.node.control.rpc.server import unary
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.edge.fills import EdgeFills
+from kvorum.node.edge.link import ControlLink
 from kvorum.node.edge.status import EdgeStatus
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import SetDraining
-from kvorum.node.rpc.server import unary
+from kvorum.node.nonvoting.server import NonVotingNode, Services
+from kvorum.node.nonvoting.status import StatusSources
 from kvorum.v1 import edge_pb2, frames, load_pb2
 
 

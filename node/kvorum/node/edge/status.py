@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from kvorum.node.edge.base_status import BaseStatus, StatusSources, status_metric
-from kvorum.node.edge.control import ControlLink
+from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.edge.fills import EdgeFills
-from kvorum.node.rpc.interceptor import Context
+from kvorum.node.edge.link import ControlLink
+from kvorum.node.nonvoting.status import BaseStatus, StatusSources, status_metric
 from kvorum.system.exposition import Metric
 from kvorum.v1 import cluster_pb2, load_pb2
 from kvorum.v1.zone_traffic import restored_bytes, traffic_of

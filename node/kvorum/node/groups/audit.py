@@ -26,13 +26,13 @@ from kvorum.core.errors import (
     QuotaError,
     UnavailableError,
 )
-from kvorum.node.clock import Clock
-from kvorum.node.cluster.membership import Membership
+from kvorum.node.control.cluster.group import Group, require_control
 from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups.group import Group, require_control
-from kvorum.node.groups.host import Groups
+from kvorum.node.groups.groups import Groups
 from kvorum.node.groups.reports import QueuedReport, ReleaseGate, ReportQueue
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.member.cluster.membership import Membership
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.v1 import audit_pb2
 from kvorum.v1.audit_messages import ledger_message, ledger_of
 

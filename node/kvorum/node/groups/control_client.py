@@ -12,11 +12,11 @@ from kvorum.consensus.machines.control.commands import join_node
 from kvorum.consensus.machines.shard.commands import set_namespace
 from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
-from kvorum.node.cluster.hosts import HostRegistry
-from kvorum.node.groups.group import CONTROL, CONTROL_SHARD, members_of, shard_group
-from kvorum.node.groups.host import Groups
+from kvorum.node.control.cluster.group import CONTROL, CONTROL_SHARD, members_of, shard_group
+from kvorum.node.groups.groups import Groups
 from kvorum.node.groups.member_changes import MemberChange
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.member.cluster.hosts import HostRegistry
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import Member
 
 _LOG: Final = logging.getLogger(__name__)

@@ -10,14 +10,14 @@ from kvorum.consensus.machines import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, TooLargeError, UnavailableError
-from kvorum.node.clock import Clock
-from kvorum.node.cluster.incarnation import CLUSTER_POLICY, decode_incarnation
+from kvorum.node.control.cluster.control_view import ControlView
+from kvorum.node.control.cluster.group import require_control
+from kvorum.node.control.cluster.incarnation import CLUSTER_POLICY, decode_incarnation
+from kvorum.node.control.rpc.proto_conversion import edge_message
 from kvorum.node.groups import Groups
 from kvorum.node.groups.control_client import ControlClient
-from kvorum.node.groups.control_view import ControlView
-from kvorum.node.groups.group import require_control
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
-from kvorum.node.rpc.proto_conversion import edge_message
+from kvorum.node.runtime.clock import Clock
 from kvorum.placement.edges import (
     EDGES_MAX,
     EDGES_POLICY,

@@ -31,17 +31,17 @@ from kvorum.core.errors import (
     ProtocolVersionError,
     UnavailableError,
 )
-from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.host_changes import change_messages, page_of, position_message
-from kvorum.node.cluster.hosts import FORGET_AFTER_S, HostRegistry
-from kvorum.node.cluster.membership import Membership, MemberState
-from kvorum.node.driver import EngineClient
+from kvorum.node.control.cluster.channels import PeerChannels, request_context
+from kvorum.node.control.cluster.group import CONTROL_SHARD, require_control
+from kvorum.node.control.cluster.host_changes import change_messages, page_of, position_message
 from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups.group import CONTROL_SHARD, require_control
-from kvorum.node.groups.host import Groups
+from kvorum.node.groups.groups import Groups
 from kvorum.node.groups.replica import CoalescedCall
 from kvorum.node.groups.reports import ReleaseGate
-from kvorum.node.storage.group_commit import GroupCommit
+from kvorum.node.member.cluster.hosts import FORGET_AFTER_S, HostRegistry
+from kvorum.node.member.cluster.membership import Membership, MemberState
+from kvorum.node.runtime.driver import EngineClient
+from kvorum.node.runtime.storage.group_commit import GroupCommit
 from kvorum.placement import Member
 from kvorum.placement.host_changes import Action, HostChange, Page, Poll, Position
 from kvorum.v1 import common_pb2, host_pb2

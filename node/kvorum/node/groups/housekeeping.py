@@ -41,13 +41,13 @@ from kvorum.consensus.machines.shard.machine import (
     NAMED_TABLE,
 )
 from kvorum.core.errors import KvorumError, UnavailableError
-from kvorum.node.cluster.incarnation import CLUSTER_POLICY, encode_incarnation
-from kvorum.node.cluster.membership import Membership, MemberState
-from kvorum.node.cluster.slot_map import ClusterMapStore
+from kvorum.node.control.cluster.group import Group
+from kvorum.node.control.cluster.incarnation import CLUSTER_POLICY, encode_incarnation
+from kvorum.node.control.cluster.slot_map import ClusterMapStore
+from kvorum.node.control.lifecycle import NodeIdentity
 from kvorum.node.groups.control_client import ControlClient
-from kvorum.node.groups.group import Group
-from kvorum.node.groups.host import Groups
-from kvorum.node.lifecycle import NodeIdentity
+from kvorum.node.groups.groups import Groups
+from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.placement import ClusterMap, NamespaceSpec
 
 _LOG: Final = logging.getLogger(__name__)

@@ -24,8 +24,8 @@ from kvorum.consensus.machines.encoding import Reader, Writer
 from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.node.groups.fencing import check_fence
-from kvorum.node.groups.group import CONTROL_SHARD, Group
+from kvorum.node.control.cluster.fencing import check_fence
+from kvorum.node.control.cluster.group import CONTROL_SHARD, Group
 from kvorum.placement import Member
 
 LEASE_MS: Final = 3_000

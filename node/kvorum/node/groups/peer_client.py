@@ -14,9 +14,9 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.peer import rpc_errors
-from kvorum.node.cluster.slot_map import ClusterMapStore
+from kvorum.node.control.cluster.channels import PeerChannels, request_context
+from kvorum.node.control.cluster.peer import rpc_errors
+from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.v1 import group_pb2, group_pb2_grpc, status
 
 _DEFINITE = frozenset(

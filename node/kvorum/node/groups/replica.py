@@ -39,9 +39,9 @@ from kvorum.core.errors import (
 )
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.write_id import WRITE_ID_FIELD
-from kvorum.node.groups.group import AppliedIndex
+from kvorum.node.control.cluster.group import AppliedIndex
 from kvorum.node.groups.peer_client import GroupClient
-from kvorum.node.runtime import ignore_exception, wait_for_event
+from kvorum.node.runtime.process import ignore_exception, wait_for_event
 
 DEADLINE_MS_MAX: Final = 110_000
 """Longest command deadline: slightly below the state machines' limit, to allow for clock skew."""

@@ -9,8 +9,8 @@ from typing import Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
-from kvorum.node.cluster.membership import Membership
-from kvorum.node.groups.group import CONTROL_SHARD
+from kvorum.node.control.cluster.group import CONTROL_SHARD
+from kvorum.node.member.cluster.membership import Membership
 from kvorum.placement import ClusterMap
 
 PROPOSAL_INTERVAL_S: Final = 0.2

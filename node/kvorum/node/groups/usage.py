@@ -10,11 +10,11 @@ from kvorum.consensus.machines import Kind, Outcome, Result
 from kvorum.consensus.machines.control.billing import Report, Totals, encode_body
 from kvorum.core.errors import InternalError
 from kvorum.core.pricing import EXACT, PriceList
-from kvorum.node.clock import Clock
-from kvorum.node.cluster.membership import Membership
-from kvorum.node.groups.group import require_control
-from kvorum.node.groups.host import Groups
+from kvorum.node.control.cluster.group import require_control
+from kvorum.node.groups.groups import Groups
 from kvorum.node.groups.reports import QueuedReport, ReleaseGate, ReportQueue
+from kvorum.node.member.cluster.membership import Membership
+from kvorum.node.runtime.clock import Clock
 from kvorum.v1 import usage_pb2
 
 _PROPOSAL_S: Final = 3.0

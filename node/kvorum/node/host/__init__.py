@@ -1,1 +1,1 @@
-"""The host node, which holds the KV of one GPU host; see docs/design/hosts.md."""
+"""The control process of a host node, which holds one GPU host's KV; see docs/design/hosts.md."""

@@ -18,16 +18,16 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
-from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.host_changes import page_of, position_message
-from kvorum.node.edge.follower import ControlFollower, NonVotingContext
+from kvorum.node.control.cluster.channels import PeerChannels, request_context
+from kvorum.node.control.cluster.group import CONTROL_SHARD
+from kvorum.node.control.cluster.host_changes import page_of, position_message
 from kvorum.node.engine.events import SetSkew
-from kvorum.node.groups.group import CONTROL_SHARD
 from kvorum.node.host import upgrade
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.change_messages import BeginRestore
 from kvorum.node.ipc.host_messages import HOST_POLL_S, ApplyHostChanges, DiscardMissed, LoadProgress
 from kvorum.node.ipc.mirror_messages import SetLease
+from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
 from kvorum.placement import Member
 from kvorum.placement.host_changes import Action, Follower, Page, Poll, lease_s
 from kvorum.v1 import host_pb2

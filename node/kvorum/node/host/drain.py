@@ -10,11 +10,11 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn, TypeVar
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.edge.follower import NonVotingContext
+from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.ipc.messages import FlushCold, SetDraining
-from kvorum.node.rpc.interceptor import Context
+from kvorum.node.nonvoting.follower import NonVotingContext
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)

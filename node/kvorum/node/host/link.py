@@ -12,9 +12,9 @@ from typing import Final, TypeAlias
 import grpc.aio
 
 from kvorum.core.errors import DeadlineError, KvorumError, OverloadedError, UnavailableError
-from kvorum.node.cluster.channels import PeerChannels
-from kvorum.node.cluster.host_changes import CALLS_MAX
-from kvorum.node.cluster.peer import Peer, rpc_errors
+from kvorum.node.control.cluster.channels import PeerChannels
+from kvorum.node.control.cluster.host_changes import CALLS_MAX
+from kvorum.node.control.cluster.peer import Peer, rpc_errors
 from kvorum.placement import Member
 from kvorum.v1 import common_pb2, host_pb2, status
 

@@ -13,11 +13,11 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import DeadlineError, KvorumError
-from kvorum.node.edge.follower import ControlFollower
+from kvorum.node.control.holders.peers import blocks_message
+from kvorum.node.control.holders.pins import replicas_of
 from kvorum.node.engine.events import NamespaceRecord
 from kvorum.node.host.link import MemberLinks
-from kvorum.node.service.holders.peers import blocks_message
-from kvorum.node.service.holders.pins import replicas_of
+from kvorum.node.nonvoting.follower import ControlFollower
 from kvorum.placement import Member
 from kvorum.placement.edges import EDGES_POLICY, SHARE_POLICY, EdgeMap, decode_edges, decode_share
 from kvorum.v1 import cache_pb2, host_pb2

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from kvorum.core.errors import OverloadedError
-from kvorum.node.driver import EngineClient
 from kvorum.node.engine.events import NamespaceRecord, Pin, Stat
 from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.host.pins import PinHandoff
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.runtime.driver import EngineClient
+from kvorum.node.runtime.process import wait_for_event
 
 ResultT = TypeVar("ResultT")
 

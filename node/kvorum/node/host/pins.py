@@ -14,9 +14,10 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.cluster.channels import PeerChannels, request_context
-from kvorum.node.cluster.slot_map import ALL_SLOTS
-from kvorum.node.edge.follower import ControlFollower, NonVotingContext
+from kvorum.node.control.cluster.channels import PeerChannels, request_context
+from kvorum.node.control.cluster.slot_map import ALL_SLOTS
+from kvorum.node.control.holders.peers import blocks_message
+from kvorum.node.control.holders.pins import offer_pins
 from kvorum.node.engine.events import (
     ListPins,
     ListPrefixes,
@@ -26,9 +27,8 @@ from kvorum.node.engine.events import (
     PinMark,
 )
 from kvorum.node.host.member_blocks import MemberBlocks
-from kvorum.node.runtime import wait_for_event
-from kvorum.node.service.holders.peers import blocks_message
-from kvorum.node.service.holders.pins import offer_pins
+from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.v1 import host_pb2, replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -11,10 +11,10 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.edge.follower import ControlFollower, NonVotingContext
 from kvorum.node.engine.events import Replicate
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.host_messages import ListLocations, LocationChanges, TakeLocations
+from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
 from kvorum.placement import Member, SlotMap
 from kvorum.placement.directory import IDS_MAX, location_slot, pack_ids
 from kvorum.v1 import common_pb2, host_pb2

@@ -21,10 +21,10 @@ from typing import Final, TypeAlias
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import blocks_per_segment, slot_of
-from kvorum.node.driver import EngineClient
+from kvorum.node.control.holders.remote_blocks import SOURCES_MAX
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Touch
 from kvorum.node.ipc.messages import PEER_FLOWS_MAX, PULL_FLOWS_MAX
-from kvorum.node.service.holders.remote_blocks import SOURCES_MAX
+from kvorum.node.runtime.driver import EngineClient
 
 CopyBlocks: TypeAlias = "Callable[[NamespaceRecord, Mapping[bytes, int]], Awaitable[None]]"
 """Copies the absent ones of some blocks (key to slot), after the start of their segment."""

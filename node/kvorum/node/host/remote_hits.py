@@ -10,12 +10,12 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookup_mode import LookupMode
-from kvorum.node.driver import EngineClient
+from kvorum.node.control.holders.locator import Locator
+from kvorum.node.control.holders.peers import HostPeers, is_host
+from kvorum.node.control.holders.remote_blocks import Copy, FoundRun, RemoteBlocks, Source
 from kvorum.node.engine.events import Lookup, NamespaceRecord
 from kvorum.node.host.member_blocks import Held, MemberBlocks, as_holder
-from kvorum.node.service.holders.locator import Locator
-from kvorum.node.service.holders.peers import HostPeers, is_host
-from kvorum.node.service.holders.remote_blocks import Copy, FoundRun, RemoteBlocks, Source
+from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.host_changes import Follower
 from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
 

@@ -14,11 +14,13 @@ import grpc
 from kvorum.core.errors import KvorumError
 from kvorum.core.host_status import LEAVING
 from kvorum.core.tuning import TUNING_POLICY
-from kvorum.node.cluster.channels import request_context
-from kvorum.node.cluster.host_changes import OutboxSender, change_messages
-from kvorum.node.edge.base import NonVotingNode, Services
-from kvorum.node.edge.base_status import StatusSources
-from kvorum.node.groups.group import CONTROL_SHARD
+from kvorum.node.control.cluster.channels import request_context
+from kvorum.node.control.cluster.group import CONTROL_SHARD
+from kvorum.node.control.cluster.host_changes import OutboxSender, change_messages
+from kvorum.node.control.copies.fills import FillSource
+from kvorum.node.control.holders.locator import Locator
+from kvorum.node.control.holders.peers import HostPeers
+from kvorum.node.control.rpc.server import unary
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.drain import HostDrain
 from kvorum.node.host.link import MemberLinks
@@ -35,10 +37,8 @@ from kvorum.node.host.tuning import HostTuning
 from kvorum.node.host.usage import UsageRelay
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import EndWrites, SetDraining
-from kvorum.node.replication.fills import FillSource
-from kvorum.node.rpc.server import unary
-from kvorum.node.service.holders.locator import Locator
-from kvorum.node.service.holders.peers import HostPeers
+from kvorum.node.nonvoting.server import NonVotingNode, Services
+from kvorum.node.nonvoting.status import StatusSources
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.host_changes import HostChange
 from kvorum.v1 import cache_pb2, edge_pb2, frames, host_pb2, usage_pb2

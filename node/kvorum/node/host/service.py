@@ -12,20 +12,17 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.block_states import STATE
 from kvorum.core.validation import check_count, check_range
-from kvorum.node.engine.events import (
-    NamespaceId,
-    NamespaceRecord,
-)
+from kvorum.node.control.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
+from kvorum.node.control.holders.peers import requested_record
+from kvorum.node.control.holders.pins import hold_pins
+from kvorum.node.control.holders.remote_blocks import FoundRun
+from kvorum.node.control.rpc.context import ReadContext
+from kvorum.node.control.rpc.interceptor import Context, remaining_s
+from kvorum.node.control.rpc.proto_conversion import check_lease
+from kvorum.node.engine.events import NamespaceId, NamespaceRecord
 from kvorum.node.host.pin_admission import PinAdmission
 from kvorum.node.host.read_ahead import ReadAhead
 from kvorum.node.host.remote_hits import RemoteHits
-from kvorum.node.rpc.context import ReadContext
-from kvorum.node.rpc.interceptor import Context, remaining_s
-from kvorum.node.rpc.proto_conversion import check_lease
-from kvorum.node.service.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
-from kvorum.node.service.holders.peers import requested_record
-from kvorum.node.service.holders.pins import hold_pins
-from kvorum.node.service.holders.remote_blocks import FoundRun
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
 
 _TIMER_SLACK_S: Final = 0.005

@@ -20,14 +20,14 @@ from kvorum.core.host_status import (
     slow_holder_counters,
     slow_holders,
 )
-from kvorum.node.edge.base_status import BaseStatus, StatusSources, status_metric
+from kvorum.node.control.reporting.catalog import SHARED_METRICS, Snapshot
+from kvorum.node.control.reporting.scrape import block_tokens_of, cold_disk_bytes, scrape
+from kvorum.node.control.reporting.status import namespace_status
 from kvorum.node.engine.status import NamespaceUsage
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.http import Request, Response
 from kvorum.node.ipc.messages import GetTimings
-from kvorum.node.metrics.catalog import SHARED_METRICS, Snapshot
-from kvorum.node.reporting.scrape import block_tokens_of, cold_disk_bytes, scrape
-from kvorum.node.reporting.status import namespace_status
+from kvorum.node.nonvoting.status import BaseStatus, StatusSources, status_metric
 from kvorum.system.exposition import Metric, families
 from kvorum.v1 import cluster_pb2, host_pb2, load_pb2
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes

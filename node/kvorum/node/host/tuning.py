@@ -16,9 +16,9 @@ from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.tuning import Tuning
-from kvorum.node.driver import EngineClient
-from kvorum.node.groups.tuning import decode_tuning
+from kvorum.node.control.cluster.tuning import decode_tuning
 from kvorum.node.ipc.messages import SetTuning
+from kvorum.node.runtime.driver import EngineClient
 from kvorum.v1.load_pb2 import GetLoadResponse
 
 _LOG: Final = logging.getLogger(__name__)

@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvorum.core.errors import KvorumError, UnavailableError
-from kvorum.node.cluster.channels import PeerChannels
-from kvorum.node.cluster.peer import Peer
-from kvorum.node.driver import EngineClient
-from kvorum.node.groups.group import CONTROL_SHARD
+from kvorum.node.control.cluster.channels import PeerChannels
+from kvorum.node.control.cluster.group import CONTROL_SHARD
+from kvorum.node.control.cluster.peer import Peer
 from kvorum.node.ipc.change_messages import ApplyChanges, ChangeKind
 from kvorum.node.ipc.host_messages import ApplyUnpins, DiscardMissed
+from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import host_pb2
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from kvorum.core.validation import check_name
-from kvorum.node.rpc.context import Authorizer
-from kvorum.node.rpc.interceptor import Context, remaining_s
-from kvorum.node.rpc.proto_conversion import check_report
+from kvorum.node.control.rpc.context import Authorizer
+from kvorum.node.control.rpc.interceptor import Context, remaining_s
+from kvorum.node.control.rpc.proto_conversion import check_report
 from kvorum.v1 import host_pb2, usage_pb2
 
 

@@ -1,6 +1,6 @@
 """The HTTP server for a node's probes, metrics and status page.
 
-Runs in the control process.
+Runs in every control process.
 """
 
 from kvorum.node.http.access import AccessPolicy

@@ -13,7 +13,7 @@ from typing import Final
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import is_loopback_host, parse_token
-from kvorum.node.auth import Metadata, credentials
+from kvorum.node.control.auth import Metadata, credentials
 from kvorum.node.http.routes import Access, Request, Response
 
 _LOG: Final = logging.getLogger(__name__)

@@ -27,7 +27,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.http import listener
 from kvorum.node.http.access import AccessPolicy
 from kvorum.node.http.routes import Request, Response, Route
-from kvorum.node.tls.checks import node_files
+from kvorum.node.runtime.tls_checks import node_files
 from kvorum.placement import ClusterMap, split_address
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 

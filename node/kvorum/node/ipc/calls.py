@@ -1,7 +1,7 @@
 """IPC messages of bulk calls, and the shared memory that holds their payload.
 
 The data process owns a call's connection (`kvorum.node.bulk.requests.calls`), and the control
-process runs its handler (`kvorum.node.service.bulk_calls`). A call has a number, and with it
+process runs its handler (`kvorum.node.member.service.bulk_calls`). A call has a number, and with it
 `WINDOW` slots of the *call area*. Its requests use them in turn, and after the last request its
 responses do.
 """

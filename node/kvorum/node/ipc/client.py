@@ -17,15 +17,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from kvorum.core import limits
-from kvorum.core.errors import (
-    InternalError,
-    KvorumError,
-    OverloadedError,
-    UnavailableError,
-)
-from kvorum.node.arena import Arena
-from kvorum.node.clock import Clock
-from kvorum.node.driver import require_namespace, with_offload_counts
+from kvorum.core.errors import InternalError, KvorumError, OverloadedError, UnavailableError
 from kvorum.node.engine import EngineStatus, events
 from kvorum.node.engine.events import (
     Effect,
@@ -36,9 +28,9 @@ from kvorum.node.engine.events import (
     NamespaceRecord,
     Snapshot,
 )
-from kvorum.node.forwarded_put import AREA, ForwardedPut
 from kvorum.node.ipc.calls import AREA_NUMBER, CallInput
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
+from kvorum.node.ipc.forwarded_put import AREA, ForwardedPut
 from kvorum.node.ipc.messages import (
     CODECS,
     NUMBERS,
@@ -50,6 +42,9 @@ from kvorum.node.ipc.messages import (
     reply_codec,
     request_codec,
 )
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.driver import require_namespace, with_offload_counts
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader

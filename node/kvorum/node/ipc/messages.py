@@ -33,13 +33,13 @@ from kvorum.node.engine.events.cluster import (
     ListVersions,
 )
 from kvorum.node.engine.events.load import AddTally, GetPinnedBytes
-from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc import change_messages, host_messages
 from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.codec import Codec, reply_type
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints, OneSidedAccess
-from kvorum.node.metrics.requests import DataTimings
+from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
+from kvorum.node.runtime.request_counts import DataTimings
 from kvorum.v1.bulk.pulls import FileRange
 
 PULL_FLOWS_MAX: Final = 16

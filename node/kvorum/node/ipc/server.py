@@ -15,7 +15,6 @@ from itertools import groupby
 from typing import Any, Final, TypeAlias, cast
 
 from kvorum.core.errors import InternalError, KvorumError
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     ApplyNamespace,
     Event,
@@ -25,9 +24,9 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     SegmentEvicted,
 )
-from kvorum.node.forwarded_put import ForwardedPut
 from kvorum.node.ipc.calls import CallInput
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
+from kvorum.node.ipc.forwarded_put import ForwardedPut
 from kvorum.node.ipc.messages import (
     CODECS,
     REQUESTS,
@@ -38,6 +37,7 @@ from kvorum.node.ipc.messages import (
     reply_codec,
     request_codec,
 )
+from kvorum.node.runtime.driver import Driver
 
 Handlers: TypeAlias = "Mapping[type[Event[Any]], Callable[[Any], object]]"
 """Handlers by request class; each returns the reply or an awaitable of it."""

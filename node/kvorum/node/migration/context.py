@@ -8,13 +8,13 @@ from typing import Final
 from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control.commands import set_policy
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
-from kvorum.node.cluster.channels import PeerChannels
-from kvorum.node.cluster.membership import Membership
-from kvorum.node.cluster.slot_map import ServedSlots
 from kvorum.node.config import NodeConfig
-from kvorum.node.driver import EngineClient
+from kvorum.node.control.cluster.channels import PeerChannels
+from kvorum.node.control.cluster.slot_map import ServedSlots
+from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.groups import Groups
-from kvorum.node.lifecycle import Lifecycle
+from kvorum.node.member.cluster.membership import Membership
+from kvorum.node.runtime.driver import EngineClient
 
 POLICY: Final = "moves.bytes_per_s"
 

@@ -29,12 +29,12 @@ from kvorum.consensus.machines.control.migrations import (
 )
 from kvorum.consensus.machines.encoding import Reader
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
+from kvorum.node.control.cluster.fencing import check_fence
+from kvorum.node.control.cluster.group import ChangeNotifier, Group, require_control
+from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.groups import Groups
-from kvorum.node.groups.fencing import check_fence
-from kvorum.node.groups.group import ChangeNotifier, Group, require_control
-from kvorum.node.lifecycle import Lifecycle
 from kvorum.node.migration.context import MigrationContext, rate_limit_of, set_throttle
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import Action, Batch, ClusterMap, Move, MoveStep, plan
 from kvorum.placement.move_driver import MoveDriver, Order, Progress, progress
 from kvorum.placement.moves import batches

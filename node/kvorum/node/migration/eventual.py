@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.cluster.channels import request_context
-from kvorum.node.cluster.membership import MemberState
+from kvorum.node.control.cluster.channels import request_context
+from kvorum.node.member.cluster.membership import MemberState
+from kvorum.node.member.timers import scaled_s
 from kvorum.node.migration.context import MigrationContext
-from kvorum.node.timers import scaled_s
 from kvorum.placement import Action, Member, MoveStep
 from kvorum.placement.move_driver import Order
 from kvorum.v1 import shard_pb2

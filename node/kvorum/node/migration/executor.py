@@ -23,7 +23,6 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn, TypeAlias
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
-from kvorum.node.cluster.membership import MemberState
 from kvorum.node.engine.events import (
     DropSlots,
     Effect,
@@ -33,12 +32,13 @@ from kvorum.node.engine.events import (
     Replicate,
     ReplicateTombstone,
 )
+from kvorum.node.member.cluster.membership import MemberState
+from kvorum.node.member.replication.comparison import DeleteAuditor, ReplicaComparer
+from kvorum.node.member.replication.in_use import InUseComparer
+from kvorum.node.member.replication.replicator import new_queue
+from kvorum.node.member.replication.stream import ReplicationStream
+from kvorum.node.member.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.node.migration.context import POLICY, MigrationContext, decode_rate_limit
-from kvorum.node.replication.comparison import DeleteAuditor, ReplicaComparer
-from kvorum.node.replication.in_use import InUseComparer
-from kvorum.node.replication.replicator import new_queue
-from kvorum.node.replication.stream import ReplicationStream
-from kvorum.node.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.placement import Batch, Member, MoveStep
 from kvorum.placement.moves import Fence
 from kvorum.v1 import shard_pb2

@@ -20,9 +20,9 @@ from kvorum.consensus.machines.shard.slot_export import Discard, Import
 from kvorum.consensus.machines.shard.slot_ownership import Transition, TransitionSlots
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.pacing.rate_limiter import RateLimiter
-from kvorum.node.cluster.channels import request_context
+from kvorum.node.control.cluster.channels import request_context
+from kvorum.node.control.cluster.group import members_of, shard_group
 from kvorum.node.groups import Groups
-from kvorum.node.groups.group import members_of, shard_group
 from kvorum.node.groups.housekeeping import ZONES_MIN
 from kvorum.node.migration.context import MigrationContext, rate_limit_of
 from kvorum.placement import Action, Member, MoveStep

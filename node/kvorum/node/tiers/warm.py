@@ -22,16 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.core.settings import (
-    DURATION,
-    INTEGER,
-    NUMBER,
-    SIZE,
-    check_fields,
-    require,
-    setting,
-)
-from kvorum.node.driver import Driver
+from kvorum.core.settings import DURATION, INTEGER, NUMBER, SIZE, check_fields, require, setting
 from kvorum.node.engine.events import (
     AbortRecode,
     BeginRecode,
@@ -42,6 +33,7 @@ from kvorum.node.engine.events import (
     Recodable,
     StageRecode,
 )
+from kvorum.node.runtime.driver import Driver
 
 if TYPE_CHECKING:
     from kvorum.core.codecs import FrameShape

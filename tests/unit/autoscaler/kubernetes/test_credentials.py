@@ -8,7 +8,7 @@ from kvorum.autoscaler.kubernetes.credentials import ClusterCredentials
 from kvorum.cli.kubernetes import certificates
 from kvorum.cli.kubernetes.certificates import issue, new_ca
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.tls.checks import problems
+from kvorum.node.runtime.tls_checks import problems
 from kvorum.placement import ClusterFile
 from kvorum.placement.credentials import initial_host_token
 from kvorum.system.tls_files import TlsMaterial

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.cli import authority
 from kvorum.cli.main import run
-from kvorum.node.tls import checks
+from kvorum.node.runtime import tls_checks
 from kvorum.placement import ClusterFile
 from kvorum.system.tls_files import TlsMaterial
 
@@ -40,10 +40,10 @@ def test_the_files_fit_together_and_secrets_stay_private(capsys) -> None:
     assert len(cluster.map.members) == 4
     for member in cluster.map.members:
         own, names = material(f"nodes/{member.name}"), (member.name, f"{member.name}.svc")
-        assert checks.problems(own, names) == {}
+        assert tls_checks.problems(own, names) == {}
         strict = own.context()
         strict.verify_flags |= ssl.VERIFY_X509_STRICT
-        assert checks._handshake(own.context(server_side=True), strict, member.name)
+        assert tls_checks._handshake(own.context(server_side=True), strict, member.name)
     for path in contents():
         assert path.stat().st_mode & 0o777 == (0o644 if path.suffix == ".pem" else 0o600)
     output = capsys.readouterr().out
@@ -92,7 +92,7 @@ def test_renewal_keeps_names_and_modes_and_replaces_the_key() -> None:
     assert kvorum("certs renew c kvorum-a-0 --host moved.example") == 0
     new = material("nodes/kvorum-a-0")
     assert new.key != old.key
-    assert checks.problems(new, ("kvorum-a-0", "127.0.0.1", "moved.example")) == {}
+    assert tls_checks.problems(new, ("kvorum-a-0", "127.0.0.1", "moved.example")) == {}
     assert Path("c/nodes/kvorum-a-0.key").stat().st_mode & 0o777 == 0o640
     assert material("nodes/kvorum-b-0") == other
     assert kvorum("certs renew c absent") == 2
@@ -113,8 +113,8 @@ def test_the_ca_is_replaced_in_order_even_after_an_interruption(monkeypatch, wri
     steps = ("drop-ca", "add-ca", "add-ca", "drop-ca", "renew", "drop-ca")
     assert [kvorum(f"certs {step} c") for step in steps] == [2, 0, 2, 2, 0, 0]
     new = material("nodes/kvorum-a-0")
-    assert checks.problems(new, ()) == {}
-    assert checks.CHAIN in checks.problems(TlsMaterial(new.ca, old.cert, old.key), ())
+    assert tls_checks.problems(new, ()) == {}
+    assert tls_checks.CHAIN in tls_checks.problems(TlsMaterial(new.ca, old.cert, old.key), ())
 
 
 def test_cross_zone_price_is_written_or_pointed_out(capsys):
@@ -144,7 +144,7 @@ def test_recovery_keeps_client_credentials_and_replaces_the_peer_token(capsys) -
         0.02,
     )
     assert new.peer_token != old.peer_token
-    assert not checks.problems(material("nodes/prod-a-0"), ["prod-a-0.new"])
+    assert not tls_checks.problems(material("nodes/prod-a-0"), ["prod-a-0.new"])
     Path("old/ca.key").unlink()  # kept elsewhere
     assert kvorum("init same --recover-from old") == 0
     same = ClusterFile.parse(Path("same/cluster.toml").read_text())

@@ -16,10 +16,10 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.data.payload_writer import receive_payloads
-from kvorum.node.forwarded_put import ForwardedPutResult
-from kvorum.node.strong.payload import Payload, PayloadId
-from kvorum.node.strong.store.payload_store import PayloadStore
-from kvorum.node.strong.store.segments import PayloadDiskError
+from kvorum.node.ipc.forwarded_put import ForwardedPutResult
+from kvorum.node.member.strong.payload import Payload, PayloadId
+from kvorum.node.member.strong.store.payload_store import PayloadStore
+from kvorum.node.member.strong.store.segments import PayloadDiskError
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import FileRange, pack_file_pull
 from tests.integration.support.settling import eventually_async

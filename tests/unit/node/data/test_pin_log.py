@@ -18,7 +18,7 @@ from kvorum.node.data import pin_log
 from kvorum.node.engine import events
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.prompts import key_of, slot
-from tests.unit.node.replication.test_pins import DIGEST, SPACE, Node
+from tests.unit.node.member.replication.test_pins import DIGEST, SPACE, Node
 
 TIMEOUT_S = 60
 

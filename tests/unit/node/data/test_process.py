@@ -14,8 +14,6 @@ import pytest
 
 from kvorum.core.errors import DeadlineError
 from kvorum.core.keys import slot_of
-from kvorum.node.arena import Arena
-from kvorum.node.clock import Clock
 from kvorum.node.data.process import DataProcess
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -32,6 +30,8 @@ from kvorum.node.engine.events import (
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import SetBehind, SetSynced
 from kvorum.node.ipc.server import IpcServer
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
 from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, Time
 from tests.unit.node.ipc.connected import connected
 

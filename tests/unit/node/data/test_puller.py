@@ -10,22 +10,22 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnavailableError
+from kvorum.node.control.copies.encoder import PULLED_BYTES_MIN, ReplicationEncoder, TrafficStats
+from kvorum.node.control.copies.receiver import ReplicaStream
 from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.engine.events import ApplyNamespace, Delete, DropSlots, EndRead, Miss, Outcome
 from kvorum.node.engine.events.cluster import Block, Invalidate
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.ipc.messages import PullReplicas, PullSource
-from kvorum.node.replication.encoder import PULLED_BYTES_MIN, ReplicationEncoder, TrafficStats
-from kvorum.node.replication.receiver import ReplicaStream
 from kvorum.placement.credentials import PEER
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, running
+from tests.unit.node.control.copies.test_receiver import Wire
 from tests.unit.node.data.test_process import process_of
 from tests.unit.node.fake_node import OPAQUE, SPACE, DirectDriver, fake_node
-from tests.unit.node.replication.test_receiver import Wire
 
 PEER_TOKEN = b"p" * 32
 

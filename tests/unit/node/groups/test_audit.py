@@ -10,9 +10,9 @@ from kvorum.core import limits
 from kvorum.core.audit import rules
 from kvorum.core.audit.ledger import ACTIVE_S
 from kvorum.core.errors import InternalError, NamespaceNotFoundError, QuotaError, UnavailableError
-from kvorum.node.cluster.membership import Membership
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import audit, reports
+from kvorum.node.member.cluster.membership import Membership
 from kvorum.placement import ClusterMap
 from tests.integration.support.audits import report_of
 from tests.unit.consensus.machines.controlling import MEMBERS, SLOTS, Control

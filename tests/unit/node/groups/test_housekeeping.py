@@ -16,15 +16,15 @@ import pytest
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result, ShardMachine
 from kvorum.consensus.machines.control.commands import delete_namespace
 from kvorum.consensus.machines.shard.manifests import PARTS
+from kvorum.node.control.lifecycle import NodeIdentity
 from kvorum.node.groups import housekeeping
 from kvorum.node.groups.housekeeping import Housekeeper
-from kvorum.node.lifecycle import NodeIdentity
 from kvorum.placement import ClusterMap, Member, NamespaceSpec, SlotMap
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import OPAQUE
 from tests.unit.consensus.machines.proposing import NAMESPACE, block
 from tests.unit.consensus.machines.sharding import Shard
-from tests.unit.node.groups.test_control_view import Control, Follower, following
+from tests.unit.node.control.cluster.test_control_view import Control, Follower, following
 
 MEMBER = Member("n", "a", 0, "127.0.0.1:7000")
 

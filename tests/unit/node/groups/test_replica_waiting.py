@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.groups.group import AppliedIndex
+from kvorum.node.control.cluster.group import AppliedIndex
 from kvorum.node.groups.replica import CoalescedCall
 from tests.integration.support.settling import eventually_async
 

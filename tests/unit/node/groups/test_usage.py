@@ -7,8 +7,8 @@ import pytest
 
 from kvorum.consensus.machines import ControlMachine
 from kvorum.core.errors import OverloadedError, UnavailableError
-from kvorum.node.cluster.membership import Membership
 from kvorum.node.groups import reports, usage
+from kvorum.node.member.cluster.membership import Membership
 from kvorum.placement import ClusterMap
 from kvorum.v1 import usage_pb2
 from tests.unit.consensus.machines.controlling import MEMBERS, SLOTS

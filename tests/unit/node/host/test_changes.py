@@ -13,16 +13,16 @@ import pytest
 from kvorum.consensus.machines import ControlMachine, Kind
 from kvorum.consensus.machines.control import commands, host_logs
 from kvorum.core.errors import ErrorCode, UnauthenticatedError, UnavailableError
-from kvorum.node.clock import Clock
-from kvorum.node.cluster import hosts
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import host_log
 from kvorum.node.host import changes
 from kvorum.node.ipc.change_messages import BeginRestore
 from kvorum.node.ipc.host_messages import ApplyHostChanges, DiscardMissed, SavedProgress
 from kvorum.node.ipc.mirror_messages import SetLease
-from kvorum.node.service.hosts import stream
-from kvorum.node.service.hosts.directory import HostDirectory
+from kvorum.node.member.cluster import hosts
+from kvorum.node.member.service.hosts import stream
+from kvorum.node.member.service.hosts.directory import HostDirectory
+from kvorum.node.runtime.clock import Clock
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.placement.host_changes import Action, Position
 from kvorum.v1 import common_pb2, host_pb2

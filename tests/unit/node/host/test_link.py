@@ -8,8 +8,8 @@ import grpc.aio
 import pytest
 
 from kvorum.core.errors import OverloadedError, UnavailableError
+from kvorum.node.control.holders.locator import Locator
 from kvorum.node.host.link import ENGINE_CALLS_MAX, MemberLinks
-from kvorum.node.service.holders.locator import Locator
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import common_pb2, host_pb2
 

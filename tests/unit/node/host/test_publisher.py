@@ -6,11 +6,11 @@ from unittest import mock
 
 import pytest
 
-from kvorum.node.clock import Clock
-from kvorum.node.cluster.hosts import HostRegistry
 from kvorum.node.host.publisher import Publisher, _Outbox
 from kvorum.node.ipc.host_messages import LocationChanges
-from kvorum.node.service.hosts.directory import HostDirectory
+from kvorum.node.member.cluster.hosts import HostRegistry
+from kvorum.node.member.service.hosts.directory import HostDirectory
+from kvorum.node.runtime.clock import Clock
 from kvorum.placement import Member, SlotMap
 from kvorum.placement.directory import ENTRY_BYTES, Directory, location_slot
 from kvorum.v1 import host_pb2

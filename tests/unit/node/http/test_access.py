@@ -7,7 +7,7 @@ import base64
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
-from kvorum.node.auth import credentials
+from kvorum.node.control.auth import credentials
 from kvorum.node.http import Access, AccessPolicy, Request
 
 REMOTE, LOCAL = "192.0.2.7", "127.0.0.1"

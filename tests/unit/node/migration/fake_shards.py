@@ -13,16 +13,11 @@ from typing import Any, NamedTuple, cast
 
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result, ShardMachine
 from kvorum.consensus.machines.control.commands import LeaseGuard
-from kvorum.consensus.machines.shard.commands import (
-    Condition,
-    DeleteItem,
-    NamedDelete,
-    NamedPut,
-)
+from kvorum.consensus.machines.shard.commands import Condition, DeleteItem, NamedDelete, NamedPut
 from kvorum.core.errors import OutcomeUnknownError
 from kvorum.node.groups.housekeeping import ownership_of
+from kvorum.node.member.service.migration import PassageService
 from kvorum.node.migration.strong import StrongMigrator
-from kvorum.node.service.migration import PassageService
 from kvorum.placement import Action, Batch, MoveStep
 from kvorum.placement.move_driver import MoveDriver, Order
 from kvorum.v1 import strong_pb2

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.cluster.membership import MemberState
+from kvorum.node.member.cluster.membership import MemberState
 from kvorum.node.migration import eventual
 from kvorum.node.migration.eventual import MISSING_TOLERATED, EventualMigrator
 from kvorum.placement import Action, Batch, ClusterMap, Member, MoveStep, SlotMap

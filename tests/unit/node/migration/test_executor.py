@@ -9,9 +9,9 @@ from typing import Any, cast
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.node.cluster.membership import MemberState
 from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
 from kvorum.node.engine.replication_queue import ReplicationQueue
+from kvorum.node.member.cluster.membership import MemberState
 from kvorum.node.migration import executor
 from kvorum.node.migration.executor import (
     BackfillRequest,

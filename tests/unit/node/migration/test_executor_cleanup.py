@@ -10,7 +10,7 @@ import pytest
 from kvorum.consensus.machines.control.migrations import MoveEntry
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
-from kvorum.node.cluster.slot_map import ServedSlots
+from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.engine.events import Delete, NamespaceId
 from kvorum.node.migration.executor import BackfillRequest, BackfillResult, OrphanCleanup
 from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap

@@ -16,9 +16,7 @@ from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.codecs import Codec, FrameShape, decode_frame
 from kvorum.core.keys import slot_of
 from kvorum.core.layout import BlockLayout
-from kvorum.node.arena import Arena
-from kvorum.node.clock import Clock
-from kvorum.node.driver import Driver
+from kvorum.node.control.blocks.get_stream import GetStream
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -37,11 +35,13 @@ from kvorum.node.engine.events import (
     WriteItem,
     WriteSpan,
 )
-from kvorum.node.service.blocks.get_stream import GetStream
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from kvorum.v1 import cache_pb2
+from tests.unit.node.control.blocks.test_get_stream import Reader
 from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, DirectDriver, Time
-from tests.unit.node.service.blocks.test_get_stream import Reader
 from tests.unit.offload import engines
 
 LAYERS = 4

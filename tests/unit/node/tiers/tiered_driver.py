@@ -10,9 +10,6 @@ from typing import Any
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.disk_status import drive_conditions
 from kvorum.core.keys import slot_of
-from kvorum.node.arena import Arena
-from kvorum.node.clock import Clock
-from kvorum.node.driver import Driver
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
@@ -34,8 +31,11 @@ from kvorum.node.engine.events import (
     WriteSpan,
 )
 from kvorum.node.engine.settings import default_read_buffer_bytes
-from kvorum.node.tiers.host import ReadThroughDriver, Tiers, build_tiers
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.settings import TieringSettings
+from kvorum.node.tiers.tiers import ReadThroughDriver, Tiers, build_tiers
 from kvorum.offload import Offloader
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, Time

@@ -25,7 +25,6 @@ from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.role import error_frame, reply
 from kvorum.node.bulk.shm import shared_file
-from kvorum.node.forwarded_put import AREA
 from kvorum.node.ipc.calls import (
     AREA_BYTES,
     AREA_NUMBER,
@@ -37,6 +36,7 @@ from kvorum.node.ipc.calls import (
     slot_offset,
     uses_slot,
 )
+from kvorum.node.ipc.forwarded_put import AREA
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, PEER_METHODS, WINDOW, parse_call
 

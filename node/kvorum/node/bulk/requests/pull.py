@@ -20,8 +20,8 @@ from kvorum.node.bulk.requests.view import ViewLeases
 from kvorum.node.bulk.role import reply
 from kvorum.node.engine.events import Miss, NamespaceId
 from kvorum.node.engine.events.tiers import Purpose
-from kvorum.node.storage.files import read_all
-from kvorum.node.storage.payload_paths import segment_path
+from kvorum.node.runtime.storage.files import read_all
+from kvorum.node.runtime.storage.payload_paths import segment_path
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import CHUNK_BYTES, FileRange, PullArgs, PullLocation, pack_location
 

@@ -18,7 +18,7 @@ from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.requests.staging import StagingBuffer
 from kvorum.node.bulk.role import reply
-from kvorum.node.forwarded_put import AREA, ForwardedPut, ForwardedPutResult
+from kvorum.node.ipc.forwarded_put import AREA, ForwardedPut, ForwardedPutResult
 from kvorum.v1 import bulk
 
 FORWARDED_MAX: Final = 256

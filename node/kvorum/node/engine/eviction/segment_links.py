@@ -8,7 +8,7 @@ Placement spreads the segments of a prompt over many nodes. With segments 0, 2 a
 The *anchor* of a segment is the last block of the nearest earlier segment in this arena. It cannot
 be evicted while the link exists, and the eviction policy sees both segments as one chain. The
 *successors* of a segment are the first keys of the segments that continue it, on any node; they are
-pruned when its last copy is evicted (`kvorum.node.cluster.prefix_pruner`).
+pruned when its last copy is evicted (`kvorum.node.member.cluster.prefix_pruner`).
 
 Links come from `RETAIN` and `ANNOUNCE` lookups. They are hints: they never change what a read
 returns, are not persisted, and the next lookup of a prompt restores them.

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, KvorumError
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     BeginDemote,
     CorruptPart,
@@ -23,7 +22,8 @@ from kvorum.node.engine.events import (
     SetCold,
 )
 from kvorum.node.engine.events.tiers import ListInUse
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.runtime.driver import Driver
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.io import check_part

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.core.disk_status import DRIVE_CONDITIONS, DriveCondition
 from kvorum.node.engine.events import ForgetCold
-from kvorum.node.storage.files import errno_name
+from kvorum.node.runtime.storage.files import errno_name
 from kvorum.node.tiers.cold.drive_list import create_id, read_id
 from kvorum.node.tiers.cold.health import DriveHealth, condition_of
 from kvorum.node.tiers.cold.recovery import DirectoryLock, remove_segments

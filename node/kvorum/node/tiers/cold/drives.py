@@ -22,7 +22,7 @@ from kvorum.core import limits
 from kvorum.core.disk_status import drive_counter
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
 from kvorum.node.engine.events import ColdRows, ForgetCold, ReplicaBlock
-from kvorum.node.storage.files import errno_name
+from kvorum.node.runtime.storage.files import errno_name
 from kvorum.node.tiers.cold import health
 from kvorum.node.tiers.cold.drive import SEQUENCE_BITS, SEQUENCE_MASK, Drive
 from kvorum.node.tiers.cold.drive_list import DriveList

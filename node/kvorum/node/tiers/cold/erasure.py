@@ -10,7 +10,7 @@ import asyncio
 import time
 from typing import Final
 
-from kvorum.node.runtime import wait_for_event
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.io import erase_records
 from kvorum.node.tiers.cold.retention import SegmentRetention
 from kvorum.node.tiers.cold.threads import IoThreads

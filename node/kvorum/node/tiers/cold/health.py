@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.disk_status import DriveCondition
-from kvorum.node.runtime import wait_for_event
-from kvorum.node.storage.files import NO_SPACE_ERRNOS
+from kvorum.node.runtime.process import wait_for_event
+from kvorum.node.runtime.storage.files import NO_SPACE_ERRNOS
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.cold.threads import RATE_BYTES_S_MIN, IoThreads
 

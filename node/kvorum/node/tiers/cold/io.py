@@ -23,7 +23,13 @@ from kvorum import native
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.engine.events import ReplicaBlock
-from kvorum.node.storage.files import NO_SPACE_ERRNOS, punch_hole, read_all, sync_path, write_all
+from kvorum.node.runtime.storage.files import (
+    NO_SPACE_ERRNOS,
+    punch_hole,
+    read_all,
+    sync_path,
+    write_all,
+)
 from kvorum.node.tiers.cold.format import Record, header_length, padded, read_header
 from kvorum.node.tiers.cold.threads import report_progress, transfer
 from kvorum.node.tiers.errors import ColdDiskError, disk_error

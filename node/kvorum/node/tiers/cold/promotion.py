@@ -16,7 +16,6 @@ from itertools import chain, islice
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, KvorumError, NamespaceNotFoundError, TooLargeError
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     AbortPromote,
     BeginPromote,
@@ -25,6 +24,7 @@ from kvorum.node.engine.events import (
     PromoteGrant,
 )
 from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.errors import DriveUnavailableError

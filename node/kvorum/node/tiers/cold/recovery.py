@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import ChecksumError
-from kvorum.node.storage.files import sync_path
+from kvorum.node.runtime.storage.files import sync_path
 from kvorum.node.tiers.cold.format import (
     IndexRows,
     Record,

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.core.errors import ChecksumError
-from kvorum.node.storage.files import sync_path
-from kvorum.node.storage.record_log import CRC_BYTES, RecordLog, read_log
+from kvorum.node.runtime.storage.files import sync_path
+from kvorum.node.runtime.storage.record_log import CRC_BYTES, RecordLog, read_log
 from kvorum.node.tiers.cold.io import SegmentDirectory
 from kvorum.node.tiers.cold.threads import IoThreads, report_progress
 

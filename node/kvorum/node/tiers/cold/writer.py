@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
-from kvorum.node.storage.group_commit import GroupCommit
+from kvorum.node.runtime.storage.group_commit import GroupCommit
 from kvorum.node.tiers.cold.format import Record
 from kvorum.node.tiers.cold.io import (
     SCRATCH_BYTES,

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, KvorumError
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
@@ -31,6 +30,7 @@ from kvorum.node.engine.events import (
     ReplicaBlock,
     ReplicaGrant,
 )
+from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.io import copy
 from kvorum.node.tiers.errors import ColdStoreError

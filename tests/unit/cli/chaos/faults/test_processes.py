@@ -12,8 +12,8 @@ import pytest
 from kvorum.cli.chaos.faults.processes import family, flip_in_arena, server_at
 from kvorum.cli.errors import UnsupportedError
 from kvorum.cli.local.ports import LOOPBACK
-from kvorum.node.arena import Arena
 from kvorum.node.bulk.shm import shared_file
+from kvorum.node.runtime.arena import Arena
 
 
 def test_a_server_is_found_by_its_port_until_it_is_gone() -> None:

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import ArenaFullError, InternalError
-from kvorum.node.driver import Driver
 from kvorum.node.engine.events import BeginReadBatch, Cold, Miss, NamespaceId, ReadBatch
+from kvorum.node.runtime.driver import Driver
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, running, wanted
 from tests.unit.node.fake_node import SPACE

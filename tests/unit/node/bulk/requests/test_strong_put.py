@@ -14,8 +14,8 @@ from kvorum.core.errors import OverloadedError, TooLargeError
 from kvorum.node.bulk.requests import strong_put
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
-from kvorum.node.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.ipc.client import StagingMappings
+from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.v1 import bulk
 from tests.unit.node.bulk.requests.test_staging import committed, staged
 from tests.unit.node.bulk.rig import Client, Rig, item, running

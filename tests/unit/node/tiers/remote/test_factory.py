@@ -27,7 +27,7 @@ def test_error_for_a_bad_url_does_not_leak_its_password() -> None:
 
 def test_tiers_do_not_import_remote_backends_eagerly() -> None:
     code = (
-        "import sys, kvorum.node.tiers.host, kvorum.node.tiers.stores\n"
+        "import sys, kvorum.node.tiers.tiers, kvorum.node.tiers.stores\n"
         "heavy = {'google.protobuf', 'grpc', 'obstore', 'redis'} & set(sys.modules)\n"
         "assert not heavy, heavy"
     )

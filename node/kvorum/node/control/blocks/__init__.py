@@ -1,0 +1,1 @@
+"""Serves blocks of the eventual tier over gRPC, and issues sessions for the bulk plane."""

@@ -1,0 +1,185 @@
+"""The interface to a consensus group, the names and members of groups, and change notification."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+from collections.abc import AsyncIterator, Callable
+from typing import Final, Generic, Protocol, TypeVar
+
+from kvorum.consensus import Status, Subscriber
+from kvorum.consensus.interface import Event
+from kvorum.consensus.machines import ControlMachine, Kind, Machine, Proposal, Result
+from kvorum.core import error_fields
+from kvorum.core.errors import UnavailableError
+from kvorum.node.runtime.process import wait_for_event
+from kvorum.placement import ClusterMap, Member
+
+M_co = TypeVar("M_co", bound=Machine, covariant=True)
+
+CONTROL: Final = "control"
+"""The group, on shard 0's members, that stores namespaces, nodes and the cluster map."""
+
+CONTROL_SHARD: Final = 0
+
+M = TypeVar("M", bound=Machine)
+
+KEEPALIVE_S: Final = 1.0
+"""Longest wait for a change, and the interval between keepalives."""
+
+
+class Group(Protocol, Generic[M_co]):
+    """The local replica of a consensus group. Call its methods on the node's event loop."""
+
+    @property
+    def name(self) -> str:
+        """The group's name, such as "control" or "shard-3"."""
+
+    @property
+    def machine(self) -> M_co:
+        """The local state machine. Reads are linearizable right after `barrier`, else stale."""
+
+    @property
+    def now_ms(self) -> int:
+        """This replica's estimate of log time, in which command deadlines are expressed."""
+
+    async def submit(
+        self,
+        kind: Kind,
+        body: bytes,
+        deadline_s: float,
+        *,
+        until_ms: int | None = None,
+        write: Proposal | None = None,
+    ) -> Result:
+        """Apply a command exactly once and return its result.
+
+        The command is forwarded to the leader, and retried in the same session if the leader
+        changes or a response is lost. On return the local replica has applied it too, unless that
+        took longer than the deadline.
+
+        Args:
+            kind: the command type.
+            body: the command body, encoded by `kvorum.consensus.machines`.
+            deadline_s: timeout in seconds, above 0.
+            until_ms: the last log time at which it may be applied; None derives it from
+                `deadline_s`.
+            write: a client's session and sequence number, to use instead of this node's. If a
+                command was already applied with them, its result is returned.
+
+        Raises:
+            UnavailableError: no leader was reachable; not applied.
+            OverloadedError: too many commands are pending, or the disks are full; not applied.
+            TooLargeError, InvalidArgumentError: the command is invalid.
+            OutcomeUnknownError: it may have been applied, or may be until `until_ms`.
+        """
+
+    async def barrier(self, deadline_s: float) -> None:
+        """Wait until this replica has applied everything acknowledged before the call.
+
+        A read of `machine` is then linearizable, provided there is no `await` in between.
+
+        Raises:
+            UnavailableError: no leader confirmed in time, or this replica is too far behind.
+            OverloadedError: too many barriers are pending.
+        """
+
+    def leader(self) -> str | None:
+        """Return the leader known to this replica, if any."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this replica believes that it is the leader."""
+
+    def status(self) -> Status:
+        """Return this replica's status."""
+
+    def subscribe(self, callback: Subscriber) -> Callable[[], None]:
+        """Call `callback` with every event of the replica; see `Consensus.subscribe`."""
+
+    async def transfer(self, to: str, deadline_s: float) -> None:
+        """Transfer leadership; see `Consensus.transfer`."""
+
+
+def require_control(control: Group[ControlMachine] | None) -> Group[ControlMachine]:
+    """Return the local replica of the control group, or raise `UnavailableError`."""
+    if control is None:
+        raise UnavailableError(
+            "this node is not a member of the control group",
+            field=error_fields.GROUP,
+            hint="use a node of shard 0",
+        )
+    return control
+
+
+def shard_group(shard: int) -> str:
+    """Return the name of a shard's group."""
+    return f"shard-{shard}"
+
+
+def members_of(cluster_map: ClusterMap, shard: int) -> tuple[Member, ...]:
+    """Return a shard's members sorted by zone. Member i has bit i in a manifest's zones."""
+    found = [member for member in cluster_map.members if member.shard == shard]
+    return tuple(sorted(found, key=lambda member: member.zone))
+
+
+class KeepaliveTimer:
+    """Decides when to send to a watcher: on every change, else once per `KEEPALIVE_S`."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._due_s = self._loop.time()
+
+    def is_due(self, *, has_changes: bool) -> bool:
+        """Return whether to send now, and restart the timer if so."""
+        now_s = self._loop.time()
+        if not has_changes and now_s < self._due_s:
+            return False
+        self._due_s = now_s + KEEPALIVE_S
+        return True
+
+
+class ChangeNotifier(Generic[M]):
+    """Wakes observers of a state machine after each event of its group."""
+
+    def __init__(self, group: Group[M]) -> None:
+        self._group = group
+        self._changed = asyncio.Event()
+        group.subscribe(self._on_event)
+
+    def _on_event(self, _: Event) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def changes(self) -> AsyncIterator[M]:
+        """Yield the machine now, after each event, and at least every `KEEPALIVE_S`."""
+        while True:
+            changed = self._changed
+            yield self._group.machine
+            await wait_for_event(changed, KEEPALIVE_S)
+
+
+class AppliedIndex:
+    """A replica's applied index, and the tasks that wait for it to advance."""
+
+    def __init__(self, index: int) -> None:
+        self.index = index
+        self._order = itertools.count()
+        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+
+    def advance(self, index: int) -> None:
+        """Record that everything up to `index` is applied."""
+        self.index = max(self.index, index)
+        while self._waiting and self._waiting[0][0] <= self.index:
+            _, _, future = heapq.heappop(self._waiting)
+            if not future.done():
+                future.set_result(None)
+
+    async def wait_applied(self, index: int) -> None:
+        """Wait until `index` is applied. The caller sets the timeout."""
+        if index <= self.index:
+            return
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiting, (index, next(self._order), future))
+        await future

@@ -1,0 +1,1 @@
+"""Liveness, readiness and "safe to stop": the checks, and the probes that serve them."""

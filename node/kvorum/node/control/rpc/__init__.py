@@ -1,0 +1,1 @@
+"""What all gRPC handlers share: the server, authorization, admission and conversions."""

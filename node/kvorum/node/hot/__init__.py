@@ -1,1 +1,0 @@
-"""Measures hot slots and mirrors those of other shards, in the control process."""

@@ -1,0 +1,1 @@
+"""A member's side of backup and restore: exports and imports the entries of its shard."""

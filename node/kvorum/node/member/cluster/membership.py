@@ -1,0 +1,255 @@
+"""State learned from heartbeats: member health and incarnations.
+
+A member is down after `down_after_ms` without a response, so one lost heartbeat changes nothing.
+Only the time in which this node ran counts.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from kvorum.core import error_fields
+from kvorum.core.errors import IncarnationError, KvorumError
+from kvorum.node.member.cluster.hot_slots import HotSlots
+from kvorum.node.runtime.clock import Clock
+from kvorum.placement import ClusterMap, Member
+
+
+class MemberState(enum.IntEnum):
+    """Health of a member; numbers equal `kvorum.v1.MemberState`."""
+
+    UNKNOWN = 0
+    UP = 1
+    DOWN = 2
+    DRAINING = 3
+
+
+@dataclass(slots=True)
+class _Member:
+    last_response_ms: int
+    incarnation: int = 0
+    draining: bool = False
+    is_legacy: bool | None = None
+    has_local_placement: bool = False
+    has_host_placement: bool = False
+    has_audit: bool = False
+
+
+class Membership:
+    """This node's failure detector: the health and incarnation of every other member.
+
+    Attributes:
+        on_address: called with a member's name and the address that it announced.
+    """
+
+    def __init__(
+        self,
+        cluster_map: ClusterMap,
+        own_name: str,
+        clock: Clock,
+        down_after_ms: int,
+        hot: HotSlots | None = None,
+    ) -> None:
+        self.hot = hot or HotSlots(enabled=False)
+        self._clock = clock
+        self._down_after_ms = down_after_ms
+        self.on_address: Callable[[str, str], None] = lambda _name, _address: None
+        self._own_name = own_name
+        self._members: dict[str, _Member] = {}
+        self._moved: dict[str, str] = {}
+        self.update(cluster_map)
+
+    def update(self, cluster_map: ClusterMap) -> None:
+        """Track the members of `cluster_map`, and forget all others."""
+        known, now_ms = self._members, self._clock.running_ms()
+        self._members = {
+            member.name: known.pop(member.name, _Member(now_ms))
+            for member in cluster_map.members
+            if member.name != self._own_name
+        }
+        self._registered = {member.name: member.address for member in cluster_map.members}
+        self._moved = dict(self._moved.items() - self._registered.items())
+        for name in known:
+            self.hot.record_report(name, ())
+            self._moved.pop(name, None)
+
+    def restart_timeouts(self) -> None:
+        """Count silence from now. Allocating a large arena takes longer than `down_after_ms`."""
+        for member in self._members.values():
+            member.last_response_ms = self._clock.running_ms()
+
+    def record_address(
+        self,
+        name: str,
+        address: str,
+        *,
+        has_local_placement: bool = False,
+        has_host_placement: bool = False,
+        has_audit: bool = False,
+    ) -> None:
+        """Record what a member's heartbeat says of it. Release 0.1.0 sends no address."""
+        self._member(name).has_local_placement = has_local_placement
+        self._member(name).has_host_placement = has_host_placement
+        self._member(name).has_audit = has_audit
+        self._member(name).is_legacy = not address
+        self._moved.pop(name, None)
+        if address:
+            self.on_address(name, address)
+            if address != self._registered.get(name):
+                self._moved[name] = address
+
+    def moved_members(self) -> dict[str, str]:
+        """Return the announced addresses that are not in the map yet, of members that are up."""
+        return {
+            name: address
+            for name, address in self._moved.items()
+            if self.state(name) is MemberState.UP
+        }
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether the cluster has other members."""
+        return bool(self._members)
+
+    def legacy(self) -> list[str]:
+        """Return the members that were last seen running release 0.1.0."""
+        return [name for name, member in self._members.items() if member.is_legacy]
+
+    def without_local_placement(self, *, or_unknown: bool) -> list[str]:
+        """Return the members that run release 0.2.0 or earlier, or whose release is unknown."""
+        return [
+            name
+            for name, member in self._members.items()
+            if not member.has_local_placement and (or_unknown or member.is_legacy is not None)
+        ]
+
+    def without_host_placement(self, *, or_unknown: bool) -> list[str]:
+        """Return the members that run release 0.4.0 or earlier, or whose release is unknown."""
+        return [
+            name
+            for name, member in self._members.items()
+            if not member.has_host_placement and (or_unknown or member.is_legacy is not None)
+        ]
+
+    def is_upgraded(self, name: str) -> bool:
+        """Return whether a member was last seen running a release after 0.1.0."""
+        return name == self._own_name or self._member(name).is_legacy is False
+
+    def has_audit(self, name: str) -> bool:
+        """Return whether a member was last seen running a release after 0.5.0."""
+        return name == self._own_name or self._member(name).has_audit
+
+    def knows_release(self, name: str) -> bool:
+        """Return whether a heartbeat has shown another member's release."""
+        return self._member(name).is_legacy is not None
+
+    def awaits_release(self, name: str) -> bool:
+        """Return whether a member may be running, but no heartbeat has shown its release yet."""
+        return not self.knows_release(name) and self.state(name) is not MemberState.DOWN
+
+    def _member(self, name: str) -> _Member:
+        """Return a member's record. One that was just retired counts as down."""
+        return self._members.get(name) or _Member(
+            self._clock.running_ms() - self._down_after_ms - 1
+        )
+
+    def record_response(self, name: str, incarnation: int, *, draining: bool) -> bool:
+        """Record a heartbeat response; return whether the member has restarted.
+
+        Raises:
+            IncarnationError: the incarnation is stale.
+        """
+        restarted = self.record_request(name, incarnation, draining=draining)
+        self._member(name).last_response_ms = self._clock.running_ms()
+        return restarted
+
+    def record_request(self, name: str, incarnation: int, *, draining: bool) -> bool:
+        """Record a request from a member; return whether it has restarted.
+
+        This does not mark it up: a member that can send but cannot be reached is of no use.
+
+        Raises:
+            IncarnationError: the incarnation is stale.
+        """
+        self.require_current(name, incarnation)
+        member = self._member(name)
+        restarted = incarnation > member.incarnation
+        member.incarnation = incarnation
+        member.draining = draining
+        return restarted
+
+    def require_current(self, name: str, incarnation: int) -> None:
+        """Raise `IncarnationError` if a later incarnation of the member is known."""
+        latest = self._member(name).incarnation
+        if incarnation < latest:
+            raise IncarnationError(
+                f"stale incarnation of {name}: expected at least {latest}, got {incarnation}",
+                field=error_fields.CALLER_INCARNATION,
+                limit=f"at least {latest}",
+            )
+
+    def silent_ms(self, name: str) -> int:
+        """Return the running time since the member's last response, or since this node started."""
+        return self._clock.running_ms() - self._member(name).last_response_ms
+
+    def is_peer(self, name: str) -> bool:
+        """Return whether `name` is another member of the cluster."""
+        return name in self._members
+
+    def incarnation(self, name: str) -> int:
+        """Return a member's latest known incarnation; 0 if unknown."""
+        return self._member(name).incarnation
+
+    def state(self, name: str) -> MemberState:
+        """Return a member's health. It is UNKNOWN until first contact or the first timeout."""
+        member = self._member(name)
+        if self.silent_ms(name) > self._down_after_ms:
+            return MemberState.DOWN
+        if not member.incarnation:
+            return MemberState.UNKNOWN
+        return MemberState.DRAINING if member.draining else MemberState.UP
+
+
+def later_incarnation(error: KvorumError) -> int:
+    """Return the incarnation in a peer's error from `require_current`; 0 for any other error.
+
+    Every release states it in the same words.
+    """
+    if not isinstance(error, IncarnationError) or error.field != error_fields.CALLER_INCARNATION:
+        return 0
+    found = re.fullmatch(r"at least (\d{1,18})", error.limit)
+    return int(found[1]) if found else 0
+
+
+class AbsenceTracker:
+    """Tracks shard members that are down long enough for others to hold their copies.
+
+    After a short outage, a member keeps its data and its replication queue delivers the rest. A
+    long outage leaves blocks under-replicated, so the next zone takes a copy.
+
+    Attributes:
+        names: the absent members as of the last `refresh`.
+
+    Args:
+        peers: the other members of this node's shard.
+        membership: provides the time of their last response.
+        after_s: silence after which a member is absent; 0 for never.
+    """
+
+    def __init__(self, peers: Iterable[Member], membership: Membership, after_s: float) -> None:
+        self.names: frozenset[str] = frozenset()
+        self._peers = tuple(peers)
+        self._membership = membership
+        self._after_ms = round(after_s * 1000)
+
+    def refresh(self) -> frozenset[str]:
+        """Recompute and return `names`."""
+        self.names = frozenset(
+            peer.name
+            for peer in self._peers
+            if self._after_ms and self._membership.silent_ms(peer.name) > self._after_ms
+        )
+        return self.names

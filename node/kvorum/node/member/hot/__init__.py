@@ -1,0 +1,1 @@
+"""Measures hot slots and mirrors those of other shards."""

@@ -1,0 +1,1 @@
+"""Asynchronous replication of the eventual tier: streams, anti-entropy and handoff."""

@@ -1,0 +1,1 @@
+"""What a member reports: its status, metrics and status page."""

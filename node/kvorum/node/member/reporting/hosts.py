@@ -1,0 +1,73 @@
+"""The host nodes on the status page, from the reports that they send to every member."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Any, Final
+
+from kvorum.core.host_status import NO_RESPONSE, USAGE, by_urgency, host_status, host_totals
+from kvorum.core.supply import SUPPLY_COUNTS
+from kvorum.node.member.cluster.hosts import HostEntry, HostRegistry
+from kvorum.v1 import cluster_pb2
+
+_COUNT_MAX: Final = 2**64 - 1
+_SAMPLED: Final = ("local_hit_blocks", "remote_hit_blocks", "missed_blocks", *SUPPLY_COUNTS)
+
+
+class HostActivity:
+    """Describes the hosts of a registry, and their traffic from one sample to the next."""
+
+    def __init__(self, registry: HostRegistry) -> None:
+        self._registry = registry
+        self._counted: dict[HostEntry, Counter[str]] = {}
+
+    def sample(self, unix_s: int) -> cluster_pb2.TrafficSample:
+        """Return the traffic since the last call. That of a new entry may be of any age."""
+        added, before = Counter[str](), self._counted
+        self._counted = {entry: _sampled(entry) for entry in self._registry.hosts.values()}
+        for entry, counts in self._counted.items():
+            added += counts - before.get(entry, counts)
+        hits = added["local_hit_blocks"] + added["remote_hit_blocks"]
+        return cluster_pb2.TrafficSample(
+            unix_s=unix_s,
+            lookup_hits=min(hits, _COUNT_MAX),
+            lookup_misses=min(added["missed_blocks"], _COUNT_MAX),
+            supply={name: min(added[name], _COUNT_MAX) for name in SUPPLY_COUNTS if added[name]},
+        )
+
+    def add_usage(self, status: cluster_pb2.GetNodeStatusResponse, tenant: str | None) -> None:
+        """Add the connected hosts' usage to the namespaces of a status for `tenant`."""
+        reported = defaultdict(list)
+        for entry in self._registry.hosts.values():
+            if entry.is_up:
+                for name, usage in entry.report.namespaces.items():
+                    reported[name].append(usage)
+        for use in status.namespaces:
+            if usages := reported.get(f"{tenant}/{use.name}" if tenant else use.name):
+                for figure in USAGE:
+                    total = sum(getattr(usage, figure) for usage in usages)
+                    setattr(use.hosts, figure, min(total, _COUNT_MAX))
+
+    def summary(self) -> dict[str, Any]:
+        """Return the hosts' part of status.json."""
+        hosts = [
+            {
+                "name": name,
+                "zone": entry.report.host.zone,
+                **host_status(
+                    entry.report.problem if entry.is_up else NO_RESPONSE,
+                    dict(entry.report.counters),
+                ),
+            }
+            for name, entry in sorted(self._registry.hosts.items())
+        ]
+        directory = self._registry.directory
+        return {
+            "hosts": by_urgency(hosts),
+            "host_total": host_totals(hosts),
+            "directory_fill": directory.entries / directory.entries_max,
+        }
+
+
+def _sampled(entry: HostEntry) -> Counter[str]:
+    return Counter({name: entry.report.counters.get(name, 0) for name in _SAMPLED})

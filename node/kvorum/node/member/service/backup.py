@@ -1,0 +1,87 @@
+"""`BackupService`: exports the catalog and the strong tier, and imports the strong tier."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator
+from typing import Final
+
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.node.control.cluster.control_view import record_of
+from kvorum.node.control.rpc.interceptor import Context, remaining_s
+from kvorum.node.control.rpc.proto_conversion import namespace_message
+from kvorum.node.member.backup.export import PageExport
+from kvorum.node.member.backup.restore import EntryImport
+from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.strong.tier import StrongHost
+from kvorum.placement.credentials import effective
+from kvorum.v1 import backup_pb2, backup_pb2_grpc
+
+BARRIER_S: Final = 3.0
+"""Timeout of a backup's read barriers, after which the caller tries another replica."""
+
+
+class BackupService(backup_pb2_grpc.BackupServiceServicer):
+    """Handlers of `BackupService`."""
+
+    def __init__(self, node: ServiceContext, strong: StrongHost) -> None:
+        self._node = node
+        self._strong = strong
+
+    async def ExportCatalog(
+        self, request: backup_pb2.ExportCatalogRequest, context: Context
+    ) -> backup_pb2.ExportCatalogResponse:
+        """Return the namespaces, quotas and tenants."""
+        self._node.authorizer.admin(request.context, context)
+        control, view = self._node.groups.control, self._node.groups.view
+        if not request.local:
+            if control is None:
+                raise UnavailableError("this node is not in the control group", field="group")
+            await control.barrier(min(remaining_s(), BARRIER_S))
+            await view.wait_applied(control.machine.revision)
+        if not view.revision:
+            raise UnavailableError("this node has no copy of the control state", field="group")
+        state = self._node.map_store.state
+        catalog = backup_pb2.Catalog(
+            cluster=state.map.cluster,
+            key_check=hashlib.sha3_256(b"kvorum.backup.v1\0" + state.bootstrap.key_secret).digest(),
+            revision=view.revision,
+        )
+        for entry in view.namespaces.values():
+            message = namespace_message(record_of(entry, view.host_leases_ms.get(entry.key, 0)))
+            catalog.namespaces.add(
+                number=entry.number, generation=entry.generation, namespace=message
+            )
+        for tenant, quota_bytes in view.quotas.items():
+            catalog.quotas.add(tenant=tenant, quota_bytes=quota_bytes)
+        for credential in effective(state.bootstrap, state.credentials).values():
+            if credential.is_tenant:
+                tokens = catalog.tenants.add(principal=credential.principal).tokens
+                for token in credential.tokens:
+                    tokens.add(sha256=token.sha256, expires_unix_ms=token.expires_ms)
+        return backup_pb2.ExportCatalogResponse(catalog=catalog)
+
+    async def ExportEntries(  # type: ignore[override]  # uses context.write
+        self, request: backup_pb2.ExportEntriesRequest, context: Context
+    ) -> None:
+        """Stream one page of this shard's entries."""
+        self._node.authorizer.admin(request.context, context)
+        page = PageExport(self._strong.tier, self._node.driver.clock, request, remaining_s())
+        if not request.local:
+            await self._node.groups.shard.barrier(min(remaining_s(), BARRIER_S))
+        async for response in page.run():
+            await context.write(response)
+
+    async def ImportEntries(
+        self, requests: AsyncIterator[backup_pb2.ImportEntriesRequest], context: Context
+    ) -> backup_pb2.ImportEntriesResponse:
+        """Store the entries that are absent."""
+        first = await anext(aiter(requests), None)
+        if first is None:
+            raise InvalidArgumentError("an import needs a first message", field="context")
+        self._node.authorizer.admin(first.context, context)
+        self._node.lifecycle.require_serving()
+        entries = EntryImport(self._strong.tier, self._node.driver.clock, remaining_s())
+        await entries.raise_revision(first.revision_min)
+        await entries.run(request.chunk async for request in requests)
+        return entries.counts

@@ -1,0 +1,118 @@
+"""Applies the hosts' logs to the blocks that a member holds of host namespaces.
+
+Replication brings a member the same changes, but at no known time. A host that copied a block
+before then would keep it, because its position is already past the change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import Final, NoReturn
+
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+from kvorum.node.engine.events import ApplyTombstone, NamespaceId
+from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.member.context import ServiceContext
+from kvorum.node.runtime.process import wait_for_event
+from kvorum.placement.host_changes import Action, Follower, HostChange
+from kvorum.v1 import edge_pb2
+
+_LOG: Final = logging.getLogger(__name__)
+
+_POLL_S: Final = 1.0
+_PAUSE_S: Final = 0.02
+_WAIT_S: Final = 1.0
+
+
+def has_host_namespace(node: ServiceContext) -> bool:
+    """Return whether any namespace has the locality `host`."""
+    return any(one.policy.on_hosts and not one.deleted for one in node.driver.records())
+
+
+class LogFollower:
+    """Follows the logs from this member's start. It got earlier changes with its blocks.
+
+    Args:
+        node: the member.
+        state: its position.
+        on_changes: called after `state` has received changes, and before they are applied.
+        drop_overwritten: applies overwrites.
+    """
+
+    def __init__(
+        self,
+        node: ServiceContext,
+        state: Follower,
+        on_changes: Callable[[], None],
+        drop_overwritten: Callable[[Sequence[DropOverwritten]], Awaitable[None]],
+    ) -> None:
+        self._node = node
+        self._state = state
+        self._on_changes = on_changes
+        self._drop_overwritten = drop_overwritten
+        self._is_due = asyncio.Event()
+        self._polled = asyncio.Event()
+
+    async def may_send(self, blocks: edge_pb2.EdgeBlocks) -> bool:
+        """Return whether the changes that a host's request needs are applied, or soon will be."""
+        ends_s = time.monotonic() + _WAIT_S
+        while blocks.after_change and not self._state.has_applied(blocks.after_change):
+            self._is_due.set()
+            left_s = ends_s - time.monotonic()
+            if left_s <= 0 or not await wait_for_event(self._polled, left_s):
+                return False
+        return True
+
+    async def run(self) -> NoReturn:
+        """Poll until cancelled."""
+        await self._node.groups.view.caught_up.wait()
+        while True:
+            self._is_due.clear()
+            try:
+                if has_host_namespace(self._node) and await self._apply_page():
+                    self._is_due.set()
+            except KvorumError as error:
+                _LOG.debug("cannot follow the hosts' logs: %s", error)
+            self._polled.set()
+            self._polled = asyncio.Event()
+            await asyncio.sleep(_PAUSE_S)
+            await wait_for_event(self._is_due, _POLL_S)
+
+    async def _apply_page(self) -> bool:
+        """Return whether more changes follow."""
+        poll = self._state.poll(time.monotonic())
+        page = await self._node.host_log.changes_after(poll.position)
+        if page is None:
+            self._state.start_at(None)
+            return True
+        changes = self._state.receive(poll, page)
+        if changes is None:
+            return True
+        self._on_changes()
+        for action, run in groupby(filter(self._is_relevant, changes), attrgetter("action")):
+            await self._apply(action, list(run))
+        self._state.advance(poll, page)
+        return page.more
+
+    def _is_relevant(self, change: HostChange) -> bool:
+        return change.action in (Action.DELETE, Action.OVERWRITE) and self._node.owns(change.slot)
+
+    async def _apply(self, action: Action, changes: Sequence[HostChange]) -> None:
+        """Unlike on a host, timestamps decide, because a later store may already be here."""
+        blocks = [
+            (NamespaceId(*change.name), key, change.slot, change.clock)
+            for change in changes
+            for key in change.split_keys()
+        ]
+        for start in range(0, len(blocks), limits.BATCH_ITEMS_MAX):
+            batch = blocks[start : start + limits.BATCH_ITEMS_MAX]
+            if action is Action.DELETE:
+                await self._node.driver.apply_all([ApplyTombstone(*one) for one in batch])
+            else:
+                await self._drop_overwritten([DropOverwritten(*one) for one in batch])

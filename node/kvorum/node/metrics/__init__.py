@@ -1,1 +1,0 @@
-"""Counters, logs and the catalog of Prometheus metrics. Runs in both processes."""

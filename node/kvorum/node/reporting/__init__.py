@@ -1,1 +1,0 @@
-"""What a node reports: its status, load, metrics and status page. Runs in the control process."""

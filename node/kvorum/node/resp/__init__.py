@@ -1,8 +1,0 @@
-"""The RESP port, which serves Redis clients. See docs/guides/redis.md.
-
-`server` accepts connections, and a `session` parses (`protocol`) and translates (`commands`) their
-requests. `keyspace` routes the resulting `operations` to each key's primary, through `forwarding`
-if that is another node, where `store` executes them.
-
-Runs in the control process.
-"""

@@ -1,1 +1,0 @@
-"""`CacheService` and the streams that carry its blocks over gRPC."""

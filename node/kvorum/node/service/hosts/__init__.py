@@ -1,1 +1,0 @@
-"""What a member does for host nodes; see docs/design/hosts.md."""

@@ -1,4 +1,0 @@
-"""Disk primitives shared by the cold tier, the strong tier and the node's state files.
-
-Used by both processes.
-"""

@@ -1,4 +1,0 @@
-"""The strong tier: payloads durable in several zones, with manifests in the shard's log.
-
-Runs in the control process.
-"""

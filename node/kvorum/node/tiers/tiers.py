@@ -1,0 +1,375 @@
+"""Runs the cold and remote tiers in the data process and connects them to the engine.
+
+Start `Tiers`, call `begin_restore` once the namespaces are current, call `promote` when a read
+returns `Cold`, and pass every engine effect to `apply_effect`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import asdict
+from itertools import compress
+from pathlib import Path
+from typing import Final, TypeVar
+
+from kvorum.core.block_states import MISS_REASONS
+from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
+from kvorum.core.pacing.backoff import Backoff
+from kvorum.core.tuning import Tuning
+from kvorum.node.engine import Engine
+from kvorum.node.engine.events import (
+    ColdRows,
+    DemoteBlocks,
+    DropCold,
+    Effect,
+    Event,
+    Lookup,
+    LookupReply,
+    Miss,
+    NamespaceId,
+    NamespaceRecord,
+    ReplicaBlock,
+    Replicate,
+    ReplicateTombstone,
+)
+from kvorum.node.engine.events.base import ReadAhead
+from kvorum.node.engine.events.tiers import Purpose, SetColdCapacity
+from kvorum.node.engine.handlers.reads import ColdCopy
+from kvorum.node.runtime.arena import Arena
+from kvorum.node.runtime.clock import Clock
+from kvorum.node.runtime.driver import Driver
+from kvorum.node.runtime.process import ignore_exception
+from kvorum.node.tiers.cold.demotion import Demoter
+from kvorum.node.tiers.cold.drives import Drives
+from kvorum.node.tiers.cold.erasure import ErasureLag
+from kvorum.node.tiers.cold.promotion import Promoter
+from kvorum.node.tiers.cold.warming import Warmer
+from kvorum.node.tiers.cold.working_set import WorkingSet
+from kvorum.node.tiers.remote.factory import open_store
+from kvorum.node.tiers.remote.write_behind import RemoteTier
+from kvorum.node.tiers.settings import RemoteSettings, TieringSettings
+
+ReplyT = TypeVar("ReplyT")
+_RESTORABLE: Final = frozenset({Miss.NEVER_STORED, Miss.EVICTED})
+_MISSED_MAX: Final = 16
+"""Of a lookup's missing blocks, only the first so many are requested from the remote store."""
+_REQUESTED_MAX: Final = 64
+_LOG: Final = logging.getLogger(__name__)
+_IDLE_S_MAX: Final = 0.5
+_BACKLOG_SHARE_MAX: Final = 0.5
+"""With more of the arena unwritten, peers slow their repair, which would be evicted unwritten."""
+_REQUESTED_BYTES: Final = 16 << 20
+
+
+class ReadThroughDriver(Driver):
+    """A `Driver` that reports a lookup's first misses to `on_missed`, for remote read-through."""
+
+    def __init__(self, engine: Engine, arena: Arena, clock: Clock) -> None:
+        super().__init__(engine, arena, clock)
+        self.on_missed: Callable[[NamespaceId, Sequence[bytes]], None] | None = None
+
+    def apply(self, event: Event[ReplyT]) -> ReplyT:
+        """See `Driver`."""
+        reply = super().apply(event)
+        if type(event) is Lookup and self.on_missed is not None:
+            assert isinstance(reply, LookupReply)  # noqa: S101  # for the type checker
+            is_restorable = map(_RESTORABLE.__contains__, reply.states[MISS_REASONS])
+            if missed := list(compress(event.keys, is_restorable)):
+                self.on_missed(event.namespace, missed[:_MISSED_MAX])
+        return reply
+
+
+class Tiers:
+    """Owns the drives and the demotion, promotion and remote-copy tasks.
+
+    Attributes:
+        promoter: reads cold blocks.
+        demoter: writes blocks to the drives.
+        on_restored: awaited once the blocks of some namespaces are in the index, and before a full
+            drive evicts any.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        drives: Drives,
+        settings: TieringSettings,
+        remote: RemoteTier | None = None,
+    ) -> None:
+        self._driver = driver
+        self._settings = settings
+        self._drives = drives
+        self.promoter = Promoter(driver, drives, settings)
+        self.demoter = Demoter(driver, drives, settings)
+        self.on_restored: Callable[[Sequence[NamespaceRecord]], Awaitable[None]] | None = None
+        self._warmer = Warmer(driver, self.promoter)
+        self._working_set = WorkingSet(driver, drives, self.promoter)
+        self._remote = remote
+        if remote is not None:
+            self.demoter.on_copied = self._upload
+        self._erasure = ErasureLag()
+        self._requested: deque[DemoteBlocks] = deque(maxlen=_REQUESTED_MAX)
+        self._offer: Callable[[ColdRows], list[bool]] | None = None
+        self._records: tuple[NamespaceRecord, ...] | None = None
+        self._closing = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def is_restoring(self) -> bool:
+        """See `Drives.is_restoring`."""
+        return self._drives.is_restoring
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the drives are writing, but so far behind that unwritten blocks may be lost."""
+        return self.demoter.is_writing and self._has_large_backlog
+
+    @property
+    def repair_room_bytes(self) -> int:
+        """What the drives take without an eviction; 0 while they do not keep up with the stores."""
+        return 0 if self._has_large_backlog else self._drives.room_bytes
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a new block costs another one, because the drives hold more than the arena."""
+        arena_bytes = self._driver.engine.settings.capacity_bytes
+        return self._drives.capacity_bytes > arena_bytes and not self._drives.room_bytes
+
+    @property
+    def _has_large_backlog(self) -> bool:
+        return self._driver.engine.unwritten_share > _BACKLOG_SHARE_MAX
+
+    async def start(self) -> None:
+        """Lock the directories and start; existing blocks wait for `begin_restore`.
+
+        Raises:
+            InvalidArgumentError: another process uses a directory, or the settings are wrong.
+        """
+        await self._drives.start()
+        if self._remote is not None:
+            await self._remote.start()
+        self.demoter.start()
+        loop = asyncio.get_running_loop()
+        self._task = loop.create_task(self._run(), name="tiers")
+
+    def begin_restore(self, offer: Callable[[ColdRows], list[bool]]) -> None:
+        """Pass the drives' blocks to `offer`, erase those that it refuses, and allow downloads."""
+        self._offer = offer
+        if self._remote is not None and isinstance(self._driver, ReadThroughDriver):
+            self._driver.on_missed = self._remote.recall_soon
+
+    async def promote(
+        self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose = Purpose.READ
+    ) -> None:
+        """See `Promoter.promote`."""
+        await self.promoter.promote(namespace, keys, purpose)
+
+    def read_ahead(self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose) -> None:
+        """See `Promoter.read_ahead`."""
+        self.promoter.read_ahead(namespace, keys, purpose)
+
+    def next_round(self) -> asyncio.Future[bool] | None:
+        """See `Demoter.next_round`."""
+        return self.demoter.next_round()
+
+    def demote_soon(self, namespace: NamespaceId, keys: tuple[bytes, ...]) -> None:
+        """Move blocks out of the arena ahead of the eviction order, if it is half full."""
+        self._requested.append(DemoteBlocks(namespace, keys, _REQUESTED_BYTES))
+
+    async def _demote_requested(self) -> None:
+        engine = self._driver.engine
+        while self._requested and not self._closing.is_set():
+            request = self._requested.popleft()
+            is_full = 2 * engine.free_bytes < engine.settings.capacity_bytes
+            if is_full and await self.demoter.copy_requested(request):
+                self._requested.appendleft(request)
+            await asyncio.sleep(0)
+
+    def tune(self, tuning: Tuning) -> None:
+        """Switch warming on or off."""
+        self._warmer.set_enabled(is_enabled=tuning.warm)
+
+    async def scrub(self, copies: Sequence[ColdCopy]) -> int:
+        """Verify cold copies and drop those that fail; return how many were corrupt."""
+        wrong = 0
+        for handle, block in copies:
+            parts = [memoryview(bytearray(sum(sizes))) for sizes in block.frame_sizes]
+            (answer,) = await self._drives.read([(handle, block, parts)])
+            if answer is not None:
+                self._drives.report_unread(handle, answer)
+                wrong += isinstance(answer, ChecksumError)
+        return wrong
+
+    def apply_effect(self, effect: Effect) -> None:
+        """Start the reads that an engine effect asks for, or delete the copies that it outdates."""
+        if isinstance(effect, DropCold):
+            self._drives.drop(effect.handle)
+            self.demoter.wake()
+        elif isinstance(effect, ReadAhead):
+            self.promoter.read_ahead(effect.namespace, effect.keys, Purpose.LOOKUP)
+        elif self._remote is not None and (
+            isinstance(effect, ReplicateTombstone)
+            or (isinstance(effect, Replicate) and effect.overwrite)
+        ):
+            self._remote.delete_soon(effect.namespace, effect.key)
+
+    @property
+    def needs_sync(self) -> bool:
+        """Whether a power loss could resurrect a dropped copy."""
+        return self._drives.needs_sync or (
+            self._remote is not None and self._remote.watermark.needs_sync
+        )
+
+    async def sync(self) -> None:
+        """Wait until all drops so far are durable; raise `DeadlineError` after `settle_s_max`."""
+        limit_s = self._settings.settle_s_max
+        syncing = asyncio.ensure_future(self._sync())
+        syncing.add_done_callback(ignore_exception)
+        done, _ = await asyncio.wait({syncing}, timeout=limit_s)  # continues after a timeout
+        if not done:
+            raise DeadlineError(
+                "timed out syncing a delete to the cold tier",
+                field="cold_dir",
+                limit=f"{limit_s} s",
+            )
+        syncing.result()
+
+    async def _sync(self) -> None:
+        await self._drives.sync(self._settings.settle_s_max / 2)
+        if self._remote is not None:
+            await self._remote.watermark.sync()
+
+    def status(self) -> dict[str, int]:
+        """Return the tiers' gauges and counters by name."""
+        return {
+            **self._drives.status(),
+            "restoring": int(self._drives.is_restoring),
+            "erase_lag_s": math.ceil(self._update_erase_lag()),
+            "unwritten_blocks": self._driver.engine.unwritten_blocks,
+            "over_budget": int(self.demoter.is_over_budget),
+            "warmed_blocks": self._warmer.warmed_blocks + self._working_set.loaded_blocks,
+            **{f"promotion_{name}": n for name, n in asdict(self.promoter.counters).items()},
+            **{f"demotion_{name}": n for name, n in asdict(self.demoter.counters).items()},
+            **(
+                {}
+                if self._remote is None
+                else {f"remote_{n}": c for n, c in asdict(self._remote.counters).items()}
+            ),
+        }
+
+    async def close(self) -> None:
+        """Stop, demote the remaining blocks for up to `drain_s`, and close the files.
+
+        A round that has begun is completed. Blocks that are not copied are lost with the arena.
+        """
+        self._closing.set()
+        self._drives.is_stopping = True
+        self._warmer.set_enabled(is_enabled=False)
+        if self._task is not None:
+            if self._drives.is_restoring:
+                self._task.cancel()
+            await asyncio.wait([self._task])
+            await self.demoter.flush(self._settings.drain_s)
+        await self.demoter.close()
+        await self._working_set.close()
+        await self.promoter.close()
+        if self._remote is not None:
+            await self._remote.close()
+        await self._drives.close()
+
+    def _update_erase_lag(self) -> float:
+        """Return for how long deleted blocks may have stayed on the drives or remotely."""
+        is_purging = self._drives.is_restoring or self._driver.engine.is_purging
+        if self._remote is not None:
+            is_queued = self._records == self._driver.engine.namespaces()
+            is_purging = is_purging or self._remote.is_purging or not is_queued
+        return self._erasure.update(
+            self._drives.erase_lag_s, time.monotonic(), is_purging=is_purging
+        )
+
+    def _upload(self, block: ReplicaBlock, handle: int) -> None:
+        """A mirror's upload could follow the owner's delete and undo it."""
+        if self._remote is not None and block.slot not in self._driver.engine.mirrored:
+            self._remote.put_soon(block, handle)
+
+    async def _run(self) -> None:
+        idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
+        while not self._closing.is_set():
+            self._driver.apply(SetColdCapacity(self._drives.capacity_bytes))
+            self._update_erase_lag()
+            await self._restore_known()
+            try:
+                # A requested demotion must not be cancelled, but a restore is at shutdown.
+                if not self._drives.is_restoring:
+                    await self._demote_requested()
+            except KvorumError as error:
+                _LOG.warning("demotion failed: %s", error)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(idle.next_s()):
+                    await self._closing.wait()
+
+    async def _restore_known(self) -> None:
+        """Restore the drives' blocks once, and purge deleted namespaces remotely."""
+        records = self._driver.engine.namespaces()
+        if self._offer is None or records == self._records:
+            return
+        is_first = self._records is None
+        self._records = records
+        for record in records:
+            if record.deleted and self._remote is not None:
+                self._remote.purge_soon(record.id)
+        if is_first:
+            await self._drives.restore(self._offer)
+            if self.on_restored is not None:
+                await self.on_restored(records)
+            await self._working_set.start()
+            self.demoter.knows_use = True
+
+
+def build_tiers(  # the node's settings
+    driver: Driver,
+    *,
+    cold_dirs: Sequence[str],
+    cold_bytes_max: int,
+    cold_store: str = "",
+    state_dir: Path,
+    settings: TieringSettings | None = None,
+) -> Tiers | None:
+    """Return a node's tiers, or None if it has no `cold_dirs`.
+
+    `cold_store` is the URL of an optional remote store; reading from it requires a
+    `ReadThroughDriver`.
+
+    Raises:
+        InvalidArgumentError: a setting or the URL is invalid.
+    """
+    if not cold_dirs:
+        return None
+    settings = settings or TieringSettings()
+    drives = Drives(
+        list(map(Path, cold_dirs)),
+        cold_bytes_max,
+        driver.clock.now_ms,
+        driver.apply,
+        state_dir=state_dir,
+        offloader=driver.offloader,
+    )
+    if not cold_store:
+        return Tiers(driver, drives, settings)
+    bounds = RemoteSettings()
+
+    def lifetime_ms(block: ReplicaBlock) -> int:
+        record = driver.engine.namespace(block.namespace)
+        if record is None or not record.policy.ttl_ms:
+            return 0
+        return max(block.stored_ms + record.policy.ttl_ms - driver.clock.now_ms(), 1)
+
+    store = open_store(cold_store, bounds, lifetime_ms)
+    remote = RemoteTier(driver, drives, store, bounds, state_dir)
+    return Tiers(driver, drives, settings, remote)

@@ -1,0 +1,138 @@
+"""When a call to a member moves to gRPC. The member's end of the bulk connection is scripted."""
+
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import contextmanager
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from kvorum.client.transport.bulk.call import AsyncCall
+from kvorum.client.transport.bulk.executor import IoExecutor
+from kvorum.core.errors import OverloadedError, UnavailableError
+from kvorum.node.config import NodeConfig
+from kvorum.node.control.cluster.channels import PeerChannels
+from kvorum.node.control.cluster.peer_calls import BULK, GRPC, PeerBulk, PeerCall, PeerMethod
+from kvorum.placement import Member
+from kvorum.v1 import bulk, bulk_pb2, strong_pb2
+from kvorum.v1.bulk.calls import CALLS_FIELD, Method
+from kvorum.v1.frames import Frame
+from tests.integration.support.settling import eventually_async
+from tests.unit.client.transport.bulk.peer import NODE, TIMEOUT_S, scripted_connection
+
+FRAMES = [Frame(strong_pb2.StageRequest(), memoryview(bytes([n]) * 100)) for n in range(3)]
+
+
+@contextmanager
+def calling(respond):
+    """Yield a call, its gRPC stand-in and its traffic. `respond` runs after two messages."""
+
+    def script(peer):
+        opening = peer.take()
+        peer.take()
+        respond(peer, opening)
+
+    executor, traffic = IoExecutor(), Counter()
+    grpc_call = Mock(write=AsyncMock(), read=AsyncMock(return_value="over gRPC"))
+    with scripted_connection(script) as conn:
+        conn.supports_calls = True
+        pool = Mock(node=NODE, acquire=lambda *_: conn)
+        started = AsyncCall(executor, pool, Method.STAGE, (), time.monotonic() + TIMEOUT_S)
+        peer = SimpleNamespace(is_ready=lambda: True, call=lambda *_: started)
+        call = PeerCall(PeerMethod(Method.STAGE, peer, bytes, traffic), lambda: grpc_call)
+        try:
+            yield call, grpc_call, traffic
+        finally:
+            call.cancel()
+            executor.close()
+        pool.release.assert_called_once_with(conn)
+
+
+async def write_all(call):
+    for frame in FRAMES:
+        await call.write(frame, last=frame is FRAMES[-1])
+
+
+def failing(error):
+    return lambda peer, to: peer.answer(to, bulk.pack_error(error), opcode=bulk.Opcode.ERROR)
+
+
+async def test_a_served_call_stays_on_the_bulk_plane():
+    def respond(peer, opening):
+        peer.answer(opening, flags=bulk.REPLY, handle=1)
+        peer.take()
+        peer.answer(opening, payload=b"done", count=1)
+
+    with calling(respond) as (call, grpc_call, traffic):
+        await write_all(call)
+        assert await call.read() == b"done"
+    assert (traffic, grpc_call.write.call_count) == ({BULK: 300}, 0)
+
+
+@pytest.mark.parametrize(
+    "respond",
+    [
+        pytest.param(lambda peer, _: peer.close(), id="closed"),
+        pytest.param(failing(OverloadedError("busy", field=CALLS_FIELD)), id="not-started"),
+    ],
+)
+async def test_a_call_that_was_not_served_is_repeated_over_grpc_in_order(respond):
+    with calling(respond) as (call, grpc_call, traffic):
+        await write_all(call)
+        assert await call.read() == "over gRPC"
+    assert [one.args[0] for one in grpc_call.write.call_args_list] == FRAMES
+    assert traffic == {GRPC: 300}
+
+
+def close_after_acknowledgement(peer, opening):
+    peer.answer(opening, flags=bulk.REPLY, handle=1)
+    peer.close()
+
+
+@pytest.mark.parametrize(
+    "respond",
+    [
+        pytest.param(close_after_acknowledgement, id="closed"),
+        pytest.param(failing(UnavailableError("no disk")), id="handler-failed"),
+    ],
+)
+async def test_a_call_that_fails_after_it_was_served_is_not_repeated(respond):
+    with calling(respond) as (call, grpc_call, _), pytest.raises(UnavailableError):
+        await write_all(call)
+    grpc_call.write.assert_not_called()
+
+
+@pytest.mark.parametrize("serves_bulk", [True, False])
+async def test_a_node_without_a_bulk_plane_uses_only_grpc(serves_bulk):
+    channels = PeerChannels(NodeConfig(name="own", bulk=serves_bulk), "p" * 16)
+    assert (channels.bulk(Member(NODE, "a", 0, "127.0.0.1:1")) is not None) == serves_bulk
+    await channels.close()
+
+
+def test_the_bulk_transport_does_not_load_numpy_into_the_control_process():
+    code = "import sys, kvorum.node.member.server; sys.exit('numpy' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+@pytest.mark.parametrize("is_ready", [False, True], ids=["after-connect", "during-connect"])
+async def test_a_session_that_is_dropped_during_its_renewal_is_opened_again(monkeypatch, is_ready):
+    def warm_up(pool, *_):
+        pool.ready = True
+        if hello.await_count == 1:
+            peer.forget()  # as a heartbeat does when the member has restarted
+            pool.ready = is_ready
+        return True
+
+    response = bulk_pb2.BulkServiceHelloResponse(session=b"s" * 32, session_ttl_ms=3_600_000)
+    hello = AsyncMock(return_value=response)
+    monkeypatch.setattr("kvorum.node.control.cluster.peer_calls.ConnectionPool.warm_up", warm_up)
+    peer = PeerBulk(NODE, lambda: "127.0.0.1:1", Mock(unary_unary=lambda *_, **__: hello), (), None)
+    try:
+        await peer.renew()
+        source = await eventually_async(peer.pull_source, deadline_s=10)
+        assert source.token == response.session
+    finally:
+        peer.close()

@@ -1,0 +1,76 @@
+"""A member's registry of host nodes."""
+
+import asyncio
+import time
+
+import pytest
+
+from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.member.cluster import hosts
+from kvorum.node.member.cluster.hosts import DOWN_AFTER_S, FORGET_AFTER_S, HostRegistry
+from kvorum.node.runtime.clock import Clock
+from kvorum.v1 import host_pb2
+
+
+def report(name, incarnation=1, zone="a", problem=""):
+    host = host_pb2.Host(name=name, zone=zone, address="127.0.0.1:1", incarnation=incarnation)
+    return host_pb2.HostReport(host=host, problem=problem)
+
+
+@pytest.fixture
+def registry():
+    return HostRegistry(1 << 16, Clock(time.monotonic_ns))
+
+
+async def test_a_change_waits_until_each_serving_host_has_it_or_is_down(registry, monkeypatch):
+    monkeypatch.setattr(hosts, "SETTLE_S_MAX", 60.0)
+    first, second = registry.register(report("first")), registry.register(report("second"))
+    registry.register(report("starting", problem="no lease"))
+    settling = asyncio.ensure_future(registry.settle(120.0))
+    await asyncio.sleep(0)
+    registry.mark_down(second)
+    registry.confirm(first, registry.serial - 1)
+    await asyncio.wait([settling], timeout=0.01)
+    assert not settling.done()
+    registry.confirm(first, registry.serial)
+    assert await settling == ["second", "starting"]
+
+
+async def test_a_change_reports_the_hosts_that_lack_it_at_the_deadline(registry):
+    registry.register(report("slow"))
+    registry.roster = lambda: ["slow", "stopped"]
+    assert await registry.settle(0.01) == ["slow", "stopped"]
+
+
+def test_a_restarted_host_replaces_its_earlier_run_and_its_listing(registry):
+    registry.start_listing(registry.register(report("host")), 1)
+    later = registry.register(report("host", incarnation=2))
+    assert (registry.hosts, registry.listed) == ({"host": later}, {})
+    with pytest.raises(InvalidArgumentError, match="is also named host"):
+        registry.register(report("host"))
+
+
+def test_a_silent_host_is_down_and_later_forgotten(registry):
+    entry = registry.register(report("host"))
+    registry.start_listing(entry, 1)
+    registry.expire(time.monotonic() + DOWN_AFTER_S + 1)
+    assert (registry.choose("seed", "a", 1), registry.counters()["hosts_down"]) == ([], 1)
+    registry.expire(time.monotonic() + FORGET_AFTER_S + 1)
+    assert registry.hosts == registry.listed == {}
+
+
+def test_answers_are_partial_until_all_hosts_have_listed_their_blocks(registry):
+    entry = registry.register(report("host"))
+    entry.seen_s = later_s = time.monotonic() + DOWN_AFTER_S + 1
+    registry.expire(later_s)
+    assert registry.is_partial
+    entry.is_listed = True
+    registry.expire(later_s)
+    assert not registry.is_partial
+
+
+def test_clients_without_a_node_are_spread_over_the_hosts_of_their_zone(registry):
+    for number in range(8):
+        registry.register(report(f"host-{number}", zone="ab"[number % 2]))
+    chosen = {registry.choose(f"client-{at}", "b", 1)[0].report.host.name for at in range(50)}
+    assert chosen == {"host-1", "host-3", "host-5", "host-7"}

@@ -1,0 +1,91 @@
+"""When a node restores its disk, and when it reads a peer's logs again."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum.core.errors import ProtocolVersionError, UnavailableError
+from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
+from kvorum.node.ipc.change_messages import BeginRestore
+from kvorum.node.member.replication import catch_up
+from kvorum.node.runtime.clock import Clock
+from kvorum.placement import Member
+from kvorum.v1.node_health_pb2 import ListChangesResponse
+from tests.integration.support.settling import eventually_async
+from tests.unit.node.fake_node import Time
+
+SAVED_MS = 5_000
+
+
+class FakePeer:
+    """A member that is down until `error` is cleared."""
+
+    health = SimpleNamespace(ListChanges=None)
+
+    def __init__(self, name):
+        self.name = name
+        self.error = UnavailableError("down")
+        self.status = ListChangesResponse(incarnation=1, now_ms=90_000, delivered_ms=80_000)
+        self.calls = 0
+        self.read_since_ms = set()
+
+    async def call(self, _method, request, _timeout_s):
+        self.calls += 1
+        if self.error:
+            raise self.error
+        if request.kind:
+            self.read_since_ms.add(request.since_ms)
+        return self.status
+
+    async def polled(self):
+        calls = self.calls
+        await eventually_async(lambda: self.calls > calls + 5)
+
+
+@pytest.fixture
+async def shard(monkeypatch):
+    """Two peers, and the events that the node has sent to its data process."""
+    for name in ("POLL_S", "_RETRY_S", "_EARLIER_RELEASE_S"):
+        monkeypatch.setattr(catch_up, name, 0.001)
+    peers, events, clock = [FakePeer("a"), FakePeer("b")], [], Clock(Time())
+
+    async def apply(event):
+        events.append(event)
+        return {peer.name: SAVED_MS for peer in peers}
+
+    node = catch_up.CatchUp(
+        peers,
+        SimpleNamespace(apply=apply, clock=clock),
+        SimpleNamespace(peer=lambda peer: peer),
+        Lifecycle(NodeIdentity(Member("c", "c", 0, "127.0.0.1:1"), 1, bytes(32)), clock),
+        SimpleNamespace(silent_ms=lambda _: 60_000),
+    )
+    task = asyncio.create_task(node.run())
+    yield (*peers, events)
+    task.cancel()
+    await asyncio.wait([task])
+
+
+@pytest.mark.parametrize("error", [None, ProtocolVersionError("an earlier release")])
+async def test_restore_waits_for_one_of_two_peers_and_the_other_is_read_later(shard, error):
+    first, second, events = shard
+    await first.polled()
+    assert BeginRestore() not in events
+    first.error = error
+    await eventually_async(lambda: BeginRestore() in events)
+    second.error = None
+    await eventually_async(lambda: second.read_since_ms == {SAVED_MS})
+
+
+@pytest.mark.parametrize("field", ["incarnation", "dropped_entries"])
+async def test_logs_are_read_again_only_if_the_stream_has_lost_entries(shard, field):
+    peer, _, _ = shard
+    peer.error = None
+    await peer.polled()
+    assert peer.read_since_ms == {SAVED_MS}
+    setattr(peer.status, field, 2)
+    await peer.polled()
+    assert SAVED_MS < max(peer.read_since_ms) <= peer.status.delivered_ms
