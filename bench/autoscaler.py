@@ -25,7 +25,7 @@ from kvorum.autoscaler.service import make_actuator
 from kvorum.autoscaler.settings import load_settings
 from kvorum.autoscaler.signals import SignalEstimator
 from kvorum.client import AsyncAdmin
-from kvorum.core.histogram import BOUNDS_S
+from kvorum.core.status.histogram import BOUNDS_S
 from kvorum.placement import SlotMap
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.common_pb2 import Answerer

@@ -16,7 +16,7 @@ from bench.prefix_tree import Trace
 from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment, slot_of
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.engine import Engine, EngineSettings, events
 from kvorum.placement import ClusterMap, Member, SlotMap
 

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core import limits
-from kvorum.core.set_sketch import Sketch
+from kvorum.core.structures.set_sketch import Sketch
 from kvorum.node.engine.events import BUCKETS, NamespaceDigest
 from kvorum.node.engine.index.namespaces import BucketSums
 from kvorum.node.member.replication.comparison import plan_sketches

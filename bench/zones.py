@@ -22,9 +22,9 @@ from bench.cluster_replay import BLOCK_BYTES, NAMESPACE, ZONES, Cluster
 from kvorum.cli.output import Table
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.core import limits
+from kvorum.core.config.tuning import DEFAULT_EVICTION
+from kvorum.core.config.zone_prices import CopyBudget, ZonePrices
 from kvorum.core.keys import SALT_BYTES, slot_of
-from kvorum.core.tuning import DEFAULT_EVICTION
-from kvorum.core.zone_prices import CopyBudget, ZonePrices
 from kvorum.node import NodeConfig
 from kvorum.node.engine import events
 from kvorum.node.engine.events.cluster import ListMostUsed

@@ -32,8 +32,8 @@ from kvorum.cli.main import COMMANDS
 from kvorum.client import ClientSettings, NamespacePolicy
 from kvorum.client import metrics as client_metrics
 from kvorum.client.engines.settings import GeneratorSettings
-from kvorum.core.setting_scopes import LOCALITIES, ROLES, SCOPES, Scope
-from kvorum.core.settings import DURATION, SIZE, SIZE_PER_S, declaration
+from kvorum.core.config.setting_scopes import LOCALITIES, ROLES, SCOPES, Scope
+from kvorum.core.config.settings import DURATION, SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS

@@ -12,7 +12,7 @@ import pytest
 
 from kvorum.cli.commands.host import host_config
 from kvorum.cli.main import group
-from kvorum.core.setting_scopes import locality_warnings, role_warnings
+from kvorum.core.config.setting_scopes import locality_warnings, role_warnings
 from kvorum.node.config import load_config
 
 GUIDE = (Path(__file__).parents[1] / "docs/guides/systemd.md").read_text()

@@ -21,8 +21,9 @@ from typing import Any, Final
 
 from kvorum.autoscaler.settings import AutoscalerSettings
 from kvorum.core import limits
-from kvorum.core.settings import declaration, dotted_fields
-from kvorum.node import config, memory_budget
+from kvorum.core.config.settings import declaration, dotted_fields
+from kvorum.node import config
+from kvorum.node.control import memory_budget
 from kvorum.node.engine.settings import COLD_BYTES_PER_INDEX_BYTE, READ_BUFFER_BYTES_MAX
 
 Schema = dict[str, Any]

@@ -1,4 +1,4 @@
-/* Reads and writes many rows of a table's column; see `kvorum.core.columns`. */
+/* Reads and writes many rows of a table's column; see `kvorum.core.structures.columns`. */
 #include "native.h"
 
 /* A list, or else an array of integers. */

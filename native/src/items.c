@@ -3,7 +3,7 @@
  */
 #include "values.h"
 
-/* The function of `kvorum.core.runs`. */
+/* The function of `kvorum.core.structures.runs`. */
 PyObject *byte_count(PyObject *const *context, PyObject *const *args) {
     size_t count, total = 0;
     PyObject **runs = items_of(args[0], &count);
@@ -28,7 +28,7 @@ static PyObject *tuple_of(PyObject *sequence) {
     return is_plain || PyRange_Check(sequence) ? PySequence_Tuple(sequence) : NULL;
 }
 
-/* The function of `kvorum.core.columns`. */
+/* The function of `kvorum.core.structures.columns`. */
 PyObject *split(PyObject *const *context, PyObject *const *args) {
     PyObject *data = args[0], *sizes = PyBytes_CheckExact(data) ? tuple_of(args[1]) : NULL;
     if (!sizes)

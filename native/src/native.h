@@ -17,7 +17,7 @@
 
 static inline size_t min_size(size_t a, size_t b) { return a < b ? a : b; }
 
-/* buffers.c: a sequence of runs (see `kvorum.core.runs`), consumed from the front. */
+/* buffers.c: a sequence of runs (see `kvorum.core.structures.runs`), consumed from the front. */
 #define BUFFERS_INLINE 4
 typedef struct {
     struct iovec *next; /* the first unconsumed bytes; never empty */

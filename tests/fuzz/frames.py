@@ -19,12 +19,12 @@ from kvorum.client.results import LocatedBlock
 from kvorum.client.transport.bulk.get import get_items, uniform_parts
 from kvorum.client.transport.store_messages import put_items
 from kvorum.core import limits
-from kvorum.core.block_states import STATE
 from kvorum.core.checksum import crc32c
-from kvorum.core.columns import split
 from kvorum.core.errors import KvorumError, OverloadedError
 from kvorum.core.keys import Chain
-from kvorum.core.runs import byte_count
+from kvorum.core.lookups.block_states import STATE
+from kvorum.core.structures.columns import split
+from kvorum.core.structures.runs import byte_count
 from kvorum.node.bulk.requests.get import whole_parts
 from kvorum.node.engine.events import Miss, PartSpan
 from kvorum.v1 import bulk

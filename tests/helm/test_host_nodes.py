@@ -11,8 +11,8 @@ from deploy.helm.generate import CHART, DEPLOY
 from kvorum.autoscaler.kubernetes.objects import KNOWS_HOST_TOKEN
 from kvorum.cli.commands.host import host_config
 from kvorum.client.cluster.home import SOCKET_DIRECTORY
+from kvorum.core.config.setting_scopes import locality_warnings, role_warnings
 from kvorum.core.parsing.values import dial_address, split_address
-from kvorum.core.setting_scopes import locality_warnings, role_warnings
 from kvorum.node.config import load_config
 from kvorum.node.control.memory_budget import (
     RESIDENT_BYTES,

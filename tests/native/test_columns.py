@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum import native
-from kvorum.core import columns
+from kvorum.core.structures import columns
 from kvorum.node.engine.events import WriteSpan
 from kvorum.node.engine.index.parts import hash_groups
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ArenaFullError, NotOwnerError
-from kvorum.core.supply import SUPPLY_COUNTS
-from kvorum.core.tally import Tally
+from kvorum.core.status.supply import SUPPLY_COUNTS
+from kvorum.core.status.tally import Tally
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.calls import CallOpen, Method, pack_call
 from kvorum.v1.bulk.header import SUPPLY

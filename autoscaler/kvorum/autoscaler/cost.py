@@ -10,12 +10,7 @@ import numpy as np
 
 from kvorum.autoscaler.control import ControlSettings
 from kvorum.autoscaler.model import HostTraffic, MissRatioCurve
-from kvorum.core.settings import (
-    NUMBER,
-    check_fields,
-    require,
-    setting,
-)
+from kvorum.core.config.settings import NUMBER, check_fields, require, setting
 
 _GIB: Final = 1 << 30
 

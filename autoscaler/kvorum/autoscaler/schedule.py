@@ -8,15 +8,9 @@ import zoneinfo
 from dataclasses import dataclass
 from typing import Final
 
+from kvorum.core.config.settings import BOOLEAN, TEXT, check_fields, choice, setting
+from kvorum.core.config.tuning import EVICTIONS
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.settings import (
-    BOOLEAN,
-    TEXT,
-    check_fields,
-    choice,
-    setting,
-)
-from kvorum.core.tuning import EVICTIONS
 
 _TIME: Final = re.compile(r"([01]?[0-9]|2[0-3]):([0-5][0-9])")
 _TIME_OF_DAY: Final = TEXT._replace(name="time")

@@ -13,9 +13,7 @@ from kvorum.autoscaler.cost import CostSettings
 from kvorum.autoscaler.forecast import ForecastSettings
 from kvorum.autoscaler.schedule import EvictionSchedule
 from kvorum.autoscaler.signals import SignalSettings
-from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.parsing.documents import parse_toml
-from kvorum.core.settings import (
+from kvorum.core.config.settings import (
     DURATION,
     check_fields,
     choice,
@@ -25,6 +23,8 @@ from kvorum.core.settings import (
     setting,
     unknown_setting,
 )
+from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.parsing.documents import parse_toml
 
 ENVIRONMENT_PREFIX: Final = "KVORUM_AUTOSCALER_"
 ACTUATORS: Final = ("dry-run", "local", "aws", "kubernetes")

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     )
     from kvorum.core.extras import KeyExtras, MediaHash
     from kvorum.core.fingerprint import Fingerprint
-    from kvorum.core.miss_reason import MissReason
+    from kvorum.core.lookups.miss_reason import MissReason
 
 __all__ = [
     "AsyncAdmin",
@@ -92,7 +92,7 @@ __all__ = [
 _MODULES = (
     "client.admin", "client.client", "client.cluster.checks", "client.metrics", "client.named",
     "client.policy", "client.results", "client.settings", "client.stats", "client.sync",
-    "client.topology", "core.extras", "core.fingerprint", "core.miss_reason",
+    "client.topology", "core.extras", "core.fingerprint", "core.lookups.miss_reason",
 )  # fmt: skip
 
 if not TYPE_CHECKING:  # a type checker would accept any name

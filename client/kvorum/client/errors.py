@@ -22,7 +22,7 @@ from kvorum.core.errors import (
     PermissionDeniedError,
     UnauthenticatedError,
 )
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.v1.status import DETAILS_KEY
 
 _REASONS: Final = (

@@ -18,7 +18,7 @@ from kvorum.client.topology import NamespaceUse, NodeStatus
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core.errors import KvorumError
 from kvorum.core.extras import KeyExtras
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2

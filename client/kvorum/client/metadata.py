@@ -15,7 +15,7 @@ import numpy.typing as npt
 from kvorum.client.topology import NodeInfo, NodeState, Topology
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import InternalError, KvorumError, NamespaceConflictError, shown
 from kvorum.core.extras import KeyExtras
 from kvorum.core.fingerprint import Fingerprint

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
 
 from kvorum.client.stats import ClientStats
-from kvorum.core.histogram import Histogram
+from kvorum.core.status.histogram import Histogram
 from kvorum.system.exposition import Metric, Series, families
 
 if TYPE_CHECKING:

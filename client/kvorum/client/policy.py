@@ -10,15 +10,9 @@ from functools import partial
 from typing import Final, Self, TypeVar
 
 from kvorum.core import limits
-from kvorum.core.codec_policy import CodecPolicy, codec_policy_of
+from kvorum.core.config.codec_policy import CodecPolicy, codec_policy_of
+from kvorum.core.config.settings import DURATION, INTEGER, check_fields, require, setting
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.settings import (
-    DURATION,
-    INTEGER,
-    check_fields,
-    require,
-    setting,
-)
 from kvorum.core.validation import check_adaptive, check_at_writer
 from kvorum.v1 import common_pb2, namespace_pb2
 

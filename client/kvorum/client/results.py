@@ -14,7 +14,7 @@ from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.shm import SharedMemory, ShmLocations
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import KvorumError, LeaseExpiredError
-from kvorum.core.miss_reason import MissReason, WireEnum
+from kvorum.core.lookups.miss_reason import MissReason, WireEnum
 from kvorum.native import accelerated
 from kvorum.v1.bulk import ViewLease
 

@@ -9,8 +9,7 @@ from typing import Final
 from kvorum.client.options import Tls, Transport, call_metadata
 from kvorum.core import limits
 from kvorum.core.codecs import Calibration
-from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
-from kvorum.core.settings import (
+from kvorum.core.config.settings import (
     BOOLEAN,
     DURATION,
     INTEGER,
@@ -22,6 +21,7 @@ from kvorum.core.settings import (
     require_order,
     setting,
 )
+from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 
 __all__ = ["DEFAULT_SETTINGS", "ClientSettings", "Tls", "Transport", "call_metadata"]
 

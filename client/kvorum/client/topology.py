@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from kvorum.core.config.zone_prices import ZonePrices
 from kvorum.core.errors import KvorumError
-from kvorum.core.miss_reason import WireEnum
-from kvorum.core.zone_prices import ZonePrices
+from kvorum.core.lookups.miss_reason import WireEnum
 
 
 class NodeState(WireEnum):

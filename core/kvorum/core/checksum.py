@@ -10,7 +10,7 @@ from fastcrc import crc32
 
 from kvorum import native
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
-from kvorum.core.runs import byte_count, split_rows
+from kvorum.core.structures.runs import byte_count, split_rows
 
 
 class _Sum(Protocol):

@@ -16,16 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
-from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
-from kvorum.core.parsing.documents import parse_toml
-from kvorum.core.parsing.values import (
-    is_loopback_host,
-    parse_addresses,
-    split_address,
-)
-from kvorum.core.settings import (
+from kvorum.core.config.settings import (
     BOOLEAN,
     DURATION,
     INTEGER,
@@ -43,8 +34,13 @@ from kvorum.core.settings import (
     setting,
     unknown_setting,
 )
+from kvorum.core.config.zone_prices import PRICE_MAX
+from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
+from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
+from kvorum.core.parsing.documents import parse_toml
+from kvorum.core.parsing.values import is_loopback_host, parse_addresses, split_address
 from kvorum.core.validation import check_name
-from kvorum.core.zone_prices import PRICE_MAX
 from kvorum.node.engine.settings import (
     CAPACITY_BYTES_MAX,
     DEFAULT_EVICTION,

@@ -13,7 +13,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
-from kvorum.core.setting_scopes import role_warnings
+from kvorum.core.config.setting_scopes import role_warnings
 from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
 from kvorum.node.control.cluster import join
 from kvorum.node.control.cluster.incarnation import (

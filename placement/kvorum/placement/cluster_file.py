@@ -17,11 +17,11 @@ import tomli_w
 from msgspec import Struct, structs
 
 from kvorum.core import limits
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
+from kvorum.core.config.zone_prices import ZonePrices
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import SECRET_BYTES
-from kvorum.core.zone_prices import ZonePrices
 from kvorum.placement import canonical_encoding
 from kvorum.placement.cluster_file_schema import FORMAT, ClusterDocument, errors_at, parse_document
 from kvorum.placement.slots import SlotMap, SlotRun

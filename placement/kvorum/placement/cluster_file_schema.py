@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from kvorum.core import limits
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
 from kvorum.core.parsing.documents import parse_toml
 from kvorum.core.parsing.values import parse_duration, parse_size

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.codec_policy import CodecPolicy, codec_policy_of
+from kvorum.core.config.codec_policy import CodecPolicy, codec_policy_of
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.validation import check_adaptive, check_at_writer, check_name

@@ -237,7 +237,7 @@ class FilterResponse(_message.Message):
     hashes: _builtins.int
     """Number of hash functions."""
     bits: _builtins.bytes
-    """The filter; `kvorum.core.bloom` specifies a key's bits. Empty if there is no filter."""
+    """The filter; `kvorum.core.structures.bloom` specifies a key's bits. Empty if there is no filter."""
     built_unix_ms: _builtins.int
     """When the filter was built; blocks stored later are not in it."""
     age_ms: _builtins.int

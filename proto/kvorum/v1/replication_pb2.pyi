@@ -921,7 +921,7 @@ class OutlineResponse(_message.Message):
 
     SKETCH_FIELD_NUMBER: _builtins.int
     sketch: _builtins.bytes
-    """See `kvorum.core.set_sketch`: 36 bytes for each unit of `width`."""
+    """See `kvorum.core.structures.set_sketch`: 36 bytes for each unit of `width`."""
     def __init__(
         self,
         *,

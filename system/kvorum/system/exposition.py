@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING, Generic, Literal, TypeAlias, TypeVar
 
-from kvorum.core.histogram import BOUNDS_S, Histogram
+from kvorum.core.status.histogram import BOUNDS_S, Histogram
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric as Family
@@ -38,9 +38,7 @@ def families(
     metrics: Iterable[Metric[SourceT]], source: SourceT, common: Mapping[str, str]
 ) -> Iterator[Family]:
     """Read every metric from `source`, adding the labels `common` to each series."""
-    from prometheus_client.metrics_core import (  # noqa: PLC0415  # 3 MB, unused without a scraper
-        Metric as Family,
-    )
+    from prometheus_client.metrics_core import Metric as Family  # noqa: PLC0415  # 3 MB, unused without a scraper
 
     bounds = (*map(repr, BOUNDS_S), "+Inf")
     for metric in metrics:

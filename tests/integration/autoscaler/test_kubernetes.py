@@ -15,8 +15,8 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.kubernetes.probes import serve_probes
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import AsyncAdmin, NodeHealth
-from kvorum.core.conditions import SMALLER_PEER
 from kvorum.core.errors import LeaseExpiredError, UnavailableError
+from kvorum.core.status.conditions import SMALLER_PEER
 from kvorum.placement import ClusterFile
 from tests.unit.autoscaler.kubernetes.fake_api import FakeKubernetes, pod
 

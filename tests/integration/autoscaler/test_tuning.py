@@ -11,7 +11,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin, Client
 from kvorum.client.settings import Transport
 from kvorum.client.tuning import Tuning
-from kvorum.core.tuning import TUNING_POLICY
+from kvorum.core.config.tuning import TUNING_POLICY
 from kvorum.placement import ClusterFile
 from tests.integration.operations.observed import http_get
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store

@@ -21,7 +21,7 @@ from kvorum.cli.authority import Authority
 from kvorum.client import AsyncAdmin, AsyncClient, Client, ClientSettings, Hit, NamespacePolicy, Tls
 from kvorum.client.admin.edges import EdgeInfo
 from kvorum.client.transport.rpc import namespace_ref, request_context
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import ClusterFile, Member
 from kvorum.placement.edges import EdgeMap
 from kvorum.v1 import cache_pb2, cache_pb2_grpc

@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError
-from kvorum.core.host_status import LEAVING, host_status
+from kvorum.core.status.host_status import LEAVING, host_status
 from tests.integration.hosts.fleet import (
     MIB,
     holders,

@@ -5,7 +5,7 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client.prompts import PinnedPrefixes
-from kvorum.core.setting_scopes import LOCALITIES
+from kvorum.core.config.setting_scopes import LOCALITIES
 from tests.integration.classes.conftest import seed
 from tests.integration.localities.exceptions import EXCEPTIONS
 from tests.integration.localities.site import Site

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvorum.client import Client, MissReason
-from kvorum.core.bloom import Bloom
+from kvorum.core.structures.bloom import Bloom
 from tests.integration.localities.site import Site
 from tests.integration.support.prompts import Prompt
 from tests.integration.support.settling import eventually

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.main import run
-from kvorum.core.supply import Source
+from kvorum.core.status.supply import Source
 from tests.integration.operations.observed import http_get, observed_cluster
 from tests.integration.operations.test_monitoring import WAIT_S, dashboard_queries, prometheus
 from tests.integration.support.prompts import Prompt, load

@@ -21,8 +21,8 @@ import pytest
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import ClientMetrics, Tier
 from kvorum.client.metrics import PROMPT_TOKENS
-from kvorum.core.host_status import host_status, host_totals
-from kvorum.core.supply import Source
+from kvorum.core.status.host_status import host_status, host_totals
+from kvorum.core.status.supply import Source
 from kvorum.node.config import NodeConfig
 from kvorum.node.http import Access, AccessPolicy, HttpServer, Response, Route
 from kvorum.node.member.reporting.status_page import STATIC_ROUTES, summary

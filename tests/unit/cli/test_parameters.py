@@ -9,9 +9,9 @@ from kvorum.cli.groups import Group
 from kvorum.cli.main import group, run
 from kvorum.cli.parameters import Parsed, duration
 from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.core.config.settings import declaration, dotted_fields, load
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import quote_input
-from kvorum.core.settings import declaration, dotted_fields, load
 from kvorum.node.config import NodeConfig, load_config
 
 TOO_LARGE = {

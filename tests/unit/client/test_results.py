@@ -22,7 +22,7 @@ from kvorum.client.results import (
 )
 from kvorum.client.stats import ClientStats
 from kvorum.core.errors import ArenaFullError, ErrorCode, QuotaError
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.native.test_keys import in_c
 

@@ -13,13 +13,8 @@ from kvorum.autoscaler.kubernetes.objects import Cluster, Status
 from kvorum.autoscaler.resize.resizer import Resizer, Survey
 from kvorum.autoscaler.resize.steps import Goal, Step
 from kvorum.client import AsyncAdmin
+from kvorum.core.config.settings import BOOLEAN, check_fields, require, setting
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.core.settings import (
-    BOOLEAN,
-    check_fields,
-    require,
-    setting,
-)
 from kvorum.placement import ClusterMap
 
 if TYPE_CHECKING:

@@ -10,8 +10,7 @@ import numpy as np
 
 from kvorum.autoscaler.forecast import seasonal
 from kvorum.autoscaler.forecast.history import History, Series
-from kvorum.core.errors import InvalidArgumentError, install_hint
-from kvorum.core.settings import (
+from kvorum.core.config.settings import (
     BOOLEAN,
     DURATION,
     check_fields,
@@ -19,6 +18,7 @@ from kvorum.core.settings import (
     require_order,
     setting,
 )
+from kvorum.core.errors import InvalidArgumentError, install_hint
 
 if TYPE_CHECKING:
     from kvorum.autoscaler.forecast.lstm import LstmTrainer

@@ -21,8 +21,8 @@ from kvorum.autoscaler.resize.resizer import Resizer, Survey
 from kvorum.autoscaler.resize.steps import Goal, Step
 from kvorum.autoscaler.signals import SignalSettings, SignalSource
 from kvorum.client import AsyncAdmin
-from kvorum.core.conditions import SMALLER_PEER
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.status.conditions import SMALLER_PEER
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -19,9 +19,9 @@ from kvorum.autoscaler.signals.room import Pins, directory_shards, scale_in_floo
 from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.autoscaler.signals.working_set import ReuseHistogram
 from kvorum.core import limits
+from kvorum.core.config.zone_prices import GB
 from kvorum.core.errors import KvorumError, ProtocolVersionError
-from kvorum.core.histogram import Histogram
-from kvorum.core.zone_prices import GB
+from kvorum.core.status.histogram import Histogram
 from kvorum.placement import Member
 from kvorum.v1.load_pb2 import GetLoadResponse
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from kvorum.autoscaler.signals.working_set import SAMPLES_TOLERATED, ReuseHistogram
-from kvorum.core.reuse import HOST_GROWTH_MAX
+from kvorum.core.status.reuse import HOST_GROWTH_MAX
 from kvorum.v1.load_pb2 import GetLoadResponse
 
 _FACTORS: Final = (2, HOST_GROWTH_MAX)

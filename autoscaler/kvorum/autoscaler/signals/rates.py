@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from operator import attrgetter, sub
 from typing import Final, NamedTuple
 
-from kvorum.core.histogram import BOUNDS_S
+from kvorum.core.status.histogram import BOUNDS_S
 from kvorum.v1.load_pb2 import GetLoadResponse, LoadCounters
 
 

@@ -5,14 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from kvorum.core.settings import (
-    DURATION,
-    NUMBER,
-    RATE,
-    check_fields,
-    require,
-    setting,
-)
+from kvorum.core.config.settings import DURATION, NUMBER, RATE, check_fields, require, setting
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,7 +8,7 @@ from operator import add
 from typing import Final
 
 from kvorum.autoscaler.model import MissRatioCurve
-from kvorum.core.reuse import BUCKETS, bound_bytes
+from kvorum.core.status.reuse import BUCKETS, bound_bytes
 from kvorum.v1 import load_pb2
 
 _TOKENS_TOLERATED: Final = 0.01

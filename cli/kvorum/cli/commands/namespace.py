@@ -22,7 +22,8 @@ from kvorum.cli.options import (
 from kvorum.cli.output import Table, format_size, print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.client import AsyncAdmin, Locality, NamespaceInfo, NamespacePolicy
-from kvorum.core.codec_policy import codec_policy_of
+from kvorum.core.config.codec_policy import codec_policy_of
+from kvorum.core.config.setting_scopes import SCOPES
 from kvorum.core.errors import UnavailableError
 from kvorum.core.limits import (
     HOST_LEASE_S_DEFAULT,
@@ -30,7 +31,6 @@ from kvorum.core.limits import (
     REPLICAS_DEFAULT,
     REPLICAS_MAX,
 )
-from kvorum.core.setting_scopes import SCOPES
 
 _RELEASED: Final = {Locality.SPREAD, Locality.WRITER}
 

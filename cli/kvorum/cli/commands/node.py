@@ -17,9 +17,9 @@ import click
 from kvorum.cli.local.watchdog import start_watchdog
 from kvorum.cli.output import common_options, format_size, print_result
 from kvorum.cli.parameters import read_file
+from kvorum.core.config.setting_scopes import NODE_SCOPES
+from kvorum.core.config.settings import SIZE, SIZE_PER_S, declaration
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
-from kvorum.core.setting_scopes import NODE_SCOPES
-from kvorum.core.settings import SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import ENVIRONMENT_PREFIX, NodeConfig, load_config
 from kvorum.node.main import run
 from kvorum.node.runtime.logs import use_json_logs

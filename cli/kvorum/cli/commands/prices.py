@@ -17,8 +17,8 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE
+from kvorum.core.config.zone_prices import GB, PRICES_POLICY, ZonePrices
 from kvorum.core.errors import UnavailableError
-from kvorum.core.zone_prices import GB, PRICES_POLICY, ZonePrices
 
 
 @click.command("prices")

@@ -33,13 +33,13 @@ from kvorum.cli.parameters import GIB_PRICE, duration
 from kvorum.client import GroupReplica, NodeState, NodeStatus, PeerLag, Topology
 from kvorum.client.admin.edges import EdgeInfo
 from kvorum.client.admin.hosts import HostInfo
-from kvorum.core.conditions import active_conditions
-from kvorum.core.disk_status import disk_status, drive_faults, erasure_status
+from kvorum.core.config.zone_prices import GB, ZonePrices
 from kvorum.core.errors import UnauthenticatedError
-from kvorum.core.host_status import host_totals, with_host_usage
-from kvorum.core.node_latency import NodeLatency, node_latencies
-from kvorum.core.supply import Source, supply_status
-from kvorum.core.zone_prices import GB, ZonePrices
+from kvorum.core.status.conditions import active_conditions
+from kvorum.core.status.disk_status import disk_status, drive_faults, erasure_status
+from kvorum.core.status.host_status import host_totals, with_host_usage
+from kvorum.core.status.node_latency import NodeLatency, node_latencies
+from kvorum.core.status.supply import Source, supply_status
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 
 if TYPE_CHECKING:

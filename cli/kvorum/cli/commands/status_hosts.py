@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from kvorum.cli.output import Table, format_size
 from kvorum.client.admin.hosts import HostInfo
-from kvorum.core.host_status import by_urgency, host_status, host_totals
-from kvorum.core.supply import supply_status
+from kvorum.core.status.host_status import by_urgency, host_status, host_totals
+from kvorum.core.status.supply import supply_status
 
 ROWS_MAX: Final = 12
 _COLUMNS: Final = (

@@ -13,8 +13,8 @@ from kvorum.client.admin.hosts import HostInfo
 from kvorum.client.cluster.home import SOCKET_DIRECTORY
 from kvorum.client.options import Transport
 from kvorum.client.transport.rpc import RpcClient
-from kvorum.core.disk_status import drive_faults
-from kvorum.core.host_status import LEAVING
+from kvorum.core.status.disk_status import drive_faults
+from kvorum.core.status.host_status import LEAVING
 from kvorum.placement import Member
 
 _NAMED_MAX: Final = 5

@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 
 from kvorum import native
 from kvorum.cli.output import format_size
-from kvorum.core.conditions import LOCKED_MEMORY_HINT
+from kvorum.core.status.conditions import LOCKED_MEMORY_HINT
 from kvorum.system import cgroups, native_module
 from kvorum.system.tls_files import TlsMaterial
 

@@ -24,8 +24,8 @@ from kvorum.cli.local.node_process import NodeProcess, never, wait_all_ready
 from kvorum.cli.local.ports import LOOPBACK, free_ports, taken_ports
 from kvorum.cli.local.scratch_directory import ScratchDirectory, sweep
 from kvorum.core import limits
+from kvorum.core.config.setting_scopes import NODE_SCOPES
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.core.setting_scopes import NODE_SCOPES
 from kvorum.core.validation import check_range
 from kvorum.node.config import UNIX_PATH_BYTES_MAX
 from kvorum.node.runtime.storage.files import atomic_write

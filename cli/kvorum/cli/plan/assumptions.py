@@ -18,7 +18,7 @@ from kvorum.cli.plan.rates import Route, RouteCosts, costs_of, host_rates
 from kvorum.cli.plan.reuse import Traffic, traffic_of_log, traffic_of_rates
 from kvorum.cli.plan.workload import ZONES, Workload, in_whole_blocks
 from kvorum.core import limits
-from kvorum.core.zone_prices import ZonePrices
+from kvorum.core.config.zone_prices import ZonePrices
 
 _WEIGHTS_SHARE_MAX: Final = 0.7
 _VLLM_MEMORY_SHARE: Final = 0.9

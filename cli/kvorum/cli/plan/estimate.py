@@ -14,7 +14,7 @@ from kvorum.autoscaler.control import ControlSettings
 from kvorum.cli.plan.rates import HostRates
 from kvorum.cli.plan.workload import ZONES, Workload
 from kvorum.core import limits
-from kvorum.core.zone_prices import GB, ZonePrices
+from kvorum.core.config.zone_prices import GB, ZonePrices
 from kvorum.node.control.memory_budget import chart_arena_bytes, chart_cold_max
 
 OFFLOAD: Final = "offload"

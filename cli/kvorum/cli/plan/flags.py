@@ -15,6 +15,7 @@ from kvorum.cli.errors import UsageError
 from kvorum.cli.output import FunctionT
 from kvorum.cli.parameters import GB_PRICE, HOUR_PRICE, NUMBER, RATE, SIZE, Parsed, duration
 from kvorum.core import limits
+from kvorum.core.config.zone_prices import GB
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import (
     parse_count,
@@ -23,7 +24,6 @@ from kvorum.core.parsing.values import (
     parse_size,
     parsing_parts,
 )
-from kvorum.core.zone_prices import GB
 
 POD_BYTES_MIN: Final = 640 << 20
 """The lowest memory limit that the chart accepts."""

@@ -11,7 +11,7 @@ from enum import StrEnum
 from importlib import resources
 from typing import Final, NamedTuple
 
-from kvorum.core.zone_prices import GB
+from kvorum.core.config.zone_prices import GB
 
 COSTS_FILE: Final = "route_costs.json"
 

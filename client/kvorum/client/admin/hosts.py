@@ -12,8 +12,8 @@ from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import ProtocolVersionError, UnauthenticatedError
-from kvorum.core.host_status import NO_RESPONSE
 from kvorum.core.limits import CALL_S_MAX
+from kvorum.core.status.host_status import NO_RESPONSE
 from kvorum.placement import Member
 from kvorum.v1 import host_pb2
 

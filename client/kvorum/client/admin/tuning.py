@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvorum.client.admin.policies import Policies
-from kvorum.core.tuning import COMPACTED_POLICY, TUNING_POLICY, Tuning
+from kvorum.core.config.tuning import COMPACTED_POLICY, TUNING_POLICY, Tuning
 
 
 class ClusterTuning:

@@ -1,7 +1,7 @@
 """Sources of a store: the caller's tensor or buffers, read in place.
 
-A block is a list of runs (see `kvorum.core.runs`) in layout order. They are views of the caller's
-memory, unless they are so short that one copy is cheaper.
+A block is a list of runs (see `kvorum.core.structures.runs`) in layout order. They are views of
+the caller's memory, unless they are so short that one copy is cheaper.
 """
 
 from __future__ import annotations

@@ -21,10 +21,10 @@ from kvorum.client.settings import ClientSettings
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
 from kvorum.core import limits
-from kvorum.core.bloom import Bloom
 from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import KnownKeys, OpaqueKeys, chain_from, slot_of
+from kvorum.core.structures.bloom import Bloom
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
 

@@ -29,7 +29,8 @@ from kvorum.client.metadata import (
 from kvorum.client.policy import Locality, NamespacePolicy, Tier, locality_of
 from kvorum.client.settings import ClientSettings
 from kvorum.client.transport.rpc import RpcClient, request_context
-from kvorum.core.codec_policy import codec_policy_of
+from kvorum.core.config.codec_policy import codec_policy_of
+from kvorum.core.config.setting_scopes import locality_warnings
 from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
@@ -38,7 +39,6 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.setting_scopes import locality_warnings
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_MAX, Edge
 from kvorum.v1 import cluster_pb2, namespace_pb2

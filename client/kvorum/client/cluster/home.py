@@ -17,8 +17,8 @@ from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
-from kvorum.core.host_status import LEAVING
 from kvorum.core.limits import KEY_BYTES
+from kvorum.core.status.host_status import LEAVING
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, host_pb2
 

@@ -49,7 +49,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EdgeMap

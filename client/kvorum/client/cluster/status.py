@@ -18,9 +18,9 @@ from kvorum.client.topology import (
     PeerLag,
 )
 from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.core.config.zone_prices import ZonePrices
 from kvorum.core.errors import KvorumError
-from kvorum.core.host_status import USAGE
-from kvorum.core.zone_prices import ZonePrices
+from kvorum.core.status.host_status import USAGE
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.audit_status import describe_audit

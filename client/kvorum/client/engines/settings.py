@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.core import limits
-from kvorum.core.settings import (
+from kvorum.core.config.settings import (
     DURATION,
     NUMBER,
     check_fields,

@@ -57,7 +57,7 @@ from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.client.transport.rpc import ChannelPool, RpcClient
 from kvorum.client.transport.store_messages import PutContext
 from kvorum.core import limits
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import (
     DeadlineError,
     DrainingError,
@@ -67,7 +67,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain, OpaqueKeys
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 
 _LOG: Final = logging.getLogger(__name__)
 _ERROR: Final = attrgetter("error")

@@ -31,7 +31,7 @@ from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.extras import KeyExtras
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 

@@ -31,7 +31,7 @@ from kvorum.client.results import FetchOutcome, Hit, StoredBlock
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import (
     DeadlineError,
     FingerprintError,

@@ -25,7 +25,6 @@ from kvorum.client.stats import ClientStats
 from kvorum.client.transport.block_outcome import RECEIVED, BlockOutcome
 from kvorum.core import limits
 from kvorum.core.checksum import frame_views
-from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.codecs import (
     LOSSY,
     OVERHEAD_BYTES_MAX,
@@ -37,10 +36,11 @@ from kvorum.core.codecs import (
     decode_frames,
     encode_frame,
 )
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
-from kvorum.core.runs import split_rows
+from kvorum.core.structures.runs import split_rows
 from kvorum.offload import Offloader
 
 MARGIN: Final = 0.10

@@ -46,7 +46,7 @@ from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
 from kvorum.client.transport.rpc import CALL_S_MIN, namespace_ref, request_context
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError, UnavailableError
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.bulk import GetItem, Opcode, pack_read

@@ -24,11 +24,11 @@ from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.lookup import lookup, lookup_all
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
-from kvorum.core.block_states import STATE, with_cold_flags
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.keys import Chain
-from kvorum.core.lookup_mode import LookupMode
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.block_states import STATE, with_cold_flags
+from kvorum.core.lookups.lookup_mode import LookupMode
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2
 

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 from kvorum.client.errors import parse_miss_reason
 from kvorum.client.results import ColdBlock, LocatedBlock
 from kvorum.client.transport.lookup_messages import Span
-from kvorum.core.block_states import COLD_FLAGS, STATE, STATE_BYTES, with_cold_flags
 from kvorum.core.keys import slot_of
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.block_states import COLD_FLAGS, STATE, STATE_BYTES, with_cold_flags
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.native import accelerated
 
 REASON_PRIORITY: Final = (

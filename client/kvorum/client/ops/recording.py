@@ -28,7 +28,7 @@ from kvorum.client.results import (
 )
 from kvorum.core.errors import InvalidArgumentError, KvorumError, OutcomeUnknownError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.runs import split_rows
+from kvorum.core.structures.runs import split_rows
 from kvorum.v1 import named_pb2
 
 Written: TypeAlias = "Callable[[NamedWrite], NamedWrite]"

@@ -19,10 +19,10 @@ from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
 from kvorum.core import limits
-from kvorum.core.block_states import STATE_BYTES
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.block_states import STATE_BYTES
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
 
 REMOTE_WAIT_S: Final = 0.25

@@ -34,7 +34,6 @@ from kvorum.client.transport.grpc_blocks import batch_for_put, put_grpc
 from kvorum.client.transport.store_messages import PutContext
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
-from kvorum.core.columns import records
 from kvorum.core.errors import (
     ArenaFullError,
     DeadlineError,
@@ -46,6 +45,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import Chain
+from kvorum.core.structures.columns import records
 from kvorum.placement import Member
 from kvorum.v1 import cache_pb2
 from kvorum.v1.bulk import REFUSED, PutResult

@@ -1,8 +1,8 @@
 """Counts the result of each lookup and fetch once, and sends the sums to the nodes.
 
 The cluster's supplied tokens, hit ratio and restored bytes come from these; see
-`kvorum.core.tally`. Callers only add to counters. A tally is sent at most once, because a repeated
-one would count twice.
+`kvorum.core.status.tally`. Callers only add to counters. A tally is sent at most once, because a
+repeated one would count twice.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
-from kvorum.core.miss_reason import MissReason
-from kvorum.core.supply import Source
-from kvorum.core.tally import Tally
+from kvorum.core.lookups.miss_reason import MissReason
+from kvorum.core.status.supply import Source
+from kvorum.core.status.tally import Tally
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2
 from kvorum.v1.bulk import QUIET, Opcode

@@ -15,14 +15,9 @@ import msgspec
 from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins
 from kvorum.client.prompts.records import short_name
 from kvorum.client.prompts.similarity import Ids, SimilarRun, TfIdfIndex, terms_of
+from kvorum.core.config.settings import NUMBER, check_fields, convert_fields, setting
 from kvorum.core.errors import KvorumError
 from kvorum.core.extras import KeyExtras, check_extras
-from kvorum.core.settings import (
-    NUMBER,
-    check_fields,
-    convert_fields,
-    setting,
-)
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_duration
 

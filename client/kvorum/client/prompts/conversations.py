@@ -27,7 +27,7 @@ from kvorum.client.results import Deletion, Hit
 from kvorum.core import limits
 from kvorum.core.errors import DrainingError, KvorumError, UnavailableError
 from kvorum.core.extras import KeyExtras
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.tokens import Tokens
 from kvorum.core.validation import check_duration, check_range
 

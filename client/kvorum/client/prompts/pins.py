@@ -27,7 +27,7 @@ from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.sync import Client
 from kvorum.core.errors import UnavailableError
 from kvorum.core.extras import KeyExtras
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_duration, check_name
 

@@ -31,7 +31,7 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 from kvorum.v1 import bulk, cache_pb2
 from kvorum.v1.batching import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX

@@ -13,7 +13,7 @@ from kvorum.client.results import NodeLease
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core import limits
 from kvorum.core.keys import Chain
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.v1 import cache_pb2
 
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
@@ -113,7 +113,8 @@ class LookupResponse(NamedTuple):
     """One node's response to a lookup.
 
     Attributes:
-        states: one per key, packed as in `kvorum.core.block_states`; none for modes after `PEEK`.
+        states: one per key, packed as in `kvorum.core.lookups.block_states`; none for modes
+            after `PEEK`.
         present: the blocks before the first miss; after `RETAIN`, all that were retained.
         located: set if the node shares its memory and holds all blocks.
         zones: on the strong tier, the zones that hold each block, by key.

@@ -18,9 +18,9 @@ from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core.checksum import FrameSums
-from kvorum.core.columns import records, split
 from kvorum.core.keys import Chain, slot_of
-from kvorum.core.runs import split_rows
+from kvorum.core.structures.columns import records, split
+from kvorum.core.structures.runs import split_rows
 from kvorum.native import accelerated
 from kvorum.v1 import bulk, cache_pb2, common_pb2
 from kvorum.v1.bulk import PutItem

@@ -5,14 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.core.settings import (
-    DURATION,
-    INTEGER,
-    SIZE,
-    check_fields,
-    require,
-    setting,
-)
+from kvorum.core.config.settings import DURATION, INTEGER, SIZE, check_fields, require, setting
 
 FORMAT_VERSION: Final = 2
 """Version of the wire and disk formats."""

@@ -7,16 +7,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.consensus.validation import is_loopback
+from kvorum.core.config.settings import DURATION, INTEGER, SIZE, check_fields, require, setting
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
-from kvorum.core.settings import (
-    DURATION,
-    INTEGER,
-    SIZE,
-    check_fields,
-    require,
-    setting,
-)
 from kvorum.system.tls_files import TlsFiles
 
 FORMAT_VERSION: Final = 1

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from itertools import cycle
 from typing import Any, Final
 
-from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.busy_poll import PollBudget
+from kvorum.core.status.histogram import Histogram
 from kvorum.node.bulk.cold_tier import ColdTier
 from kvorum.node.bulk.connections.deliveries import PINNED_BYTES_MAX, SendfilePins
 from kvorum.node.bulk.connections.reactor import Reactor

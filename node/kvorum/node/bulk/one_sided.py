@@ -9,8 +9,8 @@ import logging
 import time
 from typing import Final
 
-from kvorum.core.conditions import LOCKED_MEMORY_HINT
 from kvorum.core.errors import TooLargeError
+from kvorum.core.status.conditions import LOCKED_MEMORY_HINT
 from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.offload import transports
 from kvorum.offload.plugin_thread import PluginThread

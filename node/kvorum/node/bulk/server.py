@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
-from kvorum.core.histogram import Histogram
 from kvorum.core.parsing.values import is_loopback_host
+from kvorum.core.status.histogram import Histogram
 from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote
 from kvorum.node.bulk.connections.connection import Connection
 from kvorum.node.bulk.connections.listeners import limit_unsent_bytes, listen

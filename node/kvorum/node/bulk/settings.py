@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
-from kvorum.core.settings import (
+from kvorum.core.config.settings import (
     DURATION,
     INTEGER,
     check_fields,
@@ -16,6 +15,7 @@ from kvorum.core.settings import (
     require,
     setting,
 )
+from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 
 _MIB: Final = 1 << 20
 

@@ -9,10 +9,10 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 import numpy as np
 
 from kvorum.core import error_fields
-from kvorum.core.block_states import STATE_BYTES
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
-from kvorum.core.tally import saturating_add
+from kvorum.core.lookups.block_states import STATE_BYTES
+from kvorum.core.status.tally import saturating_add
 from kvorum.node.engine import Engine, EngineSettings, EngineStatus
 from kvorum.node.engine.events import (
     BeginReadBatch,

@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError, KvorumError
-from kvorum.core.reuse import HOST_GROWTH_MAX
-from kvorum.core.tuning import Tuning
+from kvorum.core.status.reuse import HOST_GROWTH_MAX
 from kvorum.node.bulk.requests.calls import CallRelay
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import Role, shards_of

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.reuse import ReuseSample, bucket_of
+from kvorum.core.status.reuse import ReuseSample, bucket_of
 from kvorum.node.engine.index.namespaces import Namespace
 
 ENTRIES_MAX: Final = 4_096

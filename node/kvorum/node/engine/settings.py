@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.core import tuning
-from kvorum.core.settings import (
+from kvorum.core.config import tuning
+from kvorum.core.config.settings import (
     INTEGER,
     check_fields,
     choice,

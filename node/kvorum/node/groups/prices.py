@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from kvorum.core.config.zone_prices import ZonePrices
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.zone_prices import ZonePrices
 
 _LOG: Final = logging.getLogger(__name__)
 

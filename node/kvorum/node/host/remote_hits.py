@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment, slot_of
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import HostPeers, is_host
 from kvorum.node.control.holders.remote_blocks import Copy, FoundRun, RemoteBlocks, Source

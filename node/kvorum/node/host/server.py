@@ -11,9 +11,9 @@ from typing import Final, NoReturn
 
 import grpc
 
+from kvorum.core.config.tuning import TUNING_POLICY
 from kvorum.core.errors import KvorumError
-from kvorum.core.host_status import LEAVING
-from kvorum.core.tuning import TUNING_POLICY
+from kvorum.core.status.host_status import LEAVING
 from kvorum.node.control.cluster.channels import request_context
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.host_changes import OutboxSender, change_messages

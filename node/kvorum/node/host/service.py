@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.block_states import STATE
+from kvorum.core.lookups.block_states import STATE
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
 from kvorum.node.control.holders.peers import requested_record

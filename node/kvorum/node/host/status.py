@@ -11,8 +11,8 @@ from itertools import chain
 from typing import Final
 
 from kvorum.client.transport.bulk.endpoints import boot_id
-from kvorum.core.disk_status import is_disk_counter
-from kvorum.core.host_status import (
+from kvorum.core.status.disk_status import is_disk_counter
+from kvorum.core.status.host_status import (
     COUNTS,
     LEAVING,
     SIZES,

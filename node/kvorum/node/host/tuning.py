@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, NoReturn
 
+from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import KvorumError
-from kvorum.core.tuning import Tuning
 from kvorum.node.control.cluster.tuning import decode_tuning
 from kvorum.node.ipc.messages import SetTuning
 from kvorum.node.runtime.driver import EngineClient

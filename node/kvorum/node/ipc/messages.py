@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final
 
+from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import KvorumError
-from kvorum.core.tuning import Tuning
 from kvorum.node.engine import EngineStatus, events
 from kvorum.node.engine.events import (
     Event,

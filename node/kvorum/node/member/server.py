@@ -9,10 +9,10 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy
+from kvorum.core.config.setting_scopes import locality_warnings
+from kvorum.core.config.tuning import TUNING_POLICY
+from kvorum.core.config.zone_prices import PRICES_POLICY
 from kvorum.core.errors import KvorumError
-from kvorum.core.setting_scopes import locality_warnings
-from kvorum.core.tuning import TUNING_POLICY
-from kvorum.core.zone_prices import PRICES_POLICY
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.blocks.bulk_sessions import BulkService
 from kvorum.node.control.certificates import NodeCertificates

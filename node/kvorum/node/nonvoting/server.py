@@ -14,8 +14,8 @@ import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2_grpc
 
+from kvorum.core.config.setting_scopes import changed_settings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.core.setting_scopes import changed_settings
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.auth import Authenticator
 from kvorum.node.control.blocks.bulk_sessions import BulkService

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 
-from kvorum.core.histogram import Histogram
+from kvorum.core.status.histogram import Histogram
 from kvorum.node.engine.events import Miss, NamespaceId
 
 

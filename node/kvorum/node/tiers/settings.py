@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvorum.core.settings import (
+from kvorum.core.config.settings import (
     DURATION,
     INTEGER,
     NUMBER,

@@ -18,10 +18,10 @@ from itertools import compress
 from pathlib import Path
 from typing import Final, TypeVar
 
-from kvorum.core.block_states import MISS_REASONS
+from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
+from kvorum.core.lookups.block_states import MISS_REASONS
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.core.tuning import Tuning
 from kvorum.node.engine import Engine
 from kvorum.node.engine.events import (
     ColdRows,

@@ -19,10 +19,18 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
+from kvorum.core.config.settings import (
+    DURATION,
+    INTEGER,
+    NUMBER,
+    SIZE,
+    check_fields,
+    require,
+    setting,
+)
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.core.settings import DURATION, INTEGER, NUMBER, SIZE, check_fields, require, setting
 from kvorum.node.engine.events import (
     AbortRecode,
     BeginRecode,

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
-from kvorum.core.block_states import STATE, STATE_BYTES
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.block_states import STATE, STATE_BYTES
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.core.validation import check_number, check_range
 from kvorum.native import accelerated
 from kvorum.v1.bulk.header import (

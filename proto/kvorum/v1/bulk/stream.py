@@ -19,7 +19,7 @@ from typing import Final, Protocol, TypeAlias
 from kvorum import native
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums, crc32c
-from kvorum.core.runs import byte_count, split_rows
+from kvorum.core.structures.runs import byte_count, split_rows
 from kvorum.system.tls_files import TlsMaterial
 
 RawFrame: TypeAlias = tuple[bytes, bytes]

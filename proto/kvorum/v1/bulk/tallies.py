@@ -6,8 +6,8 @@ import struct
 from itertools import starmap
 from typing import Final
 
-from kvorum.core.supply import SUPPLY_COUNTS
-from kvorum.core.tally import Tally
+from kvorum.core.status.supply import SUPPLY_COUNTS
+from kvorum.core.status.tally import Tally
 from kvorum.v1.bulk.header import SUPPLY, Header, Octets, check_length
 
 _COUNTS: Final = struct.Struct("<5Q")

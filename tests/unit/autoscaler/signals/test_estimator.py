@@ -11,8 +11,8 @@ from kvorum.autoscaler.signals import SIGNALS, SignalEstimator, SignalSettings
 from kvorum.autoscaler.signals.rates import Rates
 from kvorum.client.cluster.load import ClusterLoad
 from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError, UnavailableError
-from kvorum.core.histogram import BOUNDS_S
-from kvorum.core.reuse import bucket_of
+from kvorum.core.status.histogram import BOUNDS_S
+from kvorum.core.status.reuse import bucket_of
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1.common_pb2 import Answerer
 from kvorum.v1.load_pb2 import GetLoadResponse, LoadCounters, ReuseSample

@@ -13,7 +13,7 @@ from kvorum.autoscaler.model import HostTraffic, Observation
 from kvorum.autoscaler.settings import AutoscalerSettings
 from kvorum.autoscaler.signals import Reading, SignalEstimator
 from kvorum.core.limits import SLOTS
-from kvorum.core.reuse import bucket_of
+from kvorum.core.status.reuse import bucket_of
 from kvorum.v1.load_pb2 import ReuseSample
 from tests.unit.autoscaler.signals.test_estimator import ARENA, DOWN, SETTINGS, load, read, report
 

@@ -7,14 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.cli.commands.status import (
-    Health,
-    check_admitted,
-    health,
-    plain,
-    report,
-    tables,
-)
+from kvorum.cli.commands.status import Health, check_admitted, health, plain, report, tables
 from kvorum.cli.output import Table, format_size, format_uptime
 from kvorum.client import (
     GroupReplica,
@@ -27,7 +20,7 @@ from kvorum.client import (
 )
 from kvorum.client.admin.hosts import HostInfo
 from kvorum.core.errors import UnauthenticatedError, UnavailableError
-from kvorum.core.host_status import NO_RESPONSE
+from kvorum.core.status.host_status import NO_RESPONSE
 
 GIB = 1 << 30
 

@@ -20,10 +20,10 @@ from kvorum.client.cluster.bloom import BloomFilterCache
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.stats import ClientStats
 from kvorum.core import limits
-from kvorum.core.bloom import Bloom
 from kvorum.core.errors import UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import chain_from, slot_of
+from kvorum.core.structures.bloom import Bloom
 from kvorum.placement import Member
 from kvorum.v1 import bulk_pb2, common_pb2
 from tests.unit.client.samples import build, build_map

@@ -24,10 +24,10 @@ from kvorum.client.ops.codec import (
 )
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.block_outcome import RECEIVED
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, FingerprintError, InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.offload import registry
 from tests.unit.offload import engines
 

@@ -24,7 +24,7 @@ from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import chain
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 from tests.unit.client.samples import build, build_map
 

@@ -9,7 +9,7 @@ import pytest
 from kvorum.client import ClientSettings, MissReason
 from kvorum.client.ops.planner.budgets import default_budget_s
 from kvorum.core.keys import chain
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from tests.integration.client.faulty_node import SALT, Blocks, Stored
 from tests.unit.client import loaded_cluster, virtual
 

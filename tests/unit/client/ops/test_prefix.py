@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from kvorum.client.ops.prefix import PrefixMerge
 from kvorum.client.results import ColdBlock, LocatedBlock
 from kvorum.client.transport.lookup_messages import Span
-from kvorum.core.block_states import STATE, pack_missing, with_cold_flags
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.block_states import STATE, pack_missing, with_cold_flags
+from kvorum.core.lookups.miss_reason import MissReason
 
 SHAPE = (1, 10, 10)
 STATES = {

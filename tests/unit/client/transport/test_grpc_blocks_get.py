@@ -15,7 +15,7 @@ from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcom
 from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ChecksumError
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame, decode_get_response, encode
 

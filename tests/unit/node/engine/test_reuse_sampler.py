@@ -15,7 +15,7 @@ import pytest
 
 from kvorum.autoscaler.signals.working_set import ReuseHistogram
 from kvorum.core import limits
-from kvorum.core.tally import Tally
+from kvorum.core.status.tally import Tally
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     Delete,

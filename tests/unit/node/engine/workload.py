@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from kvorum.core.errors import ArenaFullError, OverloadedError, QuotaError
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.engine import Engine, EngineSettings, events
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas

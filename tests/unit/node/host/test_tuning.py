@@ -3,7 +3,7 @@
 from dataclasses import replace
 from unittest import mock
 
-from kvorum.core.tuning import Tuning
+from kvorum.core.config.tuning import Tuning
 from kvorum.node.host.tuning import BUSY_BYTES_PER_S, QUIET_S, HostTuning
 from kvorum.v1.load_pb2 import GetLoadResponse
 

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from kvorum.core import errors
+from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import KvorumError
-from kvorum.core.tuning import Tuning
 from kvorum.node.engine import events
 from kvorum.node.engine.events import Cold, Miss, Outcome, PartSpan, ReadBatch, WriteBatch
 from kvorum.node.ipc.codec import ERROR, Codec, reply_type

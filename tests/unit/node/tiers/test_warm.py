@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from kvorum.core.checksum import frame_checksums
-from kvorum.core.codec_policy import CodecPolicy
 from kvorum.core.codecs import Codec, FrameShape, decode_frame
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.keys import slot_of
 from kvorum.core.layout import BlockLayout
 from kvorum.node.control.blocks.get_stream import GetStream

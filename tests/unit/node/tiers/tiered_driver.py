@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from kvorum.core.checksum import frame_checksums
-from kvorum.core.disk_status import drive_conditions
 from kvorum.core.keys import slot_of
+from kvorum.core.status.disk_status import drive_conditions
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,

@@ -30,7 +30,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import KEYED_ADAPTER, Fingerprint, opaque_fingerprint
 from kvorum.core.keys import OpaqueKeys
-from kvorum.core.supply import Source
+from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger(__name__)
 

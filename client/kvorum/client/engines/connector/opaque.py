@@ -22,7 +22,7 @@ from kvorum.client.sync import Client
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError
 from kvorum.core.keys import OpaqueKeys, slot_of
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 
 _ANY_GROUP: Final = 0

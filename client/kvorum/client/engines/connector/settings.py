@@ -18,13 +18,7 @@ from kvorum.client.policy import NamespacePolicy
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.sync import Client
-from kvorum.core.errors import InvalidArgumentError, KvorumError, shown
-from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.parsing.values import (
-    parse_addresses,
-    parse_host,
-)
-from kvorum.core.settings import (
+from kvorum.core.config.settings import (
     DURATION,
     INTEGER,
     KEYWORD,
@@ -36,6 +30,9 @@ from kvorum.core.settings import (
     setting,
     unknown_setting,
 )
+from kvorum.core.errors import InvalidArgumentError, KvorumError, shown
+from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.parsing.values import parse_addresses, parse_host
 from kvorum.core.validation import check_name
 
 _LOG: Final = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvorum.client.results import ColdBlock, LocatedBlock
-from kvorum.core.supply import Source
+from kvorum.core.status.supply import Source
 
 if TYPE_CHECKING:
     from kvorum.client import Client

@@ -52,7 +52,7 @@ from kvorum.client.metrics import Unloaded
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
-from kvorum.core.supply import Source
+from kvorum.core.status.supply import Source
 
 _LOG: Final = init_logger("vllm.kvorum")
 

@@ -16,7 +16,7 @@ import torch
 import vllm
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.supply import Source
+from kvorum.core.status.supply import Source
 
 OLDEST: Final = (0, 31)
 NEWEST: Final = (0, 36)

@@ -17,7 +17,7 @@ from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.metrics import Unloaded
 from kvorum.client.results import LocatedBlock
-from kvorum.core.supply import Source
+from kvorum.core.status.supply import Source
 
 
 class _Prefix(Protocol):

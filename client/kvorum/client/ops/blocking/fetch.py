@@ -22,9 +22,9 @@ from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.health import NodeHealth
 from kvorum.core import limits
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 
 _NODES: Final = attrgetter("nodes")

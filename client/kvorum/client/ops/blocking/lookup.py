@@ -19,7 +19,7 @@ from kvorum.client.transport.health import NodeHealth
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain, slot_of
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 
 

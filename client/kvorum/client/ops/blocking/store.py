@@ -18,7 +18,7 @@ from kvorum.client.transport.bulk.lookup import lookup_all
 from kvorum.client.transport.bulk.store import is_large_store
 from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.write_ids import WriteAttempt
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError, OutcomeUnknownError
 from kvorum.placement import Member
 from kvorum.v1.batching import PAYLOAD_BYTES_MAX

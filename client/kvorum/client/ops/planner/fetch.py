@@ -10,11 +10,8 @@ from typing import Final
 
 from kvorum.client.results import FetchOutcome
 from kvorum.client.transport.block_outcome import RECEIVED, BlockOutcome
-from kvorum.core.errors import (
-    KvorumError,
-    UnavailableError,
-)
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.lookups.miss_reason import MissReason
 
 _UNREACHABLE_RETRY_S: Final = 0.1
 """Delay between attempts to reach a silent node."""

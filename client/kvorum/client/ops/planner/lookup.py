@@ -15,12 +15,10 @@ from kvorum.client.ops.planner.requests import KEY_S, LookupRequests, RequestPla
 from kvorum.client.ops.prefix import IndependentMerge, PrefixMerge
 from kvorum.client.results import Hit, NodeLease
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
-from kvorum.core.errors import (
-    KvorumError,
-)
+from kvorum.core.errors import KvorumError
 from kvorum.core.keys import Chain
-from kvorum.core.lookup_mode import LookupMode
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.lookup_mode import LookupMode
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 
 _RELEASE_S_MIN: Final = 1.0

@@ -22,11 +22,9 @@ from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker, NodeHealth
 from kvorum.client.transport.lookup_messages import LookupQuery, Span
 from kvorum.core import limits
-from kvorum.core.errors import (
-    KvorumError,
-)
+from kvorum.core.errors import KvorumError
 from kvorum.core.keys import Chain, slot_of
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.placement import Member
 from kvorum.placement.mirrors import STALE_S_MAX
 

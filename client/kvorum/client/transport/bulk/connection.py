@@ -22,7 +22,7 @@ from kvorum.core.errors import (
     KvorumError,
     UnavailableError,
 )
-from kvorum.core.runs import byte_count
+from kvorum.core.structures.runs import byte_count
 from kvorum.v1.bulk import (
     CALLS,
     FATAL,

@@ -28,7 +28,7 @@ from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.errors import ChecksumError, DeadlineError, FingerprintError, KvorumError
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.native import accelerated
 from kvorum.v1.bulk import (
     LAST,

@@ -14,9 +14,9 @@ from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
-from kvorum.core.block_states import STATE_BYTES
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.block_states import STATE_BYTES
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.placement import Member
 from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, QUIET, Header, Opcode
 from kvorum.v1.bulk.header import REPEATED

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from kvorum.client.transport.bulk.stream import SocketStream
 from kvorum.core.checksum import FrameSums
-from kvorum.core.conditions import LOCKED_MEMORY_HINT
 from kvorum.core.errors import InternalError, UnavailableError
-from kvorum.core.runs import split_rows
+from kvorum.core.status.conditions import LOCKED_MEMORY_HINT
+from kvorum.core.structures.runs import split_rows
 from kvorum.offload import transports
 from kvorum.offload.plugin_thread import PluginThread
 from kvorum.offload.transports import READ_BYTES_MAX, READ_RANGES_MAX, Region

@@ -14,7 +14,7 @@ from typing import Final, NoReturn
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.core.pacing.busy_poll import PollBudget
-from kvorum.core.runs import byte_count
+from kvorum.core.structures.runs import byte_count
 from kvorum.v1.bulk.stream import RawFrame, Stream, wait_ready
 
 _now: Final = time.monotonic

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
-from kvorum.core.columns import gather, records, scatter, split
 from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError, QuotaError, TooLargeError
+from kvorum.core.structures.columns import gather, records, scatter, split
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.engine.events import (
     AbortWriteBatch,

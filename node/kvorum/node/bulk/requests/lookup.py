@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from kvorum.core.block_states import with_shards
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import blocks_per_segment, slot_of
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.block_states import with_shards
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.shm import pack_locations
 from kvorum.node.engine.events import Lookup, PartSpan

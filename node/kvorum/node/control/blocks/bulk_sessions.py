@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnauthenticatedError
-from kvorum.core.supply import SUPPLY_COUNTS
-from kvorum.core.tally import Tally
+from kvorum.core.status.supply import SUPPLY_COUNTS
+from kvorum.core.status.tally import Tally
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Admission, Context
 from kvorum.node.engine.events import GetFilter, NamespaceId

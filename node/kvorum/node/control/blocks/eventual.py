@@ -9,6 +9,7 @@ from struct import pack
 from typing import Final, TypeAlias, TypeVar
 
 from kvorum.core import limits
+from kvorum.core.config.tuning import COMPACTED_POLICY
 from kvorum.core.errors import (
     ErrorCode,
     FingerprintError,
@@ -18,8 +19,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key
-from kvorum.core.lookup_mode import LookupMode
-from kvorum.core.tuning import COMPACTED_POLICY
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.control.blocks.get_stream import CopyAbsent, GetStream, Send
 from kvorum.node.control.blocks.put_stream import PutStream, messages
 from kvorum.node.control.rpc import proto_conversion

@@ -15,7 +15,7 @@ from struct import unpack
 from typing import Final, TypeAlias
 
 from kvorum.core.checksum import verify
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, NamespaceNotFoundError, OverloadedError
 from kvorum.node.control.blocks.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.control.rpc.proto_conversion import check_frame_range, miss_value

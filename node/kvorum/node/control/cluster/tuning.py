@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.tuning import Tuning
 from kvorum.node.ipc.messages import SetTuning
 from kvorum.node.runtime.driver import EngineClient
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.core.conditions import SMALLER_PEER
+from kvorum.core.status.conditions import SMALLER_PEER
 
 STARTING: Final = "the node is starting"
 """The only reason until the stores are open. Peers of other releases compare this text."""

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 from typing import Final, NoReturn
 
-from kvorum.core.conditions import CONDITIONS
+from kvorum.core.status.conditions import CONDITIONS
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.certificates import NodeCertificates
 from kvorum.node.control.health import connections

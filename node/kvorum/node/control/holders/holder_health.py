@@ -12,8 +12,8 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.core.host_status import RECENT_MINUTES
 from kvorum.core.pacing.backoff import Backoff
+from kvorum.core.status.host_status import RECENT_MINUTES
 
 BRIEF_S: Final = 5.0
 LONG_S_MIN: Final = 30.0

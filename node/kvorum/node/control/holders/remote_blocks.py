@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.core.host_status import slow_holder_counters
+from kvorum.core.status.host_status import slow_holder_counters
 from kvorum.node.control.holders.holder_health import RecentCopies
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import CopyProgress, HostPeers, blocks_message

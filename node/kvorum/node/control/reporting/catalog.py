@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-from kvorum.core.conditions import CONDITIONS
-from kvorum.core.disk_status import drive_conditions
+from kvorum.core.config.tuning import EVICTIONS
 from kvorum.core.errors import ErrorCode
-from kvorum.core.histogram import Histogram
-from kvorum.core.supply import Source
-from kvorum.core.tuning import EVICTIONS
+from kvorum.core.status.conditions import CONDITIONS
+from kvorum.core.status.disk_status import drive_conditions
+from kvorum.core.status.histogram import Histogram
+from kvorum.core.status.supply import Source
 from kvorum.node.engine.events import Miss
 from kvorum.node.runtime.request_counts import CallStats, DataTimings
 from kvorum.system.exposition import Metric, Series

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import asdict
 
-from kvorum.core.histogram import Histogram
+from kvorum.core.status.histogram import Histogram
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.control.rpc.interceptor import Admission
 from kvorum.node.engine.events import GetReuse, Miss

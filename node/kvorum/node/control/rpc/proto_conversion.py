@@ -11,8 +11,7 @@ from dataclasses import asdict
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.block_states import COLD_FLAGS, STATE
-from kvorum.core.codec_policy import codec_policy_of
+from kvorum.core.config.codec_policy import codec_policy_of
 from kvorum.core.errors import (
     FingerprintError,
     InvalidArgumentError,
@@ -22,7 +21,8 @@ from kvorum.core.errors import (
 )
 from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.block_states import COLD_FLAGS, STATE
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.core.validation import (
     check_adaptive,
     check_at_writer,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 
 ReplyT_co = TypeVar("ReplyT_co", covariant=True)
 Miss: TypeAlias = MissReason
@@ -182,7 +182,8 @@ class FilterView:
     Attributes:
         version: increases with each rebuild; 0 if there is no filter yet.
         hashes: bits set per key.
-        bits: see `kvorum.core.bloom`; empty if there is no filter or the caller has this version.
+        bits: see `kvorum.core.structures.bloom`; empty if there is no filter or the caller has
+            this version.
         built_ms: Unix time at which the build started.
     """
 

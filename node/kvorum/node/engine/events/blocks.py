@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvorum.core.errors import KvorumError
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.engine.events.base import (
     BlockInfo,  # noqa: F401  # named in a string argument of `Event`
     BlockView,
@@ -184,7 +184,8 @@ class SetQuota(Event[None]):
 class LookupReply:
     """Length of the present prefix, and the state of each block.
 
-    `states` are packed as in `kvorum.core.block_states`; `blocks` repeats them for `describe`.
+    `states` are packed as in `kvorum.core.lookups.block_states`; `blocks` repeats them for
+    `describe`.
     `lease_until_ms` is None if no block was leased. `spans` is filled for `locate` if every block
     has exactly one resident part; a span is valid while its generation counter is unchanged.
     """

@@ -94,7 +94,7 @@ class GetDigest(Event[NamespaceDigest]):
 
 @dataclass(frozen=True, slots=True)
 class GetSketch(Event[bytes]):
-    """Encode the blocks of some slots as a `kvorum.core.set_sketch`.
+    """Encode the blocks of some slots as a `kvorum.core.structures.set_sketch`.
 
     Raises:
         TooLargeError: the slots have more than `COMPARED_MAX` blocks.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvorum.core.reuse import ReuseSample
-from kvorum.core.tally import Tally
+from kvorum.core.status.reuse import ReuseSample
+from kvorum.core.status.tally import Tally
 from kvorum.node.engine.events.base import Event, NamespaceId
 
 

@@ -20,7 +20,7 @@ from enum import IntEnum
 from itertools import compress
 from typing import Any, NamedTuple
 
-from kvorum.core.columns import records
+from kvorum.core.structures.columns import records
 from kvorum.node.engine.events.base import Event, Extent, NamespaceId, ReplicaBlock
 
 

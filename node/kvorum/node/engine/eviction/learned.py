@@ -23,7 +23,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.core.columns import fill, scatter
+from kvorum.core.structures.columns import fill, scatter
 from kvorum.node.engine.eviction.policy import NO_ROW, USES_MAX, UsageTree
 from kvorum.node.engine.eviction.reuse_model import (
     AGES,

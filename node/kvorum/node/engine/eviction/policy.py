@@ -15,7 +15,7 @@ from array import array
 from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
-from kvorum.core.columns import fill, scatter
+from kvorum.core.structures.columns import fill, scatter
 
 NO_ROW: Final = -1
 """The null row."""

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.core.columns import present
+from kvorum.core.structures.columns import present
 
 UNIT_SHIFT: Final = 12
 _FIRST_SHIFT: Final = 6

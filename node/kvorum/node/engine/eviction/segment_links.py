@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.columns import present
+from kvorum.core.structures.columns import present
 from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import HAS_COPY, LINKED, NO_ROW, REACHABLE, TRACKED, BlockTable

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvorum.core import limits
-from kvorum.core.columns import sorted_by
 from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.structures.columns import sorted_by
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events import (
     ApplyTombstone,

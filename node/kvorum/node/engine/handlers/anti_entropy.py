@@ -9,9 +9,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core import limits
-from kvorum.core.columns import sorted_by
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.core.set_sketch import Sketch
+from kvorum.core.structures.columns import sorted_by
+from kvorum.core.structures.set_sketch import Sketch
 from kvorum.core.validation import check_range
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import (

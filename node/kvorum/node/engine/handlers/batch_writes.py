@@ -12,8 +12,8 @@ from functools import partial
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
-from kvorum.core.columns import gather, present, records, scaled, scatter, split, take
 from kvorum.core.errors import DrainingError, InternalError, KvorumError, NamespaceNotFoundError
+from kvorum.core.structures.columns import gather, present, records, scaled, scatter, split, take
 from kvorum.node.engine.events import (
     AbortWriteBatch,
     BeginWriteBatch,

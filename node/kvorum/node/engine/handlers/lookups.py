@@ -10,13 +10,13 @@ from typing import Any, Final, cast
 import numpy as np
 
 from kvorum.core import limits
-from kvorum.core.block_states import STATE, count_present, pack_missing, with_cold_flags
-from kvorum.core.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES, Bloom
-from kvorum.core.columns import gather, union, with_flag
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
-from kvorum.core.lookup_mode import LookupMode
-from kvorum.core.tally import Tally, saturating_add
+from kvorum.core.lookups.block_states import STATE, count_present, pack_missing, with_cold_flags
+from kvorum.core.lookups.lookup_mode import LookupMode
+from kvorum.core.status.tally import Tally, saturating_add
+from kvorum.core.structures.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES, Bloom
+from kvorum.core.structures.columns import gather, union, with_flag
 from kvorum.native import accelerated
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.events import (

@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.core.columns import gather
 from kvorum.core.errors import InternalError, OverloadedError
+from kvorum.core.structures.columns import gather
 from kvorum.node.engine.events import (
     BeginReadBatch,
     Cold,

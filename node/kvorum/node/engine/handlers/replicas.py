@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvorum.core.columns import scatter, take
 from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError
+from kvorum.core.structures.columns import scatter, take
 from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final
 
-from kvorum.core.columns import capped, fill, flattened, take
 from kvorum.core.errors import KvorumError
+from kvorum.core.structures.columns import capped, fill, flattened, take
 from kvorum.node.engine.events import ColdRows, RestoreColdBatch
 from kvorum.node.engine.handlers.replicas import ReplicaHandler
 from kvorum.node.engine.handlers.tiers import HANDLE_END

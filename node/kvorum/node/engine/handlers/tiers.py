@@ -7,8 +7,8 @@ from typing import Final
 
 import numpy as np
 
-from kvorum.core.columns import sorted_by
 from kvorum.core.errors import InternalError, InvalidArgumentError, KvorumError, OverloadedError
+from kvorum.core.structures.columns import sorted_by
 from kvorum.node.engine.events import (
     AbortRecode,
     BeginDemote,

@@ -7,8 +7,8 @@ from typing import Final
 
 import numpy as np
 
-from kvorum.core.columns import take
-from kvorum.core.tuning import canonical_eviction
+from kvorum.core.config.tuning import canonical_eviction
+from kvorum.core.structures.columns import take
 from kvorum.node.engine.events import ListPopular, MakeRoom, NamespaceId, SetEviction
 from kvorum.node.engine.eviction.registry import POLICIES
 from kvorum.node.engine.eviction.switch import PolicySwitch

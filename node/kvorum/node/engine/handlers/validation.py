@@ -9,7 +9,7 @@ from itertools import starmap
 from typing import Any, Final, TypeAlias
 
 from kvorum.core import limits
-from kvorum.core.codec_policy import LOSSY_CLASSES
+from kvorum.core.config.codec_policy import LOSSY_CLASSES
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError
 from kvorum.core.keys import slot_of
 from kvorum.core.validation import check_range

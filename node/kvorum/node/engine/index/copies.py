@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvorum.core.columns import gather, scatter
+from kvorum.core.structures.columns import gather, scatter
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.index.table import COLD, DISPLACED, HAS_COPY, NO_ROW
 

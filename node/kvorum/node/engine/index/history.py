@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from itertools import repeat
 from typing import Final
 
-from kvorum.core.columns import prefixed, present
+from kvorum.core.structures.columns import prefixed, present
 from kvorum.node.engine.events import Miss
 from kvorum.node.engine.index.namespaces import Namespace
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from itertools import compress, pairwise
 from typing import Final, NamedTuple
 
-from kvorum.core.columns import ends, fill, group_sums, present, scaled, scatter
+from kvorum.core.structures.columns import ends, fill, group_sums, present, scaled, scatter
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import ReplicaBlock, WriteItem
 from kvorum.node.engine.eviction.retention import Retention

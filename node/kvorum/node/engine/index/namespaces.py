@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core import error_fields, limits
-from kvorum.core.codec_policy import CodecPolicy
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import (
     FingerprintError,
     InvalidArgumentError,

@@ -15,7 +15,15 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.core.audit.stamps import HASH_MASK, stamp_bits
 from kvorum.core.checksum import crc32c
-from kvorum.core.columns import fill, flattened, gather, is_uniform, records, scatter, take
+from kvorum.core.structures.columns import (
+    fill,
+    flattened,
+    gather,
+    is_uniform,
+    records,
+    scatter,
+    take,
+)
 from kvorum.native import accelerated
 from kvorum.node.engine.events import Extent, PartSpan
 from kvorum.node.engine.index.table import NO_ROW

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from kvorum.core.columns import fill, gather, scatter
+from kvorum.core.structures.columns import fill, gather, scatter
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import DropCold, Effect, Miss, ReplicaBlock, SegmentEvicted
 from kvorum.node.engine.eviction.retention import Retention

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.core.columns import fill, scatter
+from kvorum.core.structures.columns import fill, scatter
 
 NO_ROW: Final = -1
 """The null row."""

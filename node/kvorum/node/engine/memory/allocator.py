@@ -17,8 +17,8 @@ from typing import ClassVar, Final, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.core.columns import fill, scatter
 from kvorum.core.errors import InternalError, InvalidArgumentError
+from kvorum.core.structures.columns import fill, scatter
 from kvorum.node.engine.index.table import NO_ROW, ColumnTable
 
 UNUSED: Final = 0

@@ -17,7 +17,7 @@ from heapq import nlargest
 from itertools import islice
 from typing import Final
 
-from kvorum.core.columns import take
+from kvorum.core.structures.columns import take
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.table import NO_ROW

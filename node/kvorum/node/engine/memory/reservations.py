@@ -11,7 +11,6 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Final
 
-from kvorum.core.columns import gather, is_uniform, sorted_by
 from kvorum.core.errors import (
     ArenaFullError,
     InternalError,
@@ -20,6 +19,7 @@ from kvorum.core.errors import (
     QuotaError,
     TooLargeError,
 )
+from kvorum.core.structures.columns import gather, is_uniform, sorted_by
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.eviction.evictor import Evictor
 from kvorum.node.engine.eviction.retention import Retention

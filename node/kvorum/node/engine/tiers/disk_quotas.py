@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.core.columns import gather
+from kvorum.core.structures.columns import gather
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import Miss
 from kvorum.node.engine.eviction.retention import Retention

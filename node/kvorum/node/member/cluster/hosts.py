@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.core.tally import COUNT_MAX
+from kvorum.core.status.tally import COUNT_MAX
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event

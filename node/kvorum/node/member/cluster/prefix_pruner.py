@@ -16,7 +16,7 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.core.validation import check_range
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.slot_map import ServedSlots

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
-from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.adaptive_rate import AdaptiveRate
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S, RateLimiter
+from kvorum.core.status.histogram import Histogram
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.lifecycle import Lifecycle

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Mapping
 
-from kvorum.core.zone_prices import CopyBudget
+from kvorum.core.config.zone_prices import CopyBudget
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Refetch, Replicate, Stat

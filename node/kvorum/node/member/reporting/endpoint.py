@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from kvorum.core.histogram import Histogram
+from kvorum.core.status.histogram import Histogram
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.reporting.catalog import METRICS, Snapshot

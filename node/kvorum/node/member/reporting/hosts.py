@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Any, Final
 
-from kvorum.core.host_status import NO_RESPONSE, USAGE, by_urgency, host_status, host_totals
-from kvorum.core.supply import SUPPLY_COUNTS
+from kvorum.core.status.host_status import NO_RESPONSE, USAGE, by_urgency, host_status, host_totals
+from kvorum.core.status.supply import SUPPLY_COUNTS
 from kvorum.node.member.cluster.hosts import HostEntry, HostRegistry
 from kvorum.v1 import cluster_pb2
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError
-from kvorum.core.histogram import Histogram
-from kvorum.core.supply import add_supply
+from kvorum.core.status.histogram import Histogram
+from kvorum.core.status.supply import add_supply
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import Groups
 from kvorum.node.ipc.messages import GetTimings, Ping

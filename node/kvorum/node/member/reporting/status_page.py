@@ -12,12 +12,12 @@ from functools import partial
 from importlib import resources
 from typing import Any, Final, TypeAlias
 
-from kvorum.core.conditions import active_conditions
-from kvorum.core.disk_status import disk_status, drive_faults
 from kvorum.core.errors import KvorumError
-from kvorum.core.host_status import USAGE, with_host_usage
-from kvorum.core.node_latency import NodeLatency, node_latencies
-from kvorum.core.supply import supply_status
+from kvorum.core.status.conditions import active_conditions
+from kvorum.core.status.disk_status import disk_status, drive_faults
+from kvorum.core.status.host_status import USAGE, with_host_usage
+from kvorum.core.status.node_latency import NodeLatency, node_latencies
+from kvorum.core.status.supply import supply_status
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.slot_map import ClusterMapStore

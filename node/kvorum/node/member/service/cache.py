@@ -7,7 +7,7 @@ from functools import partial
 from itertools import compress
 
 from kvorum.core.errors import InvalidArgumentError, NotOwnerError
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.control.blocks.eventual import (
     COPY_SHARE,
     BlockRequest,

@@ -22,7 +22,7 @@ from kvorum.consensus.machines.control.commands import (
     with_host_lease,
 )
 from kvorum.consensus.machines.encoding import Reader
-from kvorum.core.codec_policy import codec_policy_of
+from kvorum.core.config.codec_policy import codec_policy_of
 from kvorum.core.errors import (
     InvalidArgumentError,
     NamespaceConflictError,

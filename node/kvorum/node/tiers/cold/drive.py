@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from kvorum.core.disk_status import DRIVE_CONDITIONS, DriveCondition
+from kvorum.core.status.disk_status import DRIVE_CONDITIONS, DriveCondition
 from kvorum.node.engine.events import ForgetCold
 from kvorum.node.runtime.storage.files import errno_name
 from kvorum.node.tiers.cold.drive_list import create_id, read_id

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import numpy as np
 
 from kvorum.core import limits
-from kvorum.core.disk_status import drive_counter
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
+from kvorum.core.status.disk_status import drive_counter
 from kvorum.node.engine.events import ColdRows, ForgetCold, ReplicaBlock
 from kvorum.node.runtime.storage.files import errno_name
 from kvorum.node.tiers.cold import health

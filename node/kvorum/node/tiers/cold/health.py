@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from kvorum.core.disk_status import DriveCondition
+from kvorum.core.status.disk_status import DriveCondition
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.runtime.storage.files import NO_SPACE_ERRNOS
 from kvorum.node.tiers.cold.store import SegmentStore

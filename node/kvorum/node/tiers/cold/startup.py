@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvorum.core.disk_status import DriveCondition
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.status.disk_status import DriveCondition
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drive_list import ID_FILE, DriveList, is_below_mount_point
 from kvorum.node.tiers.cold.space import divide_quota, file_system

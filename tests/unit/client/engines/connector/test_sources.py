@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.client.engines.connector.sources import SourceRun, count_by_source
-from kvorum.core.supply import Source
+from kvorum.core.status.supply import Source
 
 RUNS = [SourceRun(128, Source.MEMORY), SourceRun(256, Source.DISK), SourceRun(384, Source.REMOTE)]
 

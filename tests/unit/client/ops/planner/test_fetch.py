@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvorum.client.ops.planner.fetch import FetchPlan
 from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 
 NEVER = float("inf")
 

@@ -23,7 +23,7 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     UnavailableError,
 )
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
 from tests.unit.client.ops.test_lookup import meta
 

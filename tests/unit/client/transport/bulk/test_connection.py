@@ -20,7 +20,6 @@ from kvorum.client.transport.bulk.get import contains
 from kvorum.client.transport.bulk.lookup import receive_lookup
 from kvorum.client.transport.bulk.put import put
 from kvorum.client.transport.store_messages import PutBatch
-from kvorum.core.block_states import STATE
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     ChecksumError,
@@ -32,6 +31,7 @@ from kvorum.core.errors import (
     TooLargeError,
     UnavailableError,
 )
+from kvorum.core.lookups.block_states import STATE
 from kvorum.system import memfd
 from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import (

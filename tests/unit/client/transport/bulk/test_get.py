@@ -21,7 +21,7 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import (
     INCARNATION,

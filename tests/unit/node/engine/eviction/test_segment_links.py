@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.errors import ArenaFullError
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.engine import Engine, EngineSettings, events
 from kvorum.node.engine.events.cluster import SetMirroredSlots
 from kvorum.node.engine.eviction.registry import POLICIES

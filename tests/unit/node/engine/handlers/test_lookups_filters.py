@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.core.bloom import Bloom
 from kvorum.core.errors import NamespaceNotFoundError
+from kvorum.core.structures.bloom import Bloom
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import FilterView, GetFilter, NamespaceId, Tick
 from kvorum.node.engine.handlers.lookups import FILTER_IDLE_MS, REBUILD_PAUSE_MS

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from kvorum.core.lookup_mode import LookupMode
-from kvorum.core.tuning import EVICTIONS
+from kvorum.core.config.tuning import EVICTIONS
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     BeginDemote,

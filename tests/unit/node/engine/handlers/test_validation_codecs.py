@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.core.codec_policy import LOSSY_CLASSES
+from kvorum.core.config.codec_policy import LOSSY_CLASSES
 from kvorum.core.errors import FingerprintError
 from kvorum.node.engine.events import WriteItem
 from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_item

@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from kvorum.core.errors import UnavailableError
-from kvorum.core.histogram import Histogram
 from kvorum.core.pacing.adaptive_rate import IDLE_BYTES_PER_S
+from kvorum.core.status.histogram import Histogram
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events import NamespaceId, Replicate
 from kvorum.node.engine.replication_queue import ReplicationQueue

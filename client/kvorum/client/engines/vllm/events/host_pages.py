@@ -32,7 +32,7 @@ from kvorum.client.engines.vllm.requests import Spans
 from kvorum.client.engines.vllm.weight_updates import intercept
 from kvorum.client.prompts.chains import ChainOps
 from kvorum.core.errors import KvorumError
-from kvorum.core.miss_reason import MissReason
+from kvorum.core.lookups.miss_reason import MissReason
 
 _LOG: Final = init_logger("vllm.kvorum")
 

@@ -48,7 +48,7 @@ from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Mo
 from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 from kvorum.client.metrics import Unloaded
-from kvorum.core.supply import Source
+from kvorum.core.status.supply import Source
 
 _LOG: Final = init_logger("vllm.kvorum")
 

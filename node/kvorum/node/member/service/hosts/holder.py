@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from kvorum.core.errors import NotOwnerError
-from kvorum.core.lookup_mode import LookupMode
+from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.core.validation import check_count
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels

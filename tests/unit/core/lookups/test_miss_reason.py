@@ -5,7 +5,7 @@ import pytest
 from kvorum.client import MissReason
 from kvorum.client.results import StoreOutcome
 from kvorum.client.topology import NodeState
-from kvorum.core.miss_reason import WireEnum
+from kvorum.core.lookups.miss_reason import WireEnum
 
 
 @pytest.mark.parametrize("kind", [MissReason, StoreOutcome, NodeState])

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.set_sketch import CELL_BYTES, WIDTH_MAX, WIDTH_MIN, Sketch
+from kvorum.core.structures.set_sketch import CELL_BYTES, WIDTH_MAX, WIDTH_MIN, Sketch
 
 
 def numbers(seed: int, count: int) -> NDArray[np.uint64]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 
-from kvorum.core import columns
+from kvorum.core.structures import columns
 
 COLUMN = array("H", [4, 1, 6, 1])
 

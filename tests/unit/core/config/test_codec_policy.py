@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.core.codec_policy import LOSSY_CLASSES, CodecPolicy, codec_policy_of
 from kvorum.core.codecs import LOSSY
+from kvorum.core.config.codec_policy import LOSSY_CLASSES, CodecPolicy, codec_policy_of
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.v1 import namespace_pb2
 

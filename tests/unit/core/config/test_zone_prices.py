@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvorum.core.config.zone_prices import CopyBudget, ZonePrices
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.zone_prices import CopyBudget, ZonePrices
 
 # Recomputing 1 GB costs 0.001, so a restored byte earns a hundredth of a byte.
 PRICES = ZonePrices(cross_zone_price=0.01, gpu_price=3.6, prefill_bytes_per_s=1e9)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from kvorum.core.disk_status import disk_status, drive_faults, erasure_status
-from kvorum.core.supply import SUPPLY_COUNTS
+from kvorum.core.status.disk_status import disk_status, drive_faults, erasure_status
+from kvorum.core.status.supply import SUPPLY_COUNTS
 
 NO_RESPONSE: Final = "the host does not respond"
 """The problem of a host that has stopped reporting."""

@@ -6,8 +6,8 @@ from dataclasses import fields, replace
 import pytest
 
 from kvorum.client import ClientSettings, Locality, NamespacePolicy
+from kvorum.core.config.setting_scopes import LOCALITIES, ROLES, SCOPES, role_warnings
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.setting_scopes import LOCALITIES, ROLES, SCOPES, role_warnings
 from kvorum.node.config import NodeConfig
 from kvorum.node.edge.server import EdgeNode
 from kvorum.node.host.server import HostNode

@@ -8,9 +8,9 @@ from operator import attrgetter
 
 import pytest
 
-from kvorum.core import settings
+from kvorum.core.config import settings
+from kvorum.core.config.settings import check_fields, choice, load, require_order, setting
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.settings import check_fields, choice, load, require_order, setting
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

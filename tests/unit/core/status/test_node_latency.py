@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.core.node_latency import node_latencies
+from kvorum.core.status.node_latency import node_latencies
 
 
 def node(loop_delay_s, **round_trip_s):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.tuning import Tuning
 
 
 @pytest.mark.parametrize("tuning", [Tuning(), Tuning(compact=True, eviction="lru", warm=True)])

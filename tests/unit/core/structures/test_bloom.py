@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.core.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES_MAX, Bloom
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.structures.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES_MAX, Bloom
 
 
 def key(number: int) -> bytes:

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.core.miss_reason import MissReason
-from kvorum.core.supply import SUPPLY_COUNTS, Source
+from kvorum.core.lookups.miss_reason import MissReason
+from kvorum.core.status.supply import SUPPLY_COUNTS, Source
 from kvorum.core.validation import check_range
 
 COUNT_MAX: Final = (1 << 48) - 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.core.histogram import BOUNDS_S, Histogram
+from kvorum.core.status.histogram import BOUNDS_S, Histogram
 
 
 def of(*durations_s):

@@ -1,0 +1,1 @@
+"""Declares settings, and defines those that nodes, clients and the autoscaler share."""

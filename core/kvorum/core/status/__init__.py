@@ -1,0 +1,1 @@
+"""The measurements and conditions that clients and nodes report, and their summaries."""

@@ -1,0 +1,1 @@
+"""General data structures: filters, sketches, columns and lists of buffers."""
