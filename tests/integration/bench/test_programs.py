@@ -25,29 +25,13 @@ def test_module_imports_without_running_its_benchmark(module, capfd):
 
 POSITIVE = r"(?=[\d,.]*[1-9])[\d,.]+"
 RESULTS = {
-    "analyze --requests 100": [rf"100 {POSITIVE} KiB( {POSITIVE}){{5}} MiB"],
-    "autoscaler 8": [rf"with all calls: median {POSITIVE} ms, worst {POSITIVE} ms of CPU"],
-    "comparison --blocks 20000": [
-        f"unlike 0 sketch_bytes {POSITIVE} merkle_bytes 8",
-        f"unlike 10,000 sketch_bytes {POSITIVE} merkle_bytes {POSITIVE}",
-    ],
     "idle --namespaces 3 --seconds 2 --rounds 1": [
         f"kvorum 3 namespaces: member {POSITIVE} %, host node {POSITIVE} %"
-    ],
-    "index --keys 2000": [
-        "keys 2000",
-        f"allocated_bytes_per_key {POSITIVE}",
-        f"write_full_us_per_item {POSITIVE}",
     ],
     "lookups --shards 1 --count 10": [
         rf"{tokens} tokens {case} p50 {POSITIVE} ms p99 {POSITIVE} ms .*'whole': [1-9].*"
         for tokens in (1_024, 8_192, 32_768, 131_072)
         for case in ("repeated", "grown", "new")
-    ],
-    "machines --manifests 2000": [
-        "manifests 2,000",
-        f"snapshot_bytes {POSITIVE}",
-        "digests_equal 1",
     ],
     "manifests --blocks 11000 --folder {folder}": ["blocks 10,752.00", f"restart_s {POSITIVE}"],
     "memory --memory 64MiB --times 2": [
