@@ -57,8 +57,10 @@ def _output(arguments: str) -> str:
 
 
 def example() -> str:
-    """Return one command with its output."""
-    return f"```console\n$ kvorum plan {_EXAMPLE}\n{_output(_EXAMPLE)}```\n"
+    """Return one command with its output, up to the settings that it recommends."""
+    output = _output(_EXAMPLE)
+    comparison = output[: output.index("\nSettings without Kubernetes:")]
+    return f"```console\n$ kvorum plan {_EXAMPLE}\n{comparison}...\n```\n"
 
 
 def situations() -> Iterator[list[str]]:
