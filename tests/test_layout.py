@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ast
+import graphlib
 import importlib
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -85,6 +87,35 @@ def test_every_portion_is_in_the_import_layers_contract() -> None:
     (layers,) = (c for c in contracts if c["type"] == "layers" and "containers" not in c)
     named = [name.strip() for layer in layers["layers"] for name in layer.split("|")]
     assert sorted(named) == sorted(f"kvorum.{name}" for name in PORTIONS)
+
+
+def run_time_imports(statements: Iterable[ast.AST]) -> Iterator[str]:
+    """The dotted names that are imported, also in functions, but not only for type checking."""
+    for node in statements:
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+        elif isinstance(node, ast.If) and getattr(node.test, "id", "") == "TYPE_CHECKING":
+            yield from run_time_imports(node.orelse)
+        else:
+            for block in ("body", "orelse", "handlers", "finalbody", "cases"):
+                yield from run_time_imports(getattr(node, block, ()))
+
+
+def test_modules_have_no_run_time_import_cycle() -> None:
+    paths = {
+        ".".join(path.relative_to(ROOT).with_suffix("").parts[1:]).removesuffix(".__init__"): path
+        for path in ROOT.glob("*/kvorum/**/*.py")
+    }
+    graph = {}
+    for module, path in paths.items():
+        text = path.read_text(encoding="utf-8")
+        names = re.findall(r'import_module\("([\w.]+)"\)', text)
+        names += run_time_imports(ast.parse(text).body)
+        imported = {name if name in paths else name.rpartition(".")[0] for name in names}
+        graph[module] = imported - {module}
+    graphlib.TopologicalSorter(graph).prepare()  # its `CycleError` lists the modules
 
 
 def test_no_unfinished_work_markers_remain() -> None:

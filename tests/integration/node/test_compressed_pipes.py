@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvorum.node.control.cluster import wire_codec
-from kvorum.node.control.cluster.wire_codec import CodedPart
+from kvorum.node.control.copies import wire_codec
+from kvorum.node.control.copies.wire_codec import CodedPart
 from kvorum.node.member.service import replication
 from tests.integration.node.rig import Caller, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, holds

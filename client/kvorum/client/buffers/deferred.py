@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, ClassVar, overload
 
-if TYPE_CHECKING:  # that module imports the sources
+if TYPE_CHECKING:
     from kvorum.client.buffers.shm import StagingArea
 
 

@@ -13,13 +13,13 @@ from typing import Final, Protocol
 
 import numpy as np
 
-from kvorum.client.buffers.sources import check_kv
 from kvorum.client.buffers.tensors import (
     STORAGE_DTYPE,
     Array,
     Into,
     as_rows,
     byte_view,
+    check_kv,
     host_array,
     is_array,
     slice_runs,

@@ -16,13 +16,12 @@ import numpy as np
 
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.tensors import (
-    STORAGE_DTYPE,
     Array,
     Kv,
     Tensor,
     as_rows,
     byte_view,
-    dtype_name,
+    check_kv,
     host_array,
     is_array,
 )
@@ -216,28 +215,3 @@ def _tensor_source(kv: Array | Tensor, fingerprint: Fingerprint, blocks: int) ->
             limit=f"{limits.PART_BYTES_MAX} bytes per part",
         )
     return TensorSource(host_array(kv, "kv", writable=False), layout)
-
-
-def check_kv(
-    kv: Array | Tensor, field: str, kv_dtype: str, layout: BlockLayout, blocks: int
-) -> None:
-    """Raise `InvalidArgumentError` unless shape and element type fit `blocks` blocks."""
-    expected, got = layout.sequence_shape(blocks), tuple(kv.shape)
-    if (
-        len(got) != len(expected)
-        or got[:3] != expected[:3]
-        or got[4] != expected[4]
-        or got[3] < expected[3]
-    ):
-        raise InvalidArgumentError(
-            f"{field} has the shape {list(got)}",
-            field=field,
-            limit=f"[layers, 2, kv_heads, tokens, head_size] of {list(expected)} or more tokens",
-        )
-    names = {kv_dtype, STORAGE_DTYPE[kv_dtype].name}
-    if dtype_name(kv) not in names:
-        raise InvalidArgumentError(
-            f"{field} has elements of type {dtype_name(kv)}",
-            field=field,
-            limit=" or ".join(sorted(names)),
-        )

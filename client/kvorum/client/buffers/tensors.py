@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.layout import BlockLayout
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -189,3 +190,28 @@ def _flat(value: object, field: str) -> memoryview:
 
 def _read_only(field: str) -> InvalidArgumentError:
     return InvalidArgumentError(f"{field} is read-only", field=field, limit="writable memory")
+
+
+def check_kv(
+    kv: Array | Tensor, field: str, kv_dtype: str, layout: BlockLayout, blocks: int
+) -> None:
+    """Raise `InvalidArgumentError` unless shape and element type fit `blocks` blocks."""
+    expected, got = layout.sequence_shape(blocks), tuple(kv.shape)
+    if (
+        len(got) != len(expected)
+        or got[:3] != expected[:3]
+        or got[4] != expected[4]
+        or got[3] < expected[3]
+    ):
+        raise InvalidArgumentError(
+            f"{field} has the shape {list(got)}",
+            field=field,
+            limit=f"[layers, 2, kv_heads, tokens, head_size] of {list(expected)} or more tokens",
+        )
+    names = {kv_dtype, STORAGE_DTYPE[kv_dtype].name}
+    if dtype_name(kv) not in names:
+        raise InvalidArgumentError(
+            f"{field} has elements of type {dtype_name(kv)}",
+            field=field,
+            limit=" or ".join(sorted(names)),
+        )

@@ -10,12 +10,11 @@ All streams share one thread, which bounds CPU use and mostly runs without the G
 from __future__ import annotations
 
 import asyncio
-import importlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.pacing.backoff import Backoff
@@ -37,6 +36,11 @@ SUSPEND_S_MIN: Final = 30.0
 SUSPEND_S_MAX: Final = 1_800.0
 Coded: TypeAlias = "tuple[CodedPart | None, ...]"
 """A block's compressed parts; None for a part that is sent uncompressed."""
+
+CompressPart: TypeAlias = (
+    "Callable[[memoryview, Sequence[int], Fingerprint, Offloader | None], CodedPart | None]"
+)
+"""Compresses a part with frames of these sizes; returns None if that saves too little."""
 
 WIRE_CODECS: Final = (replication_pb2.WIRE_CODEC_ZSTD, replication_pb2.WIRE_CODEC_LOSSLESS)
 """The codecs that this release can encode and decode."""
@@ -130,16 +134,24 @@ class Compressor:
         return peer.zone != own.zone and not is_near
 
     async def compress(
-        self, driver: EngineClient, snapshots: Mapping[int, Snapshot]
+        self,
+        driver: EngineClient,
+        snapshots: Mapping[int, Snapshot],
+        load_codec: Callable[[], CompressPart],
     ) -> dict[int, Coded]:
-        """Return the blocks that shrank, keyed like `snapshots`. The reads must stay open."""
+        """Return the blocks that shrank, keyed like `snapshots`. The reads must stay open.
+
+        `load_codec` runs on the compression thread, and does not count as time spent compressing.
+        """
         blocks = self._select(driver, snapshots)
         if not blocks:
             return {}
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, thread_name_prefix="compressor")
         loop = asyncio.get_running_loop()
-        results = await loop.run_in_executor(self._pool, _compress, blocks, driver.offloader)
+        results = await loop.run_in_executor(
+            self._pool, _compress, blocks, load_codec, driver.offloader
+        )
         for block, (parts, took_s) in zip(blocks, results, strict=True):
             payload_bytes = sum(view.nbytes for view, _ in block.parts)
             saved_bytes = sum(
@@ -178,14 +190,16 @@ class Compressor:
         return chosen
 
 
-def _compress(blocks: Sequence[_Block], offloader: Offloader | None) -> list[_Compressed]:
+def _compress(
+    blocks: Sequence[_Block], load_codec: Callable[[], CompressPart], offloader: Offloader | None
+) -> list[_Compressed]:
     """Runs on the compression thread."""
-    coding: Any = importlib.import_module("kvorum.node.control.cluster.wire_codec")
+    compress_part = load_codec()
     results = []
     for block in blocks:
         started_s = time.thread_time()
         parts = tuple(
-            coding.compress_part(view, frame_sizes, block.fingerprint, offloader)
+            compress_part(view, frame_sizes, block.fingerprint, offloader)
             for view, frame_sizes in block.parts
         )
         results.append(_Compressed(parts, time.thread_time() - started_s))

@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 from kvorum.core.checksum import verify
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError
 from kvorum.node.control.blocks.frame_packer import FRAME_HEAD_BYTES, FramePacker
-from kvorum.node.control.cluster.compression import Coded, Compressor
+from kvorum.node.control.cluster.compression import Coded, Compressor, CompressPart
 from kvorum.node.engine.events import (
     Corrupt,
     EndRead,
@@ -119,7 +119,8 @@ class ReplicationEncoder:
             self._traffic.offered_bytes += sum([effects[at].size_bytes for at in found])
             started_s = time.monotonic()
             try:
-                self._coded.update(await self.compressor.compress(self._driver, found))
+                coded = await self.compressor.compress(self._driver, found, _load_codec)
+                self._coded.update(coded)
             finally:  # also if compression timed the stream out, so that the next one can skip it
                 self._traffic.compressing_s += time.monotonic() - started_s
 
@@ -324,3 +325,9 @@ def read_batches(
         size += entry.size_bytes
     if start < len(entries):
         yield entries[start:]
+
+
+def _load_codec() -> CompressPart:
+    from kvorum.node.control.copies import wire_codec  # noqa: PLC0415  # the codecs take memory
+
+    return wire_codec.compress_part

@@ -54,7 +54,7 @@ _LOG: Final = logging.getLogger(__name__)
 _Reply: TypeAlias = "ReplicaGrant | Outcome | KvorumError"
 _Event: TypeAlias = "ApplyTombstone | DropOverwritten | BeginReplica"
 _AGE_MS_MAX: Final = 2**62
-_CODING: Final = "kvorum.node.control.cluster.wire_codec"
+_CODING: Final = "kvorum.node.control.copies.wire_codec"
 
 
 @dataclass(frozen=True, slots=True)
