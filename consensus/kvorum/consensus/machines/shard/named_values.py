@@ -29,7 +29,6 @@ _SLOT: Final = slice(28, 30)  # within a record
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 _LENGTHS: Final = struct.Struct("<HI")
 _REFERENCE: Final = struct.Struct("<16s32sQH")
-REFERENCE_BYTES: Final = _REFERENCE.size
 
 
 class Reference(NamedTuple):
