@@ -29,7 +29,7 @@ from kvorum.placement import ClusterFile
 __all__ = [
     "ENDPOINTS_DEFAULT",
     "PORT_DEFAULT",
-    "Connection",
+    "ConnectionOptions",
     "common_options",
     "connection_options",
 ]
@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Connection:
+class ConnectionOptions:
     """The values of the `connection_options` flags."""
 
     endpoints: tuple[str, ...]
@@ -138,7 +138,7 @@ class Connection:
 
 _COMMAND_LINE: Final = ParameterSource.COMMANDLINE
 _CONNECTION_FLAGS: Final = tuple(
-    item.name for item in fields(Connection) if item.name != "endpoints"
+    item.name for item in fields(ConnectionOptions) if item.name != "endpoints"
 )
 
 
@@ -195,7 +195,7 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
             _DISCOVERY_LOG.setLevel(logging.WARNING)
         flags["token"] = tenant_token(token)
         own = {name: flags.pop(name) for name in _CONNECTION_FLAGS}
-        connection = Connection(endpoints=endpoints, **own)  # type: ignore[arg-type]  # click's types
+        connection = ConnectionOptions(endpoints=endpoints, **own)  # type: ignore[arg-type]  # click's types
         try:
             result: object = function(connection=connection, **flags)
         except UnavailableError as error:
@@ -230,7 +230,9 @@ def _listens(node: str) -> bool:
         return probe.connect_ex(split_address(node)) == 0
 
 
-def run_admin(connection: Connection, work: Callable[[AsyncAdmin], Coroutine[Any, Any, T]]) -> T:
+def run_admin(
+    connection: ConnectionOptions, work: Callable[[AsyncAdmin], Coroutine[Any, Any, T]]
+) -> T:
     """Run `work` with an admin client and return its result."""
 
     async def run() -> T:
@@ -278,7 +280,7 @@ def acting_options(function: FunctionT) -> FunctionT:
     """Like `tenant_options`, but `connection` then has a token that acts as the tenant."""
 
     @functools.wraps(function)
-    def wrapped(tenant: str, connection: Connection, **flags: object) -> object:
+    def wrapped(tenant: str, connection: ConnectionOptions, **flags: object) -> object:
         if tenant:
             token = f"{check_name(tenant, '--tenant')}@{connection.token or _token_of(None)}"
             connection = replace(connection, token=token)
@@ -299,7 +301,10 @@ def _token_options(function: FunctionT, *, required: bool, tenant_first: bool = 
     )
     @functools.wraps(function)
     def wrapped(
-        admin_token: str | None, cluster: Path | None, connection: Connection, **flags: object
+        admin_token: str | None,
+        cluster: Path | None,
+        connection: ConnectionOptions,
+        **flags: object,
     ) -> object:
         source = click.get_current_context().get_parameter_source
         given = {x for x in ("token", "admin_token", "cluster") if source(x) is _COMMAND_LINE}

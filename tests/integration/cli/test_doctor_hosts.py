@@ -13,7 +13,7 @@ from kvorum.cli.doctor.peers import Follower, Leader
 from kvorum.cli.doctor.vllm_setup import Installation, Setup
 from kvorum.cli.engine.process import EngineError
 from kvorum.cli.engine.server import Description
-from kvorum.cli.options import Connection, run_admin
+from kvorum.cli.options import ConnectionOptions, run_admin
 from kvorum.client import NamedValues, NamespacePolicy, Tier
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ NAMESPACE = "doctor-hosts-test"
 def connection(cluster):
     """Yield the cluster; afterwards no namespace may remain."""
     unset = dict.fromkeys(("token", "zone", "tls_ca", "tls_cert", "tls_key"))
-    own = Connection(endpoints=tuple(cluster.endpoints), timeout_s=30.0, **unset)
+    own = ConnectionOptions(endpoints=tuple(cluster.endpoints), timeout_s=30.0, **unset)
     yield own
     assert not run_admin(own, lambda admin: admin.namespaces())
 

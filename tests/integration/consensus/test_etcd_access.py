@@ -15,7 +15,7 @@ import pytest
 import trustme
 from aetcd import rpc
 
-from kvorum.consensus.etcd.connection import CallFailedError, Connection, get, put
+from kvorum.consensus.etcd.connection import CallFailedError, EtcdConnection, get, put
 from kvorum.consensus.etcd.settings import EtcdSettings, EtcdTls
 from kvorum.system.tls_files import TlsFiles
 from tests.integration.consensus.etcd_server import EtcdServer
@@ -84,7 +84,7 @@ async def group(tmp_path: Path, request) -> AsyncIterator[TlsGroup]:
 
 
 async def failure(settings: EtcdSettings) -> grpc.StatusCode:
-    connection = Connection(settings)
+    connection = EtcdConnection(settings)
     try:
         with pytest.raises(CallFailedError) as caught:
             await connection.read(get(b"key"))
@@ -132,7 +132,7 @@ async def test_passwords_authenticate_and_are_never_logged(
 async def test_expired_token_is_renewed(group: TlsGroup) -> None:
     await group.demand_passwords()
     access = {"tls": group.tls(), "username": "root", "password": PASSWORD}
-    connection = Connection(group.settings(**access))
+    connection = EtcdConnection(group.settings(**access))
     await connection.read(get(b"key"))
     await asyncio.sleep(4.0)  # this etcd expires a token after one idle second
     found, _ = await connection.read(get(b"key"))
@@ -143,7 +143,7 @@ async def test_expired_token_is_renewed(group: TlsGroup) -> None:
 @pytest.mark.parametrize("group", ["jwt"], indirect=True)
 async def test_a_jwt_is_renewed_after_another_user_was_added(group: TlsGroup) -> None:
     await group.demand_passwords()
-    connection = Connection(group.settings(tls=group.tls(), username="root", password=PASSWORD))
+    connection = EtcdConnection(group.settings(tls=group.tls(), username="root", password=PASSWORD))
     await connection.read(get(b"key"))
     await rpc.AuthStub(connection._channel).UserAdd(
         rpc.AuthUserAddRequest(name="other", password=PASSWORD), metadata=connection._metadata()
@@ -160,7 +160,7 @@ async def test_replaced_certificate_files_are_used(group: TlsGroup, tmp_path: Pa
             path.write_bytes(pem)
 
     write(group.tls(trustme.CA()))
-    connection = Connection(group.settings(tls=TlsFiles(paths)))
+    connection = EtcdConnection(group.settings(tls=TlsFiles(paths)))
     write(group.tls())
     assert (await connection.txn([], [put(b"key", b"value")])).succeeded
     await connection.close()
@@ -168,7 +168,7 @@ async def test_replaced_certificate_files_are_used(group: TlsGroup, tmp_path: Pa
 
 async def test_a_limited_read_is_in_key_order_without_a_sort(group: TlsGroup) -> None:
     """etcd applies the limit while it reads only if the request has no sort order."""
-    connection = Connection(group.settings(tls=group.tls()))
+    connection = EtcdConnection(group.settings(tls=group.tls()))
     await connection.txn([], [put(key, b"") for key in (b"c", b"a", b"b")])
     read = get(b"a", b"z", limit=2)
     assert read.request_range.sort_order == rpc.RangeRequest.NONE
@@ -179,13 +179,13 @@ async def test_a_limited_read_is_in_key_order_without_a_sort(group: TlsGroup) ->
 
 async def test_a_watch_starts_at_a_revision_that_exists(group: TlsGroup, monkeypatch) -> None:
     """Newer etcd releases answer no progress request of a watch that starts in the future."""
-    watch, ahead = Connection.watch, []
+    watch, ahead = EtcdConnection.watch, []
 
-    async def checked(connection: Connection, begin: bytes, end: bytes, revision: int):
+    async def checked(connection: EtcdConnection, begin: bytes, end: bytes, revision: int):
         ahead.append(revision - (await connection.read(get(b"key")))[1])
         return await watch(connection, begin, end, revision)
 
-    monkeypatch.setattr(Connection, "watch", checked)
+    monkeypatch.setattr(EtcdConnection, "watch", checked)
     await group.start(tls=group.tls())
     await group.write("a=1")
     assert max(ahead) <= 0

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.consensus.etcd import schema
-from kvorum.consensus.etcd.connection import Connection, delete, get, put
+from kvorum.consensus.etcd.connection import EtcdConnection, delete, get, put
 from kvorum.consensus.etcd.schema import Keys
 from kvorum.consensus.etcd.settings import EtcdSettings
 from kvorum.core.errors import OutcomeUnknownError
@@ -32,9 +32,9 @@ async def group(tmp_path: Path) -> AsyncIterator[EtcdGroup]:
 
 
 @pytest.fixture
-async def meddler(group: EtcdGroup) -> AsyncIterator[Connection]:
+async def meddler(group: EtcdGroup) -> AsyncIterator[EtcdConnection]:
     """A connection that writes to etcd directly, bypassing the group."""
-    connection = Connection(EtcdSettings("c", "g", "m", ("m",), (group.server.endpoint,)))
+    connection = EtcdConnection(EtcdSettings("c", "g", "m", ("m",), (group.server.endpoint,)))
     yield connection
     await connection.close()
 
@@ -69,7 +69,7 @@ async def test_command_of_a_later_version_halts_a_replica_again_after_restart(
 
 @pytest.mark.parametrize("version", [1, 2])
 async def test_a_value_that_is_damaged_or_of_a_later_format_halts(
-    group: EtcdGroup, meddler: Connection, version: int, monkeypatch: pytest.MonkeyPatch
+    group: EtcdGroup, meddler: EtcdConnection, version: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await group.start()
     await group.write("a=1")
@@ -83,7 +83,7 @@ async def test_a_value_that_is_damaged_or_of_a_later_format_halts(
     assert all(set(machine.values) == {"a"} for machine in group.machines.values())
 
 
-async def test_value_under_the_wrong_key_halts(group: EtcdGroup, meddler: Connection) -> None:
+async def test_value_under_the_wrong_key_halts(group: EtcdGroup, meddler: EtcdConnection) -> None:
     await group.start()
     await group.write("a=1")
     await all_have(group, 1)
@@ -141,7 +141,7 @@ async def snapshot_made(group: EtcdGroup) -> None:
 
 @pytest.mark.parametrize("harm", ["missing", "damaged", "misplaced", "fewer"])
 async def test_corrupt_or_mismatched_snapshot_is_not_restored(
-    group: EtcdGroup, meddler: Connection, harm: str
+    group: EtcdGroup, meddler: EtcdConnection, harm: str
 ) -> None:
     await snapshot_made(group)
     ((newest,),), _ = await meddler.read(get(KEYS.newest))
@@ -166,7 +166,7 @@ async def test_corrupt_or_mismatched_snapshot_is_not_restored(
 
 
 async def test_log_gap_not_covered_by_a_snapshot_halts(
-    group: EtcdGroup, meddler: Connection
+    group: EtcdGroup, meddler: EtcdConnection
 ) -> None:
     await group.start("n0")
     await group.write("a=1", "b=2", "c=3")

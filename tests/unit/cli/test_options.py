@@ -12,12 +12,12 @@ from kvorum.cli import options
 from kvorum.cli.commands.namespace import update
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.main import COMMANDS, group, run
-from kvorum.cli.options import Connection, connection_options
+from kvorum.cli.options import ConnectionOptions, connection_options
 from kvorum.core.errors import InvalidArgumentError
 
 
 def test_connection_repr_hides_the_token() -> None:
-    connection = Connection(
+    connection = ConnectionOptions(
         endpoints=("127.0.0.1:1",),
         token="a-token-of-a-tenant",  # noqa: S106  # a dummy
         zone="a",
@@ -58,7 +58,7 @@ def test_quota_flag_is_parsed_as_a_size(text: str, size: int) -> None:
 def token_of(*args: str) -> str | None:
     @click.command()
     @connection_options
-    def command(connection: Connection) -> str | None:
+    def command(connection: ConnectionOptions) -> str | None:
         return connection.token
 
     return command.main(["--endpoint", "127.0.0.1:1", *args], standalone_mode=False)

@@ -15,7 +15,7 @@ import click
 from kvorum.autoscaler.cost import CostModel
 from kvorum.autoscaler.signals import Reading, SignalSource
 from kvorum.cli.autoscale.options import read_settings, settings_flags
-from kvorum.cli.options import Connection, admin_options, connection_options, run_admin
+from kvorum.cli.options import ConnectionOptions, admin_options, connection_options, run_admin
 from kvorum.cli.output import Table, common_options, format_count, format_size, print_result
 from kvorum.cli.parameters import duration
 from kvorum.cli.plots import open_figure, plot_option
@@ -50,7 +50,7 @@ def command(
     plot: Path | None,
     settings_file: Path | None,
     assignments: Sequence[str],
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
     """Show hit ratio and cost against shard count, and recommend a size.

@@ -17,7 +17,7 @@ from kvorum.cli.autoscale.options import read_settings, settings_flags
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.local.watchdog import start_watchdog
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -47,7 +47,7 @@ def run(
     settings_file: Path | None,
     assignments: Sequence[str],
     parent_pid: int | None,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
     """Scale the cluster with its load, until Ctrl-C or SIGTERM.
@@ -70,7 +70,7 @@ def run(
 @connection_options
 @admin_options
 @common_options
-def status(*, connection: Connection, as_json: bool) -> int:
+def status(*, connection: ConnectionOptions, as_json: bool) -> int:
     """Show the autoscaler's signals and latest decisions. Exits with 3 if none has run."""
     state = decode_state(run_admin(connection, lambda admin: admin.policies.get(STATE_POLICY)))
     if state is None:
@@ -89,7 +89,7 @@ def status(*, connection: Connection, as_json: bool) -> int:
 @connection_options
 @admin_options
 @common_options
-def reset(*, connection: Connection, as_json: bool) -> None:
+def reset(*, connection: ConnectionOptions, as_json: bool) -> None:
     """After the autoscaler was stopped, end its offload and tuning and delete its state."""
     run_admin(connection, service.reset)
     print_result(

@@ -15,7 +15,7 @@ import numpy as np
 
 from kvorum.cli.bench.clients.kvorum import FINGERPRINT, wait_for_copies
 from kvorum.cli.errors import UsageError
-from kvorum.cli.options import Connection, run_admin
+from kvorum.cli.options import ConnectionOptions, run_admin
 from kvorum.cli.output import Table
 from kvorum.client import Client, Fingerprint, NamespacePolicy
 from kvorum.client.buffers.tensors import Array
@@ -53,7 +53,7 @@ class PromptRow:
 
 
 def measure(
-    connection: Connection, tokens: int, rounds: int, progress: Callable[[str], None]
+    connection: ConnectionOptions, tokens: int, rounds: int, progress: Callable[[str], None]
 ) -> list[PromptRow]:
     """Measure each model with one and two copies. A prompt takes at most a quarter of an arena.
 
@@ -105,7 +105,9 @@ def table(rows: list[PromptRow]) -> Table:
 
 
 @contextmanager
-def _namespace(connection: Connection, fingerprint: Fingerprint, copies: int) -> Iterator[Client]:
+def _namespace(
+    connection: ConnectionOptions, fingerprint: Fingerprint, copies: int
+) -> Iterator[Client]:
     name = f"bench-{secrets.token_hex(4)}"
     policy = NamespacePolicy(locality="spread", replicas=copies, ttl_s=_TTL_S)
     try:

@@ -24,7 +24,7 @@ from kvorum.cli.bench.results import (
     block_label,
 )
 from kvorum.cli.errors import ExitCode, UsageError
-from kvorum.cli.options import Connection, common_options, connection_options
+from kvorum.cli.options import ConnectionOptions, common_options, connection_options
 from kvorum.cli.output import is_terminal, print_json, print_result
 from kvorum.cli.plots import plot_option
 
@@ -117,7 +117,7 @@ def command(  # noqa: PLR0913  # one per flag
     control_load: bool,
     check: bool,
     plot: Path | None,
-    connection: Connection | None,
+    connection: ConnectionOptions | None,
     as_json: bool,
 ) -> int:
     """Compare Kvorum's throughput and latency with other systems.
@@ -234,7 +234,9 @@ def _compare_prompts(
     return ExitCode.FAILURE if one.failed or two.failed or is_missed else ExitCode.OK
 
 
-def _measure_cluster(connection: Connection, rounds: int, *, quick: bool, as_json: bool) -> int:
+def _measure_cluster(
+    connection: ConnectionOptions, rounds: int, *, quick: bool, as_json: bool
+) -> int:
     from kvorum.cli.bench import cluster  # noqa: PLC0415  # only this form needs it
     from kvorum.cli.bench.runner import stoppable  # noqa: PLC0415  # as above
 

@@ -13,7 +13,7 @@ from kvorum.cli.backup.format import read_manifest, verify
 from kvorum.cli.backup.storage import open_storage
 from kvorum.cli.errors import ExitCode, UsageError
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     common_options,
     connection_options,
     observer_options,
@@ -63,7 +63,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     from_survivors: bool,
     keep: int | None,
     bytes_per_s: int,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> int:
     """Back up tenants, namespaces, quotas and the strong tier while the cluster serves.

@@ -6,7 +6,7 @@ import click
 
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -29,7 +29,7 @@ from kvorum.core.limits import CALL_S_MAX
 @connection_options
 @admin_options
 @common_options
-def command(*, node: str, wait_s: float, connection: Connection, as_json: bool) -> int:
+def command(*, node: str, wait_s: float, connection: ConnectionOptions, as_json: bool) -> int:
     """Make NODE reject new work, transfer leadership and copy what only it holds to its peers.
 
     A host node sends its engines to other hosts, writes its blocks to its drives, and serves them

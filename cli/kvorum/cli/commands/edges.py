@@ -12,7 +12,7 @@ from kvorum.cli.files.block_format import TokenArray
 from kvorum.cli.files.options import FileAddress, file_options
 from kvorum.cli.groups import Group
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -33,7 +33,7 @@ def command() -> None:
 @connection_options
 @admin_options
 @common_options
-def list_all(*, connection: Connection, as_json: bool) -> None:
+def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the edge nodes and the offloaded share."""
 
     async def work(admin: AsyncAdmin) -> tuple[float, list[EdgeInfo]]:
@@ -50,7 +50,7 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @connection_options
 @admin_options
 @common_options
-def offload(*, share: float, connection: Connection, as_json: bool) -> None:
+def offload(*, share: float, connection: ConnectionOptions, as_json: bool) -> None:
     """Have the edges serve reads of SHARE of the slots, such as 0.5 or 50%; 0 takes them back.
 
     A running autoscaler sets the share too.
@@ -69,7 +69,7 @@ def offload(*, share: float, connection: Connection, as_json: bool) -> None:
 @file_options
 @connection_options
 @common_options
-def pin(*, remove: bool, naming: FileAddress, connection: Connection, as_json: bool) -> None:
+def pin(*, remove: bool, naming: FileAddress, connection: ConnectionOptions, as_json: bool) -> None:
     """Protect a stored prefix, given as token ids, from eviction in the core and at the edges."""
     if not naming.by_tokens:
         raise UsageError(

@@ -11,7 +11,7 @@ import click
 
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     common_options,
     connection_options,
     observer_options,
@@ -87,7 +87,12 @@ def describe(node: NodeHealth, checks: Collection[str]) -> str:
 @observer_options
 @common_options
 def command(
-    *, names: tuple[str, ...], wait_s: float, connection: Connection, as_json: bool, **flags: bool
+    *,
+    names: tuple[str, ...],
+    wait_s: float,
+    connection: ConnectionOptions,
+    as_json: bool,
+    **flags: bool,
 ) -> int:
     """Show whether nodes are live, ready and safe to stop, and why not.
 

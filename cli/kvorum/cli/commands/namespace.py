@@ -12,7 +12,7 @@ import click
 from kvorum.cli.errors import NotFoundError, UsageError
 from kvorum.cli.groups import Group
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     acting_options,
     common_options,
     connection_options,
@@ -44,7 +44,7 @@ def command() -> None:
 @connection_options
 @tenant_options
 @common_options
-def list_all(*, tenant: str, connection: Connection, as_json: bool) -> None:
+def list_all(*, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
     """List the tenant's namespaces."""
     found = run_admin(connection, lambda admin: admin.namespaces(tenant=tenant))
     table = Table(
@@ -73,7 +73,7 @@ def list_all(*, tenant: str, connection: Connection, as_json: bool) -> None:
 @connection_options
 @tenant_options
 @common_options
-def show(*, name: str, tenant: str, connection: Connection, as_json: bool) -> None:
+def show(*, name: str, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
     """Show the fingerprint and policy of the namespace NAME."""
     value = _value(run_admin(connection, lambda admin: admin.namespace(name, tenant=tenant)))
     flat = {key: each for key, each in value.items() if not isinstance(each, dict)}
@@ -142,7 +142,7 @@ def update(
     *,
     name: str,
     tenant: str,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
     **changes: Any,  # noqa: ANN401  # click's types
 ) -> None:
@@ -215,7 +215,9 @@ def _check_flags(given: Mapping[str, Any], locality: str) -> None:
 @connection_options
 @acting_options
 @common_options
-def invalidate(*, name: str, if_generation: int, connection: Connection, as_json: bool) -> None:
+def invalidate(
+    *, name: str, if_generation: int, connection: ConnectionOptions, as_json: bool
+) -> None:
     """Make everything stored in NAME so far unreadable, for example after a weight update."""
     done = run_admin(connection, lambda admin: admin.invalidate(name, if_generation=if_generation))
     text = f"{name} is now at generation {done.generation}"
@@ -231,7 +233,7 @@ def invalidate(*, name: str, if_generation: int, connection: Connection, as_json
 @connection_options
 @acting_options
 @common_options
-def delete(*, name: str, yes: bool, connection: Connection, as_json: bool) -> None:
+def delete(*, name: str, yes: bool, connection: ConnectionOptions, as_json: bool) -> None:
     """Delete the namespace NAME with everything in it."""
     if not yes and (as_json or not sys.stdin.isatty()):
         raise UsageError(

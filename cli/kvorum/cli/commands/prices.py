@@ -9,7 +9,7 @@ import click
 from kvorum.cli.commands.status import check_admitted, cluster_prices
 from kvorum.cli.errors import UsageError
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -39,7 +39,9 @@ from kvorum.core.errors import UnavailableError
 @connection_options
 @admin_options
 @common_options
-def command(*, reset: bool, connection: Connection, as_json: bool, **changes: float | None) -> None:
+def command(
+    *, reset: bool, connection: ConnectionOptions, as_json: bool, **changes: float | None
+) -> None:
     """Show the prices of cross-zone traffic and GPU time, and change the given ones.
 
     With a cross-zone price, new namespaces of model KV use local placement. To switch an existing
@@ -61,7 +63,7 @@ def command(*, reset: bool, connection: Connection, as_json: bool, **changes: fl
     print_result(as_json, asdict(prices) | derived, _describe(prices))
 
 
-def _configured(connection: Connection) -> ZonePrices:
+def _configured(connection: ConnectionOptions) -> ZonePrices:
     with connection.observer() as client:
         nodes = client.status()
     check_admitted(nodes)

@@ -6,7 +6,7 @@ import click
 
 from kvorum.cli.groups import Group
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -25,7 +25,7 @@ def command() -> None:
 @connection_options
 @admin_options
 @common_options
-def list_all(*, connection: Connection, as_json: bool) -> None:
+def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the tenants that have a quota."""
     quotas = run_admin(connection, lambda admin: admin.quotas())
     lines = [f"{tenant}: {format_size(size)}" for tenant, size in quotas.items()]
@@ -38,7 +38,7 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @connection_options
 @admin_options
 @common_options
-def set_one(*, tenant: str, quota_bytes: int, connection: Connection, as_json: bool) -> None:
+def set_one(*, tenant: str, quota_bytes: int, connection: ConnectionOptions, as_json: bool) -> None:
     """Limit all namespaces of TENANT to SIZE per node, such as 8GiB; 0 removes the limit.
 
     Strong data counts first, and strong writes beyond the limit fail with QUOTA. The eventual tier

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -28,7 +28,7 @@ from kvorum.cli.output import print_result
 @admin_options
 @common_options
 def command(
-    *, node: str, group: str, incarnation: int, connection: Connection, as_json: bool
+    *, node: str, group: str, incarnation: int, connection: ConnectionOptions, as_json: bool
 ) -> None:
     """Readmit NODE to a consensus group after it lost its disk.
 

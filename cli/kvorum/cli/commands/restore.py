@@ -10,7 +10,7 @@ from kvorum.cli.backup.restore import RestoreRun
 from kvorum.cli.backup.series import newest
 from kvorum.cli.backup.storage import open_storage
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -30,7 +30,9 @@ from kvorum.client import AsyncAdmin
 @connection_options
 @admin_options
 @common_options
-def command(*, location: str, replace_tenants: bool, connection: Connection, as_json: bool) -> None:
+def command(
+    *, location: str, replace_tenants: bool, connection: ConnectionOptions, as_json: bool
+) -> None:
     """Restore the backup at LOCATION, a directory or a URL such as s3://bucket/prefix.
 
     The cluster needs the key_secret of the one that was backed up; its shards may differ. The whole

@@ -14,7 +14,7 @@ import click
 from kvorum.cli.errors import ExitCode, UsageError
 from kvorum.cli.groups import Group
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -77,7 +77,7 @@ def _plan_options(function: FunctionT) -> FunctionT:
 @command.command("list")
 @connection_options
 @common_options
-def list_all(*, connection: Connection, as_json: bool) -> None:
+def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the shards with the slots that they own."""
     found = run_admin(connection, lambda admin: admin.shards.infos())
     rows: list[tuple[str, ...]] = [
@@ -109,7 +109,7 @@ def remove(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # 
 @connection_options
 @admin_options
 @common_options
-def retire(*, shards: Sequence[int], connection: Connection, as_json: bool) -> None:
+def retire(*, shards: Sequence[int], connection: ConnectionOptions, as_json: bool) -> None:
     """Remove the members of each SHARD from the cluster; they exit. It must own no slots."""
 
     async def work(admin: AsyncAdmin) -> dict[int, tuple[str, ...]]:
@@ -136,7 +136,7 @@ def rebalance(**options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
 @connection_options
 @admin_options
 @common_options
-def status(*, wait: bool, connection: Connection, as_json: bool) -> int:
+def status(*, wait: bool, connection: ConnectionOptions, as_json: bool) -> int:
     """Show the progress of the latest plan."""
     moves = run_admin(connection, _followed if wait else lambda admin: admin.shards.moves())
     print_result(as_json, asdict(moves), _described(moves))
@@ -148,7 +148,7 @@ def status(*, wait: bool, connection: Connection, as_json: bool) -> int:
 @connection_options
 @admin_options
 @common_options
-def throttle(*, bytes_per_s: int, connection: Connection, as_json: bool) -> None:
+def throttle(*, bytes_per_s: int, connection: ConnectionOptions, as_json: bool) -> None:
     """Limit all copies together to SIZE bytes per second, such as 64MiB; 1TiB for no limit."""
     run_admin(connection, lambda admin: admin.shards.throttle(bytes_per_s))
     text = f"moves may copy {format_size(bytes_per_s)} per second"
@@ -160,7 +160,7 @@ def throttle(*, bytes_per_s: int, connection: Connection, as_json: bool) -> None
 @connection_options
 @admin_options
 @common_options
-def cancel(*, batches: Sequence[int], connection: Connection, as_json: bool) -> None:
+def cancel(*, batches: Sequence[int], connection: ConnectionOptions, as_json: bool) -> None:
     """Cancel each BATCH, or all batches, whose owner has not changed yet."""
     count = run_admin(connection, lambda admin: admin.shards.cancel(batches))
     text = f"{count} {'batch' if count == 1 else 'batches'} cancelled"
@@ -173,7 +173,7 @@ def _rebalance(  # the commands' flags
     bytes_per_s: int,
     dry_run: bool,
     wait: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
     **shards: Sequence[int],
 ) -> int:

@@ -15,7 +15,7 @@ from kvorum.cli.commands.status_audits import audit_headline, audit_reports, aud
 from kvorum.cli.commands.status_hosts import host_reports, host_tables, shown_hosts
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     common_options,
     connection_options,
     fallback_admin_options,
@@ -618,7 +618,7 @@ def command(
     interval_s: float,
     check: bool,
     gib_price: float | None,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> int:
     """Show supplied tokens, zones, shards, hosts, health, fill, latency and replication lag."""
@@ -647,7 +647,7 @@ def command(
         return ExitCode.FAILURE if check and not healthy else ExitCode.OK
 
 
-def _hosts(connection: Connection, nodes: Sequence[NodeStatus]) -> list[HostInfo]:
+def _hosts(connection: ConnectionOptions, nodes: Sequence[NodeStatus]) -> list[HostInfo]:
     """Return the host nodes, if a member of the first shard, which lists them, has had any."""
     if any(node.info.shard == 0 and "hosts_serving" in node.counters for node in nodes):
         return run_admin(connection, lambda admin: admin.hosts())

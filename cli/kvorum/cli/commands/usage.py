@@ -18,7 +18,7 @@ from kvorum.cli.files.block_format import TokenArray
 from kvorum.cli.files.options import FileAddress, token_options
 from kvorum.cli.groups import with_subcommands
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -54,7 +54,7 @@ def show(  # noqa: PLR0913  # one per flag
     since: str | None,
     until: str | None,
     as_csv: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
     """Show cached tokens and their cost by UTC day, tenant and namespace.
@@ -125,7 +125,7 @@ def _price_row(tenant: str, namespace: str, found: PriceList) -> dict[str, Any]:
 @connection_options
 @observer_options
 @common_options
-def list_prices(*, connection: Connection, as_json: bool) -> None:
+def list_prices(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the prices per token. The most specific list applies."""
     found = run_admin(connection, lambda admin: admin.billing.prices())
     rows = [_price_row(*scope, one) for scope, one in found.items()]
@@ -147,7 +147,7 @@ def set_prices(
     *,
     tenant: str,
     namespace: str,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
     **values: Any,  # noqa: ANN401  # the fields of a price list
 ) -> None:
@@ -169,7 +169,9 @@ def set_prices(
 @connection_options
 @admin_options
 @common_options
-def remove_prices(*, tenant: str, namespace: str, connection: Connection, as_json: bool) -> None:
+def remove_prices(
+    *, tenant: str, namespace: str, connection: ConnectionOptions, as_json: bool
+) -> None:
     """Remove a price list, so that the next more general one applies."""
     if not run_admin(
         connection, lambda admin: admin.billing.set_prices(None, tenant=tenant, namespace=namespace)
@@ -194,7 +196,7 @@ _HOT_NAMESPACE: Final = click.option(
 @connection_options
 @observer_options
 @common_options
-def list_hot(*, connection: Connection, as_json: bool) -> None:
+def list_hot(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the prefixes whose cached tokens are free."""
     rows = list(map(asdict, run_admin(connection, lambda admin: admin.billing.hot_prefixes())))
     print_result(as_json, {"prefixes": rows}, _table(rows) if rows else "the hot pool is empty")
@@ -208,7 +210,7 @@ def list_hot(*, connection: Connection, as_json: bool) -> None:
 @admin_options
 @common_options
 def add_hot(
-    *, name: str, tenant: str, naming: FileAddress, connection: Connection, as_json: bool
+    *, name: str, tenant: str, naming: FileAddress, connection: ConnectionOptions, as_json: bool
 ) -> None:
     """Make the full blocks of a prefix, given as token ids, free under NAME. It is not pinned."""
     if not naming.by_tokens:
@@ -232,7 +234,7 @@ def add_hot(
 @admin_options
 @common_options
 def remove_hot(
-    *, name: str, tenant: str, namespace: str, connection: Connection, as_json: bool
+    *, name: str, tenant: str, namespace: str, connection: ConnectionOptions, as_json: bool
 ) -> None:
     """Charge for the prefix NAME again."""
     if not run_admin(

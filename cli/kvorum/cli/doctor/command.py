@@ -20,7 +20,7 @@ from kvorum.cli.doctor.machine import Finding, finding
 from kvorum.cli.doctor.nodes import check_node, keeps_one_copy, reach
 from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.errors import CommandError, ExitCode, UsageError
-from kvorum.cli.options import Connection, common_options, connection_options, run_admin
+from kvorum.cli.options import ConnectionOptions, common_options, connection_options, run_admin
 from kvorum.cli.output import print_result
 from kvorum.client import ClientSettings, Tls
 from kvorum.client.admin.hosts import HostInfo, list_hosts
@@ -72,7 +72,7 @@ def command(
     vllm_arguments: tuple[str, ...],
     checks_vllm: bool,
     earlier_python: str | None,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> int:
     """Check that a worker on this host can use the cluster, and say what to fix.
@@ -147,7 +147,7 @@ def _report(
     return ExitCode.FAILURE if _has_failed(found) else ExitCode.OK
 
 
-def _check_host(connection: Connection) -> list[Finding]:
+def _check_host(connection: ConnectionOptions) -> list[Finding]:
     found, nodes = list[Finding](), 0
     try:
         tls = connection.tls()
@@ -169,7 +169,9 @@ def _has_failed(found: Sequence[Finding]) -> bool:
     return any(one.status == "fail" for one in found)
 
 
-async def _check_cluster(connection: Connection, tls: Tls | None, found: list[Finding]) -> int:
+async def _check_cluster(
+    connection: ConnectionOptions, tls: Tls | None, found: list[Finding]
+) -> int:
     """Add the findings about the endpoints and all nodes; return the number of nodes."""
     timeout_s, slots = connection.timeout_s, asyncio.Semaphore(_NODES_AT_ONCE)
     seeds = await asyncio.gather(
@@ -230,7 +232,7 @@ def _zone(zone: str | None, cluster_map: ClusterMap, *, has_one_copy: bool) -> F
     )
 
 
-def _selftest(connection: Connection) -> list[Finding]:
+def _selftest(connection: ConnectionOptions) -> list[Finding]:
     try:
         verified = run_admin(connection, lambda admin: selftest.run(admin, connection, 0.0))
     except (KvorumError, CommandError) as error:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, Self, TypeVar
 
 from kvorum.cli.engine.process import REQUEST_S, EngineError
-from kvorum.cli.options import Connection, run_admin
+from kvorum.cli.options import ConnectionOptions, run_admin
 from kvorum.client import NamedValues, NamespacePolicy, Tier
 from kvorum.core.errors import KvorumError, OutcomeUnknownError
 
@@ -42,7 +42,9 @@ _PEER_HINT: Final = "see the output on that host, and then run the command on al
 class _Peer:
     """Holds this doctor's value while it is entered. Raises `EngineError` and `KvorumError`."""
 
-    def __init__(self, connection: Connection, namespace: str, rank: int, hosts: int) -> None:
+    def __init__(
+        self, connection: ConnectionOptions, namespace: str, rank: int, hosts: int
+    ) -> None:
         self._connection = connection
         self._namespace = namespace
         self._name = str(rank)
@@ -117,7 +119,7 @@ class _Peer:
 class Leader(_Peer):
     """The doctor of node rank 0."""
 
-    def __init__(self, connection: Connection, namespace: str, hosts: int) -> None:
+    def __init__(self, connection: ConnectionOptions, namespace: str, hosts: int) -> None:
         super().__init__(connection, namespace, 0, hosts)
         self._followers: dict[int, str] = {}
 

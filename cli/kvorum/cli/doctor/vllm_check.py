@@ -28,7 +28,7 @@ from kvorum.cli.doctor.vllm_engine import CallHosts, Engine
 from kvorum.cli.doctor.vllm_setup import Setup
 from kvorum.cli.engine.process import EngineError
 from kvorum.cli.engine.server import Completion
-from kvorum.cli.options import Connection, run_admin
+from kvorum.cli.options import ConnectionOptions, run_admin
 from kvorum.cli.output import format_size
 from kvorum.cli.plan.flags import flag_of, spelled
 from kvorum.client.engines.connector.audit import AuditMode
@@ -180,7 +180,7 @@ def temporary_options(
         findings.append(_delete(setup, namespace, progress))
 
 
-def room(connection: Connection, namespace: str) -> tuple[int, str]:
+def room(connection: ConnectionOptions, namespace: str) -> tuple[int, str]:
     """Return the arena bytes that an engine's stores can use at least, and whose they are."""
     policy = run_admin(connection, lambda admin: admin.namespace(namespace)).policy
     if policy.locality == "host":

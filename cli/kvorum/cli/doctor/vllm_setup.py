@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 from kvorum.cli.doctor.machine import Finding
 from kvorum.cli.engine.server import CONNECTOR, Description, describe
 from kvorum.cli.errors import UsageError
-from kvorum.cli.options import Connection
+from kvorum.cli.options import ConnectionOptions
 from kvorum.cli.parameters import read_file
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_token
@@ -65,7 +65,7 @@ class Setup:
     current: Installation
     earlier: Installation | None
     options: Mapping[str, Any]
-    connection: Connection
+    connection: ConnectionOptions
     other_connectors: Sequence[str]
 
     @classmethod
@@ -73,7 +73,7 @@ class Setup:
         cls,
         arguments: Sequence[str],
         earlier_python: Sequence[str],
-        connection: Connection,
+        connection: ConnectionOptions,
         *,
         has_endpoint_flag: bool,
     ) -> Self:
@@ -236,7 +236,7 @@ def _connectors(config: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, A
         yield name, options
 
 
-def _connection(settings: ConnectorSettings, default: Connection) -> Connection:
+def _connection(settings: ConnectorSettings, default: ConnectionOptions) -> ConnectionOptions:
     """Return the cluster that the connector would use with these settings."""
     if settings.endpoints:  # the variables may have the credentials of another cluster
         unset: dict[str, Any] = dict.fromkeys(("token", "zone", "tls_ca", "tls_cert", "tls_key"))

@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Awaitable, Callable
 
 from kvorum.consensus.errors import outcome_unknown
-from kvorum.consensus.etcd.connection import CallFailedError, Connection
+from kvorum.consensus.etcd.connection import CallFailedError, EtcdConnection
 from kvorum.consensus.etcd.election import Election
 from kvorum.consensus.etcd.log_follower import LogFollower
 from kvorum.consensus.etcd.requests import Proposer, ReadBarriers
@@ -42,7 +42,7 @@ class EtcdConsensus:
         self._bytes = 0
         keys = Keys(settings.prefix, settings.group)
         self._state = ReplicaState(settings, self._incarnation)
-        self._connection = Connection(settings)
+        self._connection = EtcdConnection(settings)
         self._applier = Applier(self._state, machine)
         self._proposer = Proposer(self._state, keys, self._connection, self._applier)
         self._barriers = ReadBarriers(self._state, keys, self._connection)

@@ -101,7 +101,7 @@ def delete(key: bytes, end: bytes = b"") -> rpc.RequestOp:
     return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key, range_end=end))
 
 
-class Connection:
+class EtcdConnection:
     """A connection to etcd that fails over to the next endpoint when one is unavailable."""
 
     def __init__(self, settings: EtcdSettings) -> None:

@@ -17,7 +17,7 @@ from kvorum.consensus.errors import IdentityError
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import (
     CallFailedError,
-    Connection,
+    EtcdConnection,
     mod_is,
     new_backoff,
     put,
@@ -39,7 +39,7 @@ class Election:
     """Keeps this replica's lease alive and campaigns when the leader key is free."""
 
     def __init__(
-        self, state: ReplicaState, keys: Keys, connection: Connection, proposer: Proposer
+        self, state: ReplicaState, keys: Keys, connection: EtcdConnection, proposer: Proposer
     ) -> None:
         self._state = state
         self._keys = keys

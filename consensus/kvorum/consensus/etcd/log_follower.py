@@ -18,7 +18,7 @@ from kvorum.consensus.errors import CorruptLogError, IdentityError
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import (
     CallFailedError,
-    Connection,
+    EtcdConnection,
     Watch,
     get,
     mod_is,
@@ -48,7 +48,7 @@ class LogFollower:
         self,
         state: ReplicaState,
         keys: Keys,
-        connection: Connection,
+        connection: EtcdConnection,
         applier: Applier,
         loader: SnapshotLoader,
     ) -> None:

@@ -24,7 +24,7 @@ from kvorum.consensus.errors import outcome_unknown
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import (
     CallFailedError,
-    Connection,
+    EtcdConnection,
     get,
     mod_is,
     new_backoff,
@@ -53,7 +53,7 @@ class Proposer:
     """Queues proposals and appends them in batches, one transaction at a time."""
 
     def __init__(
-        self, state: ReplicaState, keys: Keys, connection: Connection, applier: Applier
+        self, state: ReplicaState, keys: Keys, connection: EtcdConnection, applier: Applier
     ) -> None:
         self._state = state
         self._keys = keys
@@ -254,7 +254,7 @@ class Proposer:
 class ReadBarriers:
     """Serves each read barrier with an etcd read that starts after it was requested."""
 
-    def __init__(self, state: ReplicaState, keys: Keys, connection: Connection) -> None:
+    def __init__(self, state: ReplicaState, keys: Keys, connection: EtcdConnection) -> None:
         self._state = state
         self._keys = keys
         self._connection = connection

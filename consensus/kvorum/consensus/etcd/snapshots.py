@@ -20,7 +20,7 @@ from kvorum.consensus.errors import CorruptSnapshotError
 from kvorum.consensus.etcd import schema
 from kvorum.consensus.etcd.connection import (
     CallFailedError,
-    Connection,
+    EtcdConnection,
     delete,
     get,
     mod_is,
@@ -50,7 +50,7 @@ class SnapshotWriter:
     """Writes snapshots and compacts the log while this replica is the leader."""
 
     def __init__(
-        self, state: ReplicaState, keys: Keys, connection: Connection, machine: StateMachine
+        self, state: ReplicaState, keys: Keys, connection: EtcdConnection, machine: StateMachine
     ) -> None:
         self._state = state
         self._keys = keys
@@ -153,7 +153,7 @@ class SnapshotWriter:
 class SnapshotLoader:
     """Restores the state machine from a snapshot, after verifying all of it."""
 
-    def __init__(self, keys: Keys, connection: Connection, applier: Applier) -> None:
+    def __init__(self, keys: Keys, connection: EtcdConnection, applier: Applier) -> None:
         self._keys = keys
         self._connection = connection
         self._applier = applier

@@ -21,7 +21,7 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.core.status.histogram import Histogram
 from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote
-from kvorum.node.bulk.connections.connection import Connection
+from kvorum.node.bulk.connections.connection import ServerConnection
 from kvorum.node.bulk.connections.listeners import limit_unsent_bytes, listen
 from kvorum.node.bulk.connections.reactor import Reactor
 from kvorum.node.bulk.context import ServerContext
@@ -180,7 +180,7 @@ class BulkServer:
         self._directory: str = ""
         self._directory_lock: int | None = None
         self._path: str = ""
-        self._connections: set[Connection] = set()
+        self._connections: set[ServerConnection] = set()
         self._closed_zone_bytes: Counter[str] = Counter()
         self._sweep: asyncio.TimerHandle | None = None
 
@@ -430,7 +430,9 @@ class BulkServer:
             copies = tls is not None or self._settings.tcp_copies or self._is_multi_tenant()
         stream = open_stream(connection, tls)
         self._connections.add(
-            Connection(context, stream, self.forwarder, self.relay, self._closed, copies=copies)
+            ServerConnection(
+                context, stream, self.forwarder, self.relay, self._closed, copies=copies
+            )
         )
         context.counters.accepted += 1
         context.counters.connections += 1
@@ -460,7 +462,7 @@ class BulkServer:
             if self.tls is None or connection.family == socket.AF_UNIX:
                 connection.send(error_frame(self._role, 0, error, is_fatal=True))
 
-    def _closed(self, connection: Connection) -> None:
+    def _closed(self, connection: ServerConnection) -> None:
         self._connections.discard(connection)
         self._closed_zone_bytes.update(connection.zone_bytes())
         if self._context is not None:

@@ -7,9 +7,9 @@ from kvorum.cli.doctor.vllm_engine import Ranks
 from kvorum.cli.engine.server import Description, kvorum_config
 from kvorum.cli.errors import UsageError
 from kvorum.cli.main import run
-from kvorum.cli.options import Connection
+from kvorum.cli.options import ConnectionOptions
 
-DEFAULT = Connection(
+DEFAULT = ConnectionOptions(
     endpoints=("127.0.0.1:1",),
     token="of-the-environment",  # noqa: S106  # made up
     zone="a",

@@ -10,7 +10,7 @@ from typing import Any, cast
 import grpc
 
 from kvorum.consensus.etcd import schema
-from kvorum.consensus.etcd.connection import CallFailedError, Connection
+from kvorum.consensus.etcd.connection import CallFailedError, EtcdConnection
 from kvorum.consensus.etcd.requests import Proposer
 from kvorum.consensus.etcd.schema import Keys, ReplicaIncarnation
 from kvorum.consensus.etcd.settings import EtcdSettings
@@ -103,7 +103,7 @@ class ProposerHarness:
         self.machine = Kv()
         self.state = ReplicaState(SETTINGS, ME)
         self.applier = Applier(self.state, self.machine)
-        connection = cast("Connection", self.etcd)
+        connection = cast("EtcdConnection", self.etcd)
         self.proposer = Proposer(self.state, self.keys, connection, self.applier)
         self.state.renewed_s = asyncio.get_running_loop().time() + 1e6
         self.state.synced = True

@@ -13,12 +13,12 @@ from kvorum.core.errors import NotLeaderError
 from tests.unit.consensus.etcd.fake import ProposerHarness
 
 if TYPE_CHECKING:
-    from kvorum.consensus.etcd.connection import Connection
+    from kvorum.consensus.etcd.connection import EtcdConnection
 
 
 async def test_a_barrier_waits_until_the_head_is_applied() -> None:
     bench = ProposerHarness()
-    reading = ReadBarriers(bench.state, bench.keys, cast("Connection", bench.etcd))
+    reading = ReadBarriers(bench.state, bench.keys, cast("EtcdConnection", bench.etcd))
     key = bench.keys.entry(1)
     bench.etcd.put(key, schema.pack_entry(key, schema.Entry(1, bytes(16), b"a=1")))
     bench.etcd.put(bench.keys.head, schema.pack(bench.keys.head, schema.LogHead(1)))
@@ -33,7 +33,7 @@ async def test_a_barrier_waits_until_the_head_is_applied() -> None:
 
 async def test_barrier_fails_on_a_leader_that_was_deposed_unnoticed() -> None:
     bench = ProposerHarness()
-    reading = ReadBarriers(bench.state, bench.keys, cast("Connection", bench.etcd))
+    reading = ReadBarriers(bench.state, bench.keys, cast("EtcdConnection", bench.etcd))
     bench.depose()
     assert bench.state.is_leader
     running = asyncio.create_task(reading.run())

@@ -13,7 +13,7 @@ from kvorum.cli.files.block_format import TokenArray
 from kvorum.cli.files.local_io import TransferProgress
 from kvorum.cli.files.options import FileAddress, file_options
 from kvorum.cli.files.store import FileStore
-from kvorum.cli.options import Connection, acting_options, common_options, connection_options
+from kvorum.cli.options import ConnectionOptions, acting_options, common_options, connection_options
 from kvorum.cli.output import Table, format_count, format_uptime, print_result
 from kvorum.client import Client, KeyExtras
 from kvorum.client.explain import Explanation, ReplicaView, explain
@@ -84,7 +84,9 @@ _HIT: Final = (
 @connection_options
 @acting_options
 @common_options
-def command(*, name: str | None, naming: FileAddress, connection: Connection, as_json: bool) -> int:
+def command(
+    *, name: str | None, naming: FileAddress, connection: ConnectionOptions, as_json: bool
+) -> int:
     """Say why a token list, or the file NAME, misses. Works in any namespace of the tenant.
 
     Exits with 3 unless every full block is cached. It does not count as a use of the blocks.

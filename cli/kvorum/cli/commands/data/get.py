@@ -10,7 +10,7 @@ from kvorum.cli.errors import UsageError
 from kvorum.cli.files.local_io import STANDARD, open_target, transfer_bar
 from kvorum.cli.files.options import FileAddress, describe, file_options
 from kvorum.cli.files.store import FileStore, TokenStore
-from kvorum.cli.options import Connection, common_options, connection_options
+from kvorum.cli.options import ConnectionOptions, common_options, connection_options
 from kvorum.cli.output import format_size, print_json
 
 
@@ -27,7 +27,12 @@ from kvorum.cli.output import format_size, print_json
 @connection_options
 @common_options
 def command(
-    *, name: str | None, output: str, naming: FileAddress, connection: Connection, as_json: bool
+    *,
+    name: str | None,
+    output: str,
+    naming: FileAddress,
+    connection: ConnectionOptions,
+    as_json: bool,
 ) -> None:
     """Read the file stored under NAME or under a prefix of a token list."""
     key = naming.key(name, "NAME")

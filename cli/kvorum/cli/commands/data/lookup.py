@@ -13,7 +13,7 @@ from kvorum.cli.files.block_format import BLOCK_TOKENS, TokenArray
 from kvorum.cli.files.local_io import TransferProgress
 from kvorum.cli.files.options import FileAddress, file_options
 from kvorum.cli.files.store import FileStore, blocks_there, miss_error
-from kvorum.cli.options import Connection, acting_options, common_options, connection_options
+from kvorum.cli.options import ConnectionOptions, acting_options, common_options, connection_options
 from kvorum.cli.output import format_count, format_size, print_result
 from kvorum.client import Client, KeyExtras, MissReason
 from kvorum.core.errors import NamespaceNotFoundError
@@ -65,7 +65,9 @@ class LookupSummary:
 @connection_options
 @acting_options
 @common_options
-def command(*, name: str | None, naming: FileAddress, connection: Connection, as_json: bool) -> int:
+def command(
+    *, name: str | None, naming: FileAddress, connection: ConnectionOptions, as_json: bool
+) -> int:
     """Show the stored prefix, its zones and size, and the miss reason for NAME or a token list.
 
     Exits with 3 if nothing is found, or if a named file is incomplete.

@@ -13,7 +13,7 @@ from kvorum.cli.files.block_format import FINGERPRINT
 from kvorum.cli.files.local_io import open_source, open_target
 from kvorum.cli.groups import Group
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     acting_options,
     common_options,
     connection_options,
@@ -67,7 +67,7 @@ def put(  # noqa: PLR0913  # click gives each flag as an argument
     if_version: int | None,
     ttl_s: float,
     namespace: str,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
     """Write FILE ("-" for stdin) as the value NAME. Exits with 1 if a condition does not hold."""
@@ -89,7 +89,13 @@ def put(  # noqa: PLR0913  # click gives each flag as an argument
 @click.option("--replica", is_flag=True, help="Allow a possibly stale read from any replica.")
 @_options
 def get(
-    *, name: str, output: str, replica: bool, namespace: str, connection: Connection, as_json: bool
+    *,
+    name: str,
+    output: str,
+    replica: bool,
+    namespace: str,
+    connection: ConnectionOptions,
+    as_json: bool,
 ) -> None:
     """Write the value NAME to stdout or a file; --json prints its version and size instead."""
     with _client(connection, namespace) as client:
@@ -118,7 +124,12 @@ def get(
 )
 @_options
 def delete(
-    *, name: str, if_version: int | None, namespace: str, connection: Connection, as_json: bool
+    *,
+    name: str,
+    if_version: int | None,
+    namespace: str,
+    connection: ConnectionOptions,
+    as_json: bool,
 ) -> None:
     """Delete the value NAME. Exits with 3 if there is none, with 1 if a condition does not hold."""
     with _client(connection, namespace) as client:
@@ -133,7 +144,7 @@ def delete(
 @command.command("list")
 @click.argument("prefix", default="")
 @_options
-def list_all(*, prefix: str, namespace: str, connection: Connection, as_json: bool) -> None:
+def list_all(*, prefix: str, namespace: str, connection: ConnectionOptions, as_json: bool) -> None:
     """List the values whose names begin with PREFIX."""
     with _client(connection, namespace) as client:
         found = NamedValues(client).list(prefix)
@@ -148,7 +159,7 @@ def list_all(*, prefix: str, namespace: str, connection: Connection, as_json: bo
 @command.command("watch")
 @click.argument("prefix", default="")
 @_options
-def watch(*, prefix: str, namespace: str, connection: Connection, as_json: bool) -> None:
+def watch(*, prefix: str, namespace: str, connection: ConnectionOptions, as_json: bool) -> None:
     """Print every change of values whose names begin with PREFIX, until Ctrl-C."""
     with _client(connection, namespace) as client, contextlib.suppress(KeyboardInterrupt):
         client.run(_print_changes(client, prefix, as_json=as_json))
@@ -171,7 +182,9 @@ async def _print_changes(client: Client, prefix: str, *, as_json: bool) -> None:
 
 
 @contextlib.contextmanager
-def _client(connection: Connection, namespace: str, *, create: bool = False) -> Iterator[Client]:
+def _client(
+    connection: ConnectionOptions, namespace: str, *, create: bool = False
+) -> Iterator[Client]:
     """Connect to a namespace with its own fingerprint.
 
     Raises:

@@ -10,7 +10,7 @@ from kvorum.cli.errors import UsageError
 from kvorum.cli.files.local_io import STANDARD, open_source, transfer_bar
 from kvorum.cli.files.options import FileAddress, describe, file_options
 from kvorum.cli.files.store import FileStore, TokenStore
-from kvorum.cli.options import Connection, common_options, connection_options
+from kvorum.cli.options import ConnectionOptions, common_options, connection_options
 from kvorum.cli.output import format_count, format_size, print_result
 from kvorum.client import NamespacePolicy
 from kvorum.core.limits import REPLICAS_MAX
@@ -36,7 +36,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     overwrite: bool,
     replicas: int,
     naming: FileAddress,
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
     """Store FILE ("-" for stdin) under a name or a token list.

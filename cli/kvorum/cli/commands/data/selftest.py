@@ -16,7 +16,7 @@ from kvorum.cli.backup.retry import retried
 from kvorum.cli.commands.health import describe, wait_for
 from kvorum.cli.errors import CommandError
 from kvorum.cli.files.block_format import BLOCK_TOKENS, FINGERPRINT
-from kvorum.cli.options import Connection, common_options, connection_options, run_admin
+from kvorum.cli.options import ConnectionOptions, common_options, connection_options, run_admin
 from kvorum.cli.output import format_count, print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncAdmin, AsyncClient, ClientSettings, Locality, NamespacePolicy, Tier
@@ -56,7 +56,7 @@ class Verified(NamedTuple):
 )
 @connection_options
 @common_options
-def command(*, wait_s: float, connection: Connection, as_json: bool) -> None:
+def command(*, wait_s: float, connection: ConnectionOptions, as_json: bool) -> None:
     """Store a block on every shard and both tiers, read it back and compare it.
 
     Needs only a worker's credentials. Uses temporary namespaces, named selftest-*, and deletes
@@ -78,7 +78,7 @@ def command(*, wait_s: float, connection: Connection, as_json: bool) -> None:
     print_result(as_json, value, "\n".join(lines))
 
 
-async def run(admin: AsyncAdmin, connection: Connection, wait_s: float) -> Verified:
+async def run(admin: AsyncAdmin, connection: ConnectionOptions, wait_s: float) -> Verified:
     """Run the test, and raise if it fails."""
     nodes = await wait_for(admin, (), ["ready"], wait_s)
     if unready := [" ".join(describe(one, ["ready"]).split()) for one in nodes if one.not_ready]:
@@ -91,7 +91,7 @@ async def run(admin: AsyncAdmin, connection: Connection, wait_s: float) -> Verif
     return Verified(len(nodes), shards, await _check_host(admin, connection) if has_hosts else None)
 
 
-async def _check_tier(admin: AsyncAdmin, connection: Connection, tier: Tier) -> list[int]:
+async def _check_tier(admin: AsyncAdmin, connection: ConnectionOptions, tier: Tier) -> list[int]:
     policy = NamespacePolicy(tier=tier, ttl_s=_TTL_S)
     async with _temporary_namespace(admin, connection, policy) as (client, meta):
         prompts = _prompts(meta)
@@ -100,7 +100,7 @@ async def _check_tier(admin: AsyncAdmin, connection: Connection, tier: Tier) -> 
     return sorted(prompts)
 
 
-async def _check_host(admin: AsyncAdmin, connection: Connection) -> HostRoute:
+async def _check_host(admin: AsyncAdmin, connection: ConnectionOptions) -> HostRoute:
     policy = NamespacePolicy(locality=Locality.HOST, ttl_s=_TTL_S)
     async with _temporary_namespace(admin, connection, policy) as (client, meta):
         if meta.home is None:
@@ -124,7 +124,7 @@ async def _verify(client: AsyncClient, tokens: list[int], timeout_s: float, plac
 
 @contextlib.asynccontextmanager
 async def _temporary_namespace(
-    admin: AsyncAdmin, connection: Connection, policy: NamespacePolicy
+    admin: AsyncAdmin, connection: ConnectionOptions, policy: NamespacePolicy
 ) -> AsyncIterator[tuple[AsyncClient, ClusterMetadata]]:
     name, timeout_s = f"selftest-{policy.tier}-{secrets.token_hex(4)}", connection.timeout_s
     client = AsyncClient(

@@ -18,7 +18,7 @@ from kvorum.cli.commands.security.token import (
 )
 from kvorum.cli.groups import Group
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -42,7 +42,7 @@ def command() -> None:
 @connection_options
 @admin_options
 @common_options
-def list_all(*, connection: Connection, as_json: bool) -> None:
+def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
     """List the tenants with the SHA-256 and expiry of each valid token."""
     tenants = run_admin(connection, _tenants)
     rows: list[tuple[str, ...]] = [
@@ -67,7 +67,9 @@ def list_all(*, connection: Connection, as_json: bool) -> None:
 @connection_options
 @admin_options
 @common_options
-def add(*, name: str, outputs: Sequence[Path], connection: Connection, as_json: bool) -> None:
+def add(
+    *, name: str, outputs: Sequence[Path], connection: ConnectionOptions, as_json: bool
+) -> None:
     """Add the tenant NAME and print its token, which the cluster does not keep."""
 
     async def work(admin: AsyncAdmin, token: str) -> TokenChange:
@@ -85,7 +87,9 @@ def add(*, name: str, outputs: Sequence[Path], connection: Connection, as_json: 
 @connection_options
 @admin_options
 @common_options
-def remove(*, name: str, delete_namespaces: bool, connection: Connection, as_json: bool) -> None:
+def remove(
+    *, name: str, delete_namespaces: bool, connection: ConnectionOptions, as_json: bool
+) -> None:
     """Remove the tenant NAME and revoke its tokens."""
     behind = run_admin(
         connection,

@@ -14,7 +14,7 @@ from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.groups import Group
 from kvorum.cli.local.cluster import write_private
 from kvorum.cli.options import (
-    Connection,
+    ConnectionOptions,
     admin_options,
     common_options,
     connection_options,
@@ -94,7 +94,7 @@ def rotate_principal(
     overlap_s: float,
     finish: bool,
     outputs: Sequence[Path],
-    connection: Connection,
+    connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
     """Start or finish a rotation, and print the result."""
@@ -118,7 +118,7 @@ def issue(
     principal: str,
     register: Callable[[AsyncAdmin, str], Coroutine[Any, Any, TokenChange]],
     outputs: Sequence[Path],
-    connection: Connection,
+    connection: ConnectionOptions,
     *,
     as_json: bool,
 ) -> None:

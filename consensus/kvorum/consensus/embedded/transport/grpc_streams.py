@@ -87,7 +87,7 @@ class Frames(Protocol):
         """The frames in the message."""
 
 
-class Connection:
+class PeerConnection:
     """The send queue of one stream."""
 
     def __init__(self, epoch: int) -> None:
@@ -160,7 +160,7 @@ class StreamLinks:
         self._peers = peers
         self._rng = rng
         self._handler: LinkHandler | None = None
-        self._connections: dict[str, Connection] = {}
+        self._connections: dict[str, PeerConnection] = {}
         self._dialers: set[asyncio.Task[None]] = set()
         self._epochs = 0
         self._closed = False
@@ -201,7 +201,7 @@ class StreamLinks:
 
     # Streams, whether dialed or accepted.
 
-    def open(self, peer: str) -> Connection | None:
+    def open(self, peer: str) -> PeerConnection | None:
         """Register a stream of `peer`, replacing any older one; None if it is not accepted."""
         handler = self._handler
         if handler is None or self._closed or peer not in self._peers.addresses:
@@ -211,18 +211,18 @@ class StreamLinks:
             older.end()
             handler.disconnected(peer, older.epoch)
         self._epochs += 1
-        connection = self._connections[peer] = Connection(self._epochs)
+        connection = self._connections[peer] = PeerConnection(self._epochs)
         handler.connected(peer, connection.epoch)
         return connection
 
-    def deliver(self, peer: str, connection: Connection, frames: list[bytes]) -> None:
+    def deliver(self, peer: str, connection: PeerConnection, frames: list[bytes]) -> None:
         """Pass received frames to the handler."""
         for frame in frames:
             if connection.ended or self._handler is None:
                 return
             self._handler.received(peer, connection.epoch, frame)
 
-    def release(self, peer: str, connection: Connection) -> None:
+    def release(self, peer: str, connection: PeerConnection) -> None:
         """Unregister a stream that has ended."""
         connection.end()
         if self._connections.get(peer) is connection:
@@ -280,7 +280,7 @@ class StreamLinks:
 
 
 async def pump(
-    connection: Connection,
+    connection: PeerConnection,
     incoming: AsyncIterable[Frames],
     write: Callable[[list[bytes]], Awaitable[object]],
     deliver: Callable[[list[bytes]], None],

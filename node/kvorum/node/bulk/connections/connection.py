@@ -74,7 +74,7 @@ class _Request:
     future: object = None
 
 
-class Connection:
+class ServerConnection:
     """Serves a connected stream; `on_close` is called once when it ends.
 
     With `copies`, the peer never gets to see the arena itself: no `sendfile` or shared memory.
@@ -90,7 +90,7 @@ class Connection:
         stream: Stream,
         forwarder: StrongPutForwarder | None,
         relay: CallRelay | None,
-        on_close: Callable[[Connection], None],
+        on_close: Callable[[ServerConnection], None],
         *,
         copies: bool,
     ) -> None:

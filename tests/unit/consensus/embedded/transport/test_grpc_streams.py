@@ -12,8 +12,8 @@ import pytest
 from kvorum.consensus.embedded.settings import FRAME_BYTES_MAX
 from kvorum.consensus.embedded.transport.grpc_streams import (
     QUEUED_BYTES_MAX,
-    Connection,
     PeerConfig,
+    PeerConnection,
     StreamLinks,
     pump,
 )
@@ -45,7 +45,7 @@ def links() -> tuple[StreamLinks, Handler]:
 
 
 async def test_frames_are_sent_in_order_in_bounded_batches() -> None:
-    connection = Connection(1)
+    connection = PeerConnection(1)
     frames = [bytes([number]) * (FRAME_BYTES_MAX // 2) for number in range(9)]
     for frame in frames:
         connection.put(frame)
@@ -59,7 +59,7 @@ async def test_frames_are_sent_in_order_in_bounded_batches() -> None:
 
 
 async def test_send_queue_overflow_ends_the_connection() -> None:
-    connection = Connection(1)
+    connection = PeerConnection(1)
     frame = bytes(1 << 20)
     ended = []
     for each in [frame] * (QUEUED_BYTES_MAX >> 20) + [b"x"]:
@@ -122,7 +122,7 @@ async def messages(*batches: list[bytes], hold: bool) -> AsyncIterator[raft_pb2.
 
 
 async def test_pump_sends_and_receives_until_one_side_ends() -> None:
-    connection = Connection(1)
+    connection = PeerConnection(1)
     written: list[list[bytes]] = []
     taken: list[list[bytes]] = []
 
@@ -134,13 +134,13 @@ async def test_pump_sends_and_receives_until_one_side_ends() -> None:
     async with asyncio.timeout(5):
         await pump(connection, messages([b"1", b"2"], [b"3"], hold=True), write, taken.append)
         assert (written, taken) == ([[b"out"]], [[b"1", b"2"], [b"3"]])
-        other = Connection(2)
+        other = PeerConnection(2)
         await pump(other, messages([b"4"], hold=False), write, taken.append)
     assert taken[-1] == [b"4"]
 
 
 async def test_pump_ends_while_blocked_by_flow_control() -> None:
-    connection = Connection(1)
+    connection = PeerConnection(1)
 
     async def write(_frames: list[bytes]) -> None:
         asyncio.get_running_loop().call_later(0.01, connection.end)
@@ -152,7 +152,7 @@ async def test_pump_ends_while_blocked_by_flow_control() -> None:
 
 
 async def test_pump_propagates_handler_errors() -> None:
-    connection = Connection(1)
+    connection = PeerConnection(1)
 
     def fail(_frames: list[bytes]) -> None:
         raise ValueError("a defect")
