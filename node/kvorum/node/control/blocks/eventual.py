@@ -20,7 +20,8 @@ from kvorum.core.errors import (
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import Chain, blocks_per_segment, chain_of, root_key
 from kvorum.core.lookups.lookup_mode import LookupMode
-from kvorum.node.control.blocks.get_stream import CopyAbsent, GetStream, Send
+from kvorum.node.control.blocks.frame_packer import Send
+from kvorum.node.control.blocks.get_stream import CopyAbsent, GetStream
 from kvorum.node.control.blocks.put_stream import PutStream, messages
 from kvorum.node.control.rpc import proto_conversion
 from kvorum.node.control.rpc.context import ReadContext

@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 from kvorum.core.checksum import verify
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, NamespaceNotFoundError, OverloadedError
-from kvorum.node.control.blocks.frame_packer import FRAME_HEAD_BYTES, FramePacker
+from kvorum.node.control.blocks.frame_packer import GetWriter, Send
 from kvorum.node.control.rpc.proto_conversion import check_frame_range, miss_value
 from kvorum.node.engine.events import (
     BeginReadBatch,
@@ -33,7 +33,6 @@ from kvorum.node.runtime.driver import EngineClient
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 
-Send: TypeAlias = "Callable[[Frame[cache_pb2.GetResponse]], Awaitable[None]]"
 CopyAbsent: TypeAlias = "Callable[[dict[bytes, int]], Awaitable[None]]"
 """Copies blocks from other nodes, given their slots by key."""
 
@@ -43,7 +42,6 @@ _CODING: Final = "kvorum.node.tiers.warm_codec"
 _LOSSLESS: Final = 1  # `Codec.LOSSLESS`; the codecs are imported only when needed
 _GRANTED_BYTES: Final = 4 << 20
 _GRANTED_ITEMS_MAX: Final = 64
-_NOTHING: Final = memoryview(b"")
 _KEPT_REASONS: Final = frozenset({Miss.FINGERPRINT, Miss.CHECKSUM})
 
 
@@ -85,7 +83,6 @@ class GetStream:
         self._send = send
         self._lease_broken = lease_broken
         self._is_compacted = is_compacted
-        self._frame = FramePacker(cache_pb2.GetResponse())
         self._granted: set[int] = set()
         self._packed: set[int] = set()
         self._part_bytes = _GRANTED_BYTES
@@ -103,6 +100,7 @@ class GetStream:
         Raises:
             InvalidArgumentError: a frame range exceeds its part.
         """
+        writer = GetWriter(self._send_and_release)
         try:
             for batch in self._batches(len(items)):
                 if copy_absent is not None:
@@ -110,9 +108,10 @@ class GetStream:
                     await copy_absent({block.key: block.slot for block in blocks})
                 answers = await self._begin(items, owned, batch)
                 for index in batch:
-                    await self._send_item(index, items[index], answers.get(index, Miss.STALE_EPOCH))
+                    span = answers.get(index, Miss.STALE_EPOCH)
+                    await self._send_item(writer, index, items[index], span)
                 self._packed.update(self._granted)
-            await self._flush()
+            await writer.flush()
         finally:
             for grant_id in self._granted:
                 self._driver.post(EndRead(grant_id))
@@ -169,9 +168,11 @@ class GetStream:
                 self._part_bytes = span.size
         return dict(zip(indices, reply.answers, strict=True))
 
-    async def _send_item(self, index: int, item: cache_pb2.GetItem, span: PartSpan | Miss) -> None:
+    async def _send_item(
+        self, writer: GetWriter, index: int, item: cache_pb2.GetItem, span: PartSpan | Miss
+    ) -> None:
         if isinstance(span, Miss):
-            await self._send_miss(index, span)
+            await self._send_miss(writer, index, span)
             return
         check_frame_range(index, item, len(span.frame_sizes))
         part = _Part(span, item, self._driver.span(span.offset, span.size))
@@ -180,11 +181,17 @@ class GetStream:
         except ChecksumError:
             key = item.block.key
             self._driver.post(CorruptPart(self._namespace, key, item.part, span.group, span.offset))
-            await self._send_miss(index, Miss.CHECKSUM)
+            await self._send_miss(writer, index, Miss.CHECKSUM)
             return
         if self._is_compacted and part.codec == _LOSSLESS:
             await self._undo_compaction(part)
-        await self._send_part(index, part)
+        header = cache_pb2.ItemHeader(
+            frame_sizes=part.frame_sizes,
+            frame_crc32c=part.frame_crc32c,
+            group=part.group,
+            codec=part.codec,
+        )
+        await writer.write(index, header, part.data)
 
     async def _undo_compaction(self, part: _Part) -> None:
         """Decode a part of a `raw` namespace, whose readers need not have a decoder."""
@@ -201,39 +208,15 @@ class GetStream:
             part.data, part.frame_sizes, part.frame_crc32c = raw
             part.codec = 0
 
-    async def _send_part(self, index: int, part: _Part) -> None:
-        offset, size = 0, part.data.nbytes
-        while offset < size:
-            frame = await self._open_frame()
-            end = min(offset + frame.room, size)
-            chunk = frame.head.chunks.add(item=index, offset=offset, length=end - offset)
-            frame.add(part.data[offset:end])
-            if not offset:
-                chunk.header.frame_sizes.extend(part.frame_sizes)
-                chunk.header.frame_crc32c.extend(part.frame_crc32c)
-                chunk.header.group = part.group
-                chunk.header.codec = part.codec
-                frame.add(_NOTHING, FRAME_HEAD_BYTES * len(part.frame_sizes))
-            offset = end
-
-    async def _send_miss(self, index: int, miss: Miss) -> None:
+    async def _send_miss(self, writer: GetWriter, index: int, miss: Miss) -> None:
         if self._lease_broken and miss not in _KEPT_REASONS:
             miss = Miss.STALE_EPOCH
-        frame = await self._open_frame()
-        chunk = frame.head.chunks.add(item=index)
-        chunk.header.miss = miss_value(miss)
-        frame.add(_NOTHING)
+        header = cache_pb2.ItemHeader(miss=miss_value(miss))
+        await writer.write_empty(cache_pb2.GetChunk(item=index, header=header))
 
-    async def _open_frame(self) -> FramePacker[cache_pb2.GetResponse]:
-        if self._frame.full:
-            await self._flush()
-        return self._frame
-
-    async def _flush(self) -> None:
-        """Send the current frame and release the batches that it completes."""
-        frame, self._frame = self._frame, FramePacker(cache_pb2.GetResponse())
-        if not frame.empty:
-            await self._send(frame.frame())
+    async def _send_and_release(self, frame: Frame[cache_pb2.GetResponse]) -> None:
+        """Send a frame and release the batches that it completes."""
+        await self._send(frame)
         for grant_id in self._packed:
             self._granted.discard(grant_id)
             self._driver.post(EndRead(grant_id))

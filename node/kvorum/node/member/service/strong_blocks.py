@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 from kvorum.consensus.machines import NamespaceEntry
 from kvorum.core.errors import InternalError, KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.keys import blocks_per_segment, slot_of
-from kvorum.node.control.blocks.get_stream import Send
+from kvorum.node.control.blocks.frame_packer import Send
 from kvorum.node.control.blocks.put_stream import check_frame
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.control.rpc.interceptor import Context

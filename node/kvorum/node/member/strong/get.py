@@ -9,15 +9,15 @@ on the eventual tier.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvorum.consensus.machines import NamespaceEntry
 from kvorum.consensus.machines.shard.manifests import Manifest
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
-from kvorum.node.control.blocks.frame_packer import FRAME_HEAD_BYTES, FramePacker
+from kvorum.node.control.blocks.frame_packer import GetWriter, Send
 from kvorum.node.control.rpc.proto_conversion import check_frame_range, miss_value
 from kvorum.node.engine.events import Miss
 from kvorum.node.member.strong import manifest_ops
@@ -26,13 +26,9 @@ from kvorum.node.member.strong.payload import Payload, PayloadId, block_digest
 from kvorum.node.member.strong.peer_client import PeerClient
 from kvorum.node.member.strong.store.segments import PayloadVerifier
 from kvorum.v1 import cache_pb2
-from kvorum.v1.frames import Frame
 
 WHOLE_BYTES_MAX: Final = 4 << 20
 """The largest payload that is verified completely before any of it is returned."""
-Send: TypeAlias = "Callable[[Frame[cache_pb2.GetResponse]], Awaitable[None]]"
-
-_NOTHING: Final = memoryview(b"")
 
 
 class PayloadReader:
@@ -199,10 +195,9 @@ class StrongGet:
         self._machine = context.group.machine
         self._reader = source
         self._entry = entry
-        self._send = send
+        self._writer = GetWriter(send)
         self._end = end
-        self._staleness_ms = staleness_ms
-        self._frame = FramePacker(cache_pb2.GetResponse())
+        self._staleness_ms = staleness_ms or 0
 
     async def run(self, items: Sequence[cache_pb2.GetItem], owned: Sequence[bool]) -> None:
         """Send every item in order. `owned` says which slots the map assigns to this shard.
@@ -224,13 +219,13 @@ class StrongGet:
                 await self._send_miss(index, manifest)
             else:
                 await self._send_item(index, item, manifest)
-        await self._flush()
+        await self._writer.flush()
 
     async def miss(self, items: int, miss: Miss) -> None:
         """Send the same miss for every item."""
         for index in range(items):
             await self._send_miss(index, miss)
-        await self._flush()
+        await self._writer.flush()
 
     def _find(self, item: cache_pb2.GetItem) -> Manifest | Miss:
         manifest = manifest_ops.find(self._machine, self._entry, item.block.key)
@@ -247,52 +242,22 @@ class StrongGet:
                 async for piece in pieces:
                     if isinstance(piece, Payload):
                         sender = _PartSender(index, item, piece)
+                        sender.header.group = sender.header.version = manifest.version
+                        sender.header.staleness_ms = self._staleness_ms
                     elif sender is not None:
-                        await self._send_piece(index, sender, manifest, piece)
+                        data = sender.wanted(piece)
+                        await self._writer.write(index, sender.header, data, sender.sent)
+                        sender.sent += data.nbytes
         except ChecksumError:
             if sender is None or not sender.sent:
                 await self._send_miss(index, Miss.CHECKSUM)
             else:
-                frame = await self._open_frame()
-                frame.head.chunks.add(item=index, aborted=miss_value(Miss.CHECKSUM))
-                frame.add(_NOTHING)
-
-    async def _send_piece(
-        self, index: int, sender: _PartSender, manifest: Manifest, piece: memoryview
-    ) -> None:
-        data = sender.wanted(piece)
-        while data.nbytes:
-            frame = await self._open_frame()
-            run = data[: frame.room]
-            chunk = frame.head.chunks.add(item=index, offset=sender.sent, length=run.nbytes)
-            frame.add(run)
-            if not sender.sent:
-                header = chunk.header
-                header.frame_sizes.extend(sender.frame_sizes)
-                header.frame_crc32c.extend(sender.frame_crc32c)
-                header.codec = sender.codec
-                header.group = header.version = manifest.version
-                header.staleness_ms = self._staleness_ms or 0
-                frame.add(_NOTHING, FRAME_HEAD_BYTES * len(sender.frame_sizes))
-            sender.sent += run.nbytes
-            data = data[run.nbytes :]
+                aborted = cache_pb2.GetChunk(item=index, aborted=miss_value(Miss.CHECKSUM))
+                await self._writer.write_empty(aborted)
 
     async def _send_miss(self, index: int, miss: Miss) -> None:
-        frame = await self._open_frame()
-        header = frame.head.chunks.add(item=index).header
-        header.miss = miss_value(miss)
-        header.staleness_ms = self._staleness_ms or 0
-        frame.add(_NOTHING)
-
-    async def _open_frame(self) -> FramePacker[cache_pb2.GetResponse]:
-        if self._frame.full:
-            await self._flush()
-        return self._frame
-
-    async def _flush(self) -> None:
-        frame, self._frame = self._frame, FramePacker(cache_pb2.GetResponse())
-        if not frame.empty:
-            await self._send(frame.frame())
+        header = cache_pb2.ItemHeader(miss=miss_value(miss), staleness_ms=self._staleness_ms)
+        await self._writer.write_empty(cache_pb2.GetChunk(item=index, header=header))
 
 
 class _PartSender:
@@ -303,11 +268,13 @@ class _PartSender:
         end = item.frame_end or frames
         check_frame_range(index, item, frames)
         self.sent = 0
-        self.codec = payload.codec
-        self.frame_sizes = payload.frame_sizes[item.frame_begin : end]
-        self.frame_crc32c = payload.frame_crc32c[item.frame_begin : end]
+        self.header = cache_pb2.ItemHeader(
+            frame_sizes=payload.frame_sizes[item.frame_begin : end],
+            frame_crc32c=payload.frame_crc32c[item.frame_begin : end],
+            codec=payload.codec,
+        )
         self._begin = sum(payload.frame_sizes[: item.frame_begin])
-        self._end = self._begin + sum(self.frame_sizes)
+        self._end = self._begin + sum(self.header.frame_sizes)
         self._seen = 0
 
     def wanted(self, piece: memoryview) -> memoryview:

@@ -18,6 +18,7 @@ from kvorum.consensus.machines import NamespaceEntry, Outcome
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.write_id import parse_write_id
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.blocks.frame_packer import Send
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.group import members_of
 from kvorum.node.control.memory_budget import limits_of
@@ -28,7 +29,7 @@ from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.context import StrongContext
 from kvorum.node.member.strong.erasure import Eraser
 from kvorum.node.member.strong.garbage_collection import ExpirySweeper, PayloadCollector
-from kvorum.node.member.strong.get import PayloadReader, Send, StrongGet
+from kvorum.node.member.strong.get import PayloadReader, StrongGet
 from kvorum.node.member.strong.named_values import NamedValueStore
 from kvorum.node.member.strong.payload import PayloadId
 from kvorum.node.member.strong.peer_client import PeerClient
