@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.status.host_status import slow_holder_counters
+from kvorum.node.control.cluster.single_flight import SingleFlight
 from kvorum.node.control.holders.holder_health import RecentCopies
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import CopyProgress, HostPeers, blocks_message
@@ -77,7 +78,7 @@ class RemoteBlocks:
         self._changes = changes
         self._fills: dict[asyncio.Task[bool], Callable[[], bool]] = {}
         self._sources: OrderedDict[tuple[NamespaceId, bytes], Source] = OrderedDict()
-        self._copying: dict[tuple[NamespaceId, bytes], asyncio.Event] = {}
+        self._copying = SingleFlight[tuple[NamespaceId, bytes]]()
 
     @property
     def counters(self) -> Mapping[str, int]:
@@ -216,20 +217,13 @@ class RemoteBlocks:
         if source is not None:
             self._remember(record, keys, Source(source, ()))
         names = [(record.id, key) for key in keys]
-        while running := next(filter(None, map(self._copying.get, names)), None):
-            await running.wait()
-        done = asyncio.Event()
-        self._copying.update(dict.fromkeys(names, done))
-        try:
+        await self._copying.wait(names)
+        with self._copying.claim(names):
             for start in range(0, len(keys), _BATCH):
                 batch = keys[start : start + _BATCH]
                 stats = await self.describe_own(record, batch, 0)
                 absent = {key: slots[key] for key, x in zip(batch, stats, strict=True) if x.miss}
                 await self._copy_batch(Copy(record, batch, absent))
-        finally:
-            for name in names:
-                del self._copying[name]
-            done.set()
 
     async def _copy_batch(self, copy: Copy) -> None:
         excluded = self._peers.unreachable()

@@ -20,6 +20,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
+from kvorum.node.control.cluster.single_flight import SingleFlight
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.engine.events import (
     DropCold,
@@ -88,7 +89,7 @@ class Refetcher:
         self._limiter = RateLimiter(bytes_per_s)
         self._waiting: dict[tuple[NamespaceId, bytes], Refetch] = {}
         self._in_flight: frozenset[bytes] = frozenset()
-        self._copying: set[bytes] = set()
+        self._copying = SingleFlight[bytes]()
         self._wake = asyncio.Event()
         self._peers = [channels.peer(member) for member in members]
 
@@ -107,15 +108,10 @@ class Refetcher:
 
         Blocks that another call is fetching are awaited, so that they are sent once.
         """
-        keys = {one.key for one in wanted}
-        new = keys - self._copying
-        self._copying |= new
-        try:
-            await self._fetch([one for one in wanted if one.key in new])
-        finally:
-            self._copying -= new
-        while not self._copying.isdisjoint(keys):  # noqa: ASYNC110  # `_wait_for` polls too
-            await asyncio.sleep(_POLL_S)
+        new = [block for block in wanted if block.key not in self._copying]
+        with self._copying.claim([block.key for block in new]):
+            await self._fetch(new)
+        await self._copying.wait([block.key for block in wanted])
 
     async def run(self) -> None:
         """Process the queue until cancelled."""
