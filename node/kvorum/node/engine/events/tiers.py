@@ -247,10 +247,10 @@ class ListInUse(Event[list[int]]):
     """List the copies of blocks that are pinned, leased, or had a hit since `since_ms`.
 
     The most recently used come first, and each block after its prefix. Only `handles` are examined,
-    or else the blocks in the arena.
+    or else the blocks in the arena. A `since_ms` of None means now.
     """
 
-    since_ms: int
+    since_ms: int | None
     handles: Sequence[int] | None = None
     blocks_max: int = 262_144
 

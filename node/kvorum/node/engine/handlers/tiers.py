@@ -53,6 +53,7 @@ class ColdTierHandler:
         self._corruption = state.corruption
         self._copies = state.store.copies
         self._retention = state.retention
+        self._clock = state.clock
         self._reads = reads
         self._write_order = WriteOrder(state)
         self._disk_quotas = state.disk_quotas
@@ -127,7 +128,8 @@ class ColdTierHandler:
         else:
             known = [row for row in map(self._copies.row, event.handles) if row is not None]
             rows = np.array(known, np.int64)
-        rows = rows[self._retention.are_in_use(rows, event.since_ms)]
+        since_ms = self._clock.now_ms if event.since_ms is None else event.since_ms
+        rows = rows[self._retention.are_in_use(rows, since_ms)]
         used_ms = self._retention.last_use_ms(rows)
         order = np.lexsort((table.all_index[rows], -used_ms))[: event.blocks_max]
         return list(map(self._copies.handle, rows[order].tolist()))

@@ -25,15 +25,41 @@ from kvorum.node.tiers.cold.writer import WriteJob, WriteQueue
 from kvorum.node.tiers.errors import AbandonedError
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 
-InUse: TypeAlias = "Callable[[Sequence[int], int], Sequence[int]]"
-"""Returns those of some records that were used since a Unix time in ms, the most valuable first."""
+InUse: TypeAlias = "Callable[[Sequence[int], int | None], Sequence[int]]"
+"""Returns those of some records that were used since a Unix time in ms, the most valuable first.
+
+Without a time, it returns those in use now, which pinned and leased blocks always are.
+"""
 
 _BATCH_BYTES: Final = 4 << 20
 _PERIOD_S: Final = 0.25
-_FUTURE_MS: Final = 1 << 62
-"""Only pinned and leased blocks count as used since then."""
 _SPARED_MAX: Final = 64
 """Files that one `reclaim` may spare; after that, the drive is too small for the blocks in use."""
+
+
+class SparePolicy:
+    """Decides which files one `reclaim` spares. Its two limits make the eviction end.
+
+    The first files are spared for any block in use, and further ones only for pinned or leased
+    blocks.
+    """
+
+    def __init__(self, files: int, in_use: InUse) -> None:
+        self._in_use = in_use
+        self._spares_left = min(_SPARED_MAX, files)
+        self._pinned_spares_left = files
+
+    def should_spare(self, at_risk: Sequence[int]) -> bool:
+        """Decide on a file whose eviction would lose these records in use, and count a spare."""
+        if not at_risk:
+            return False
+        if self._spares_left:
+            self._spares_left -= 1
+            return True
+        if self._pinned_spares_left and self._in_use(at_risk, None):
+            self._pinned_spares_left -= 1
+            return True
+        return False
 
 
 class Compactor:
@@ -129,16 +155,11 @@ class Compactor:
         catalog = self._retention.catalog
         oldest = catalog.least_valuable()
         since_ms = (min(one.used_ms for one in catalog.closed()) + now_ms) // 2 if oldest else 0
-        spares_left = min(_SPARED_MAX, len(catalog.segments))
-        pinned_spares_left = len(catalog.segments)
+        spares = SparePolicy(len(catalog.segments), in_use)
         while self.is_full and (victim := catalog.least_valuable()) is not None:
             wanted = in_use(catalog.live(victim), since_ms)
             kept = self._movable(victim, wanted)
-            if not spares_left and pinned_spares_left and in_use(wanted[len(kept) :], _FUTURE_MS):
-                pinned_spares_left -= 1
-                spares_left = 1
-            if len(kept) < len(wanted) and spares_left:
-                spares_left -= 1
+            if spares.should_spare(wanted[len(kept) :]):
                 newest_ms = max(one.used_ms for one in catalog.segments.values())
                 victim.used_ms = newest_ms + 1
                 await asyncio.sleep(0)

@@ -237,7 +237,7 @@ class Demoter:
         uses_reserve = store.catalog.file_bytes > store.space.limit_bytes
         return self.knows_use or self._is_final or uses_reserve
 
-    def _in_use(self, drive: Drive, sequences: Sequence[int], since_ms: int) -> list[int]:
+    def _in_use(self, drive: Drive, sequences: Sequence[int], since_ms: int | None) -> list[int]:
         handles = self._driver.apply(ListInUse(since_ms, drive.handles(sequences)))
         return drive.sequences(handles)
 

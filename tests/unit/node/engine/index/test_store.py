@@ -62,3 +62,14 @@ def test_disk_and_migration_agree_on_the_cold_blocks_in_use() -> None:
     }
     page = workload.apply(events.ListBlocks(SPACE, tuple(map(slot, "abc")), 0, in_use_only=True))
     assert kept == {block.key for block in page.blocks} == set(map(key_of, ["a", "aa", "b"]))
+
+
+def test_only_pinned_blocks_stay_in_use_after_their_last_hit() -> None:
+    workload = Workload(0, pages=64)
+    for name in ("a", "b"):
+        workload.restore([name])
+    workload.pin(["a"])
+    workload.apply(events.Touch(SPACE, workload.digest, (key_of("b"),), 0))
+    workload.now_ms += 1
+    handles = workload.apply(events.tiers.ListInUse(None, list(workload.disk)))
+    assert [workload.disk[handle] for handle in handles] == [key_of("a")]
