@@ -4,8 +4,7 @@ pysyncobj holds the term, role and indexes, grants and counts votes, appends or 
 follower's entries and records match indexes. Everything else is implemented here or in the
 components that `Raft` owns. This is the only module that uses `SyncObj`'s private members.
 
-H1 to H11 refer to the pysyncobj defects listed, with their fixes and tests, in
-docs/design/consensus.md.
+H1 to H11 refer to the pysyncobj defects listed, with their fixes, in docs/design/consensus.md.
 """
 
 from __future__ import annotations
