@@ -1,4 +1,4 @@
-"""The Python snippets of each guide run as pasted, in order, against a local cluster."""
+"""The Python snippets of the README and of each guide run as pasted, against a local cluster."""
 
 import importlib.util
 import os
@@ -13,12 +13,12 @@ from kvorum.cli import LocalCluster
 from kvorum.cli.local.ports import free_ports
 from tests.integration.prompts.fake_vllm import FakeVllm
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.release]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parents[1]
 SNIPPETS = {
     page.name: snippets
-    for page in sorted(ROOT.glob("docs/guides/*.md"))
+    for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/guides/*.md"))]
     if (snippets := re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text(encoding="utf-8")))
 }
 SNIPPETS["monitoring.md"].insert(0, SNIPPETS["client.md"][0])  # it links to that page's client
@@ -30,8 +30,21 @@ def cluster():
         yield running
 
 
-@pytest.mark.parametrize("page", SNIPPETS)
+@pytest.mark.smoke
+def test_the_readme_snippet_prints_what_its_comment_says(cluster):
+    (snippet,) = SNIPPETS["README.md"]
+    expected = snippet.rsplit("# ", 1)[1]
+    assert run_snippets("README.md", cluster) == expected
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("page", [page for page in SNIPPETS if page != "README.md"])
 def test_snippets_run(page, cluster):
+    run_snippets(page, cluster)
+
+
+def run_snippets(page, cluster):
+    """Return the output of a page's snippets, which must succeed."""
     has_litellm = importlib.util.find_spec("litellm") is not None
     program = "".join(text for text in SNIPPETS[page] if has_litellm or "litellm" not in text)
     if re.search("transformers|SemanticCache", program):
@@ -50,3 +63,4 @@ def test_snippets_run(page, cluster):
             check=False,
         )
     assert done.returncode == 0, done.stderr
+    return done.stdout

@@ -1,12 +1,15 @@
 """Plots the request rates of the benchmark with simulated GPUs, for the README.
 
-python -m bench.serving --paced --json | python -m bench.serving.plot docs/images/serving.png
+python -m bench.serving --paced --rounds 3 --json > serving.json
+python -m bench.serving.plot docs/images/serving.png < serving.json
 """
 
 from __future__ import annotations
 
 import json
+import statistics
 import sys
+from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
@@ -31,24 +34,31 @@ _WORKLOADS: Final = {
 
 
 def main(path: Path) -> None:
-    """Draw a panel for each workload, with a bar for each system."""
-    rows = json.load(sys.stdin)["rows"]
-    rates = {(row["workload"], row["system"]): row["requests_per_s"] or 0 for row in rows}
-    labels, colors = zip(*_SYSTEMS.values(), strict=True)
-    with open_figure(path, (10.5, 2.9)) as figure:
+    """Draw a panel for each workload: a system's median is a bar, and its range a line."""
+    rates = defaultdict[tuple[str, str], list[float]](list)
+    for row in json.load(sys.stdin)["rounds"]:
+        if row["requests_per_s"]:
+            rates[row["workload"], row["system"]].append(row["requests_per_s"])
+    highest = max(map(max, rates.values()))
+    with open_figure(path, (10.5, 3.1)) as figure:
         panels = figure.subplots(1, len(_WORKLOADS), sharex=True, sharey=True)
         for axes, (workload, title) in zip(panels, _WORKLOADS.items(), strict=True):
-            values = [rates.get((workload, system), 0) for system in _SYSTEMS]
-            bars = axes.barh(labels, values, color=colors)
-            texts = [f"{value:.1f}" if value else "not measured" for value in values]
-            axes.bar_label(bars, texts, padding=3)
-            axes.set(title=title, xlim=(0, 1.25 * max(rates.values())), xticks=[])
+            for system, (label, color) in _SYSTEMS.items():
+                values = rates.get((workload, system), [0.0])
+                median = statistics.median(values)
+                axes.barh(label, median, color=color)
+                if len(values) > 1:
+                    axes.plot([min(values), max(values)], [label, label], "k|-", linewidth=1)
+                text = f"{median:.1f}" if median else "not measured"
+                axes.text(max(values) + 0.03 * highest, label, text, va="center")
+            axes.set(title=title, xlim=(0, 1.25 * highest), xticks=[])
             axes.spines[["top", "right", "bottom"]].set_visible(False)
             axes.tick_params(left=False)
         panels[0].invert_yaxis()
         figure.supxlabel(
-            "Requests per second; more is better. Simulated GPUs: "
-            "four vLLM servers on three hosts, which share two CPU cores.",
+            "Requests per second; more is better. A line shows the range of the rounds, and a bar "
+            "without one has a single round.\n"
+            "Simulated GPUs: four vLLM servers on three hosts, which share two CPU cores.",
             fontsize="medium",
         )
 
