@@ -11,8 +11,8 @@ from typing import Final
 
 import numpy as np
 
-from kvorum.node.data.edge_engine import LeasedEngine
 from kvorum.node.data.host_outbox import has_versions
+from kvorum.node.data.leased_engine import LeasedEngine
 from kvorum.node.data.restore_filter import ANY_CLOCK
 from kvorum.node.engine import EngineSettings
 from kvorum.node.engine.events import (

@@ -24,12 +24,12 @@ from kvorum.node.bulk.server import BulkServer
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.data.change_history import ChangeHistory
-from kvorum.node.data.edge_engine import EdgeEngine
 from kvorum.node.data.host_engine import HostEngine, LocationLog
 from kvorum.node.data.host_feed import HostFeed
 from kvorum.node.data.host_outbox import HostOutbox
 from kvorum.node.data.host_progress import HostProgress
 from kvorum.node.data.invalidations import InvalidationLog
+from kvorum.node.data.leased_engine import EdgeEngine
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
 from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.pin_log import PinLog

@@ -9,7 +9,7 @@ import grpc
 
 from kvorum.node.control.rpc.server import unary
 from kvorum.node.edge.edge_mirror import EdgeMirror
-from kvorum.node.edge.fills import EdgeFills
+from kvorum.node.edge.host_fills import EdgeFills
 from kvorum.node.edge.link import ControlLink
 from kvorum.node.edge.status import EdgeStatus
 from kvorum.node.ipc.data_settings import DataSettings

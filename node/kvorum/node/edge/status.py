@@ -10,7 +10,7 @@ from typing import Final
 
 from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.edge.edge_mirror import EdgeMirror
-from kvorum.node.edge.fills import EdgeFills
+from kvorum.node.edge.host_fills import EdgeFills
 from kvorum.node.edge.link import ControlLink
 from kvorum.node.nonvoting.status import BaseStatus, StatusSources, status_metric
 from kvorum.system.exposition import Metric

@@ -14,7 +14,7 @@ import pytest
 from kvorum.core.errors import UnavailableError
 from kvorum.node.control.copies import mirror
 from kvorum.node.data import invalidations
-from kvorum.node.data.edge_engine import EdgeEngine
+from kvorum.node.data.leased_engine import EdgeEngine
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.engine import EngineSettings
 from kvorum.node.engine.events import (

@@ -1,4 +1,4 @@
-"""The engine of an edge node: it reads only under a lease, and requests what lookups miss."""
+"""Engines that read only under a lease: the base for host nodes and edges, and that of an edge."""
 
 from __future__ import annotations
 
