@@ -20,9 +20,9 @@ pytestmark = pytest.mark.slow
 
 FREQUENT_SNAPSHOTS = """
 from kvorum.cli.main import main
-from kvorum.node.groups import host
-usual = host.EmbeddedSettings
-host.EmbeddedSettings = lambda **given: usual(**given, snapshot_entries=2, keep_entries=0)
+from kvorum.node.groups import groups
+usual = groups.EmbeddedSettings
+groups.EmbeddedSettings = lambda **given: usual(**given, snapshot_entries=2, keep_entries=0)
 main()
 """
 
