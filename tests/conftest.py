@@ -20,7 +20,10 @@ from tests.leaks import LeakCheck
 # Path prefixes of tests that run one after the other in one process, even in a parallel run.
 SERIAL_GROUPS = {
     "share clusters": ("tests/integration/classes/",),
-    "share a cluster with host nodes": ("tests/integration/localities/",),
+    "share a cluster with host nodes": (
+        "tests/integration/localities/",
+        "tests/integration/vllm/",
+    ),
     "share a billing cluster": ("tests/integration/billing/",),
     "share the import of transformers": (
         "tests/integration/prompts/",

@@ -1,16 +1,13 @@
-import asyncio
 from fnmatch import fnmatchcase
 
 import pytest
 
-from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client.prompts import PinnedPrefixes
 from kvorum.core.config.setting_scopes import LOCALITIES
 from tests.integration.classes.conftest import seed
 from tests.integration.localities.exceptions import EXCEPTIONS
 from tests.integration.localities.site import Site
 from tests.integration.prompts.conftest import dead_store, other_store, store
-from tests.integration.support.usage import with_admin
 
 __all__ = ["dead_store", "other_store", "seed", "store"]
 
@@ -18,23 +15,9 @@ __all__ = ["dead_store", "other_store", "seed", "store"]
 MARKS = {"spread": (), "writer": (pytest.mark.slow, pytest.mark.release)}
 
 
-@pytest.fixture(scope="package")
-def shared_cluster():
-    """Three zones and two host nodes; tests must not stop a node."""
-    settings = LocalSettings(hosts=2, drain_s=0.1, node_flags={"memory": "256MiB"})
-    with LocalCluster(settings) as running:
-        yield running
-
-
 @pytest.fixture
 def cluster(shared_cluster):
-    """The shared cluster. A test's namespaces are deleted, because each costs the nodes CPU."""
-
-    async def delete_namespaces(admin):
-        await asyncio.gather(*(admin.delete(one.name) for one in await admin.namespaces()))
-
-    yield shared_cluster
-    with_admin(shared_cluster.endpoints, None, delete_namespaces)
+    return shared_cluster
 
 
 @pytest.fixture(
