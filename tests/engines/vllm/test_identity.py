@@ -15,7 +15,7 @@ from vllm.platforms import current_platform
 from vllm.v1.core.block_pool import BlockPool
 
 from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.vllm import identity, releases, weights
+from kvorum.client.engines.vllm import identity, page_formats, releases, weights
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from tests.engines.vllm.engine import start
@@ -115,14 +115,14 @@ def test_hub_weights_are_not_read_and_are_those_of_the_resolved_commit(tmp_path,
 
 def test_an_untyped_index_has_the_fp8_variant_unless_it_is_the_usual_one(monkeypatch):
     layers, tensors = {"index": SimpleNamespace()}, {"index": torch.zeros(1, dtype=torch.uint8)}
-    assert identity._layer_encodings(layers, tensors) == []
+    assert page_formats._layer_encodings(layers, tensors) == []
     monkeypatch.setattr(type(current_platform), "fp8_dtype", lambda _: torch.float8_e4m3fnuz)
-    assert identity._layer_encodings(layers, tensors) == ["uint8 torch.float8_e4m3fnuz"]
+    assert page_formats._layer_encodings(layers, tensors) == ["uint8 torch.float8_e4m3fnuz"]
 
 
 def test_renamed_scales_are_reported_and_still_count(caplog):
     layers = [SimpleNamespace(kv_cache_dtype="fp8", key_scale=torch.tensor(x)) for x in (1.0, 0.5)]
-    assert len({identity._encoding(layer) for layer in layers}) == 2
+    assert len({page_formats._encoding(layer) for layer in layers}) == 2
     assert "lacks _k_scale or _v_scale" in caplog.text
 
 
@@ -140,7 +140,7 @@ class TestFingerprint:
         def compute(endpoint="127.0.0.1:1"):
             layers = config.compilation_config.static_forward_context
             tensors = {name: layer.kv_cache for name, layer in layers.items()}
-            page = identity.page_format(
+            page = page_formats.page_format(
                 config, engine.core.scheduler.kv_cache_config, tensors, 1 << 17
             )
             settings = ConnectorSettings.parse({"endpoints": endpoint})
@@ -156,7 +156,9 @@ class TestFingerprint:
         )
         layers = config.compilation_config.static_forward_context
         tensors = {name: layer.kv_cache for name, layer in layers.items()}
-        page = identity.page_format(config, engine.core.scheduler.kv_cache_config, tensors, 1 << 17)
+        page = page_formats.page_format(
+            config, engine.core.scheduler.kv_cache_config, tensors, 1 << 17
+        )
         for host, home in ((page.host, None), ("elsewhere", boot_id())):
             formats = {(0, 0): page, (1, 0): dataclasses.replace(page, host=host)}
             assert identity.session_of(config, 128, formats, settings, None).home == home

@@ -34,7 +34,7 @@ def media_hash(**options):
     request = SimpleNamespace(
         prompt_embeds=None, resumable=False, cache_salt=None, mm_features=[video]
     )
-    return identity.RequestKeys(config_of(**options)).extras(request).media[0]
+    return identity.request_keys(config_of(**options)).extras(request).media[0]
 
 
 def test_defaults_add_nothing():
@@ -62,5 +62,5 @@ def test_decoding_options_separate_media_within_a_namespace(monkeypatch):
     options, default = {"media_io_kwargs": {"video": {"fps": 1}}}, media_hash()
     assert fingerprint(**options) == fingerprint()
     assert media_hash(**options) != default
-    monkeypatch.setattr(identity.vllm, "envs", SimpleNamespace(VLLM_VIDEO_LOADER_BACKEND="other"))
+    monkeypatch.setattr("vllm.envs.VLLM_VIDEO_LOADER_BACKEND", "other")
     assert media_hash() != default

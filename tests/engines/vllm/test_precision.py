@@ -10,7 +10,7 @@ import torch
 from vllm.config.quantization import QuantizationConfigArgs
 
 from kvorum.client.engines.connector.floats import has_non_finite
-from kvorum.client.engines.vllm import precision
+from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.precision import arithmetic_bits, audited_layers
 
 
@@ -114,7 +114,7 @@ def test_a_draft_layer_is_ignored():
     ],
 )
 def test_no_valid_byte_of_an_fp8_page_is_non_finite(monkeypatch, module, platform, written):
-    monkeypatch.setattr(precision, "current_platform", SimpleNamespace(fp8_dtype=lambda: platform))
+    monkeypatch.setattr(releases, "platform", lambda: SimpleNamespace(fp8_dtype=lambda: platform))
     page = torch.arange(256).byte()
     kind = audited_layers(config_of(layers={"a": module}), {"a": page})["a"]
     found = [has_non_finite(byte, kind) for byte in page.numpy()[:, None]]

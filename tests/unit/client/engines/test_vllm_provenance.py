@@ -59,7 +59,7 @@ class FakeEngine:
         self.provenance = module("provenance.tracker").Provenance(self.adapters, self.foreign)
         self.is_known = self.provenance.is_known
 
-    def call_workers(self, _function, **_):
+    def call_workers(self, **_):
         self.calls += 1
         return [rank and {at: self.adapter(rank[at]) for at in rank} for rank in self.ranks]
 

@@ -6,14 +6,13 @@ KV with the cluster's where it would otherwise save it. docs/design/audit.md has
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 import socket
 import time
 from collections.abc import Iterable
 from typing import Any, Final
-
-from vllm.logger import init_logger
 
 from kvorum.client import Client
 from kvorum.client.engines.connector.audit import REQUEST_KEY, AuditMode, AuditPolicy
@@ -22,16 +21,13 @@ from kvorum.client.engines.connector.audit_link import AuditLink
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.kv_distance import TOLERANCES, Distance
 from kvorum.client.engines.connector.settings import process_metrics
-from kvorum.client.engines.vllm.precision import arithmetic_bits, audited_layers
 from kvorum.client.engines.vllm.request_state import Audit, RequestState
 from kvorum.client.metrics import AuditResult, Unloaded
 from kvorum.core.audit.ledger import EngineState, Ledger, Report
 from kvorum.core.audit.rules import pause_ms
 from kvorum.core.audit.stamps import ENGINE_MAX, Stamp
 
-__all__ = ["Auditor", "arithmetic_bits", "audited_layers"]
-
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _DIFFERENCES: Final = "stored KV has repeatedly differed from what this engine computes"
 _FAILURES: Final = {

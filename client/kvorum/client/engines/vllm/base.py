@@ -10,6 +10,7 @@ At the start, vLLM calls in this order:
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,8 +18,13 @@ from typing import Any, Final, Generic, TypeVar
 
 import vllm.envs
 from vllm.distributed.kv_transfer import get_kv_transfer_group
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, SupportsHMA
-from vllm.logger import init_logger
+from vllm.distributed.kv_transfer.kv_connector.v1.base import (
+    KVConnectorBase_V1,
+    KVConnectorHandshakeMetadata,
+    KVConnectorMetadata,
+    KVConnectorWorkerMetadata,
+    SupportsHMA,
+)
 
 from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
@@ -26,15 +32,19 @@ from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
 from kvorum.client.engines.vllm.events.own_pages import OwnPages
-from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat
+from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.loaded_weights import checksum_weights
+from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat, Results, Transfers
+from kvorum.client.engines.vllm.page_formats import page_format
 from kvorum.client.engines.vllm.planner import Checks, Planner
 from kvorum.client.engines.vllm.precision import arithmetic_bits
+from kvorum.client.engines.vllm.provenance.held_adapters import held_adapters
 from kvorum.client.engines.vllm.requests import RequestActions
-from kvorum.client.engines.vllm.weight_updates import WeightMonitor, WeightsId
+from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor, WeightsId
 from kvorum.client.engines.vllm.weights import digest
 from kvorum.core.errors import KvorumError
 
-_LOG: Final = init_logger("vllm.kvorum")  # vLLM prints only its own loggers at the info level
+_LOG: Final = logging.getLogger("vllm.kvorum")  # vLLM prints only its own at the info level
 
 SchedulerSide = TypeVar("SchedulerSide", bound=Planner[Any])
 
@@ -52,6 +62,14 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     _host_pages: HostPages | None = None
     _format: PageFormat | None = None
     """A worker's format, until it has been sent."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        # vLLM may check the types of these messages, whose module does not import it.
+        KVConnectorHandshakeMetadata.register(PageFormat)
+        KVConnectorMetadata.register(Transfers)
+        KVConnectorWorkerMetadata.register(Handshake)
+        KVConnectorWorkerMetadata.register(Results)
+        super().__init__(*args, **kwargs)
 
     @abstractmethod
     def _open(self, formats: Formats, checks: Checks) -> tuple[SchedulerSide, str]:
@@ -76,7 +94,8 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         """Identify the weights while the engine starts, before anything can update them."""
         super().bind_kv_cache_manager(kv_cache_manager)
         revision = self._options.weights_revision
-        self._monitor = WeightMonitor(self._vllm_config, kv_cache_manager, revision)
+        probes = Probes(checksum_weights, held_adapters)
+        self._monitor = WeightMonitor(self._vllm_config, kv_cache_manager, revision, probes)
 
     def set_xfer_handshake_metadata_pp_aware(self, metadata: Formats) -> None:
         """Derive the fingerprint from the workers' page formats, and connect."""
@@ -88,7 +107,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         is_off = not all(page.prefix_caching for page in metadata.values())
         if is_off and vllm.envs.VLLM_BATCH_INVARIANT:
             reason = "vLLM turns prefix caching off for batch invariance"
-        keys = identity.RequestKeys(self._vllm_config, reason)
+        keys = identity.request_keys(self._vllm_config, reason)
         release, settings = self._options.compatible_release, self._options.settings
         earlier = release and identity.stored_fingerprints(
             self._vllm_config, settings, self._monitor.revision, release
@@ -119,14 +138,14 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         if reason:
             _LOG.warning("every request bypasses Kvorum: %s", reason)
 
-    def on_new_request(self, request: Any) -> None:
+    def on_new_request(self, request: Request) -> None:
         """Start the request's lookup."""
         super().on_new_request(request)
         if self._scheduler:
             self._scheduler.arrived(request)
 
     def get_external_cache_hit_sources(
-        self, request: Any, num_external_tokens: int
+        self, request: Request, num_external_tokens: int
     ) -> dict[Any, int]:
         """Divide a hit by its source, for the metrics of vLLM 0.32 and later."""
         tokens = (
@@ -162,12 +181,12 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
         """Internal: see `WeightsListener`. Only the direct route holds pages."""
 
-    def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
+    def undo_loads(self, free_pages: Callable[[Request], bool]) -> None:
         """Internal: see `WeightsListener`."""
         if self._scheduler:
             self._scheduler.undo_loads(free_pages)
 
-    def before_step(self, free_pages: Callable[[Any], bool]) -> None:
+    def before_step(self, free_pages: Callable[[Request], bool]) -> None:
         """Internal: see `WeightsListener`."""
         if self._scheduler:
             self._scheduler.before_step(free_pages)
@@ -238,20 +257,20 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     def _describe(self, kv_caches: dict[str, Any], page_bytes: int = 0, **audit: Any) -> None:
         """Set this worker's format. `audit` has its fields about the audit."""
-        page = identity.page_format(self._vllm_config, self._kv_cache_config, kv_caches, page_bytes)
+        page = page_format(self._vllm_config, self._kv_cache_config, kv_caches, page_bytes)
         self._format = replace(page, **audit)
 
     def get_handshake_metadata(self) -> Any:
         """Describe this worker's pages to the scheduler, unless this is in a `MultiConnector`."""
         if get_kv_transfer_group() is not self:
             return None
-        page_format, self._format = self._format, None
-        return page_format
+        page, self._format = self._format, None
+        return page
 
     def build_connector_worker_meta(self) -> Any:
         """Describe this worker's pages if the handshake did not. No transfer has started then."""
         if self._format is None:
             return super().build_connector_worker_meta()
-        page_format, self._format = self._format, None
+        page, self._format = self._format, None
         stage, shard, _ = ranks.position(self._vllm_config.parallel_config)
-        return Handshake({(stage, shard): page_format})
+        return Handshake({(stage, shard): page})

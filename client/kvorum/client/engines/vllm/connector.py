@@ -23,6 +23,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.finite import FiniteCheck, float_views
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import Formats, Results, Transfers
 from kvorum.client.engines.vllm.pages import PagedKv
 from kvorum.client.engines.vllm.planner import Checks
@@ -124,7 +125,7 @@ class KvorumConnector(RouteConnector[Scheduler]):
             self._scheduler.send_saves(self._monitor.run_in_workers)
 
     def get_num_new_matched_tokens(
-        self, request: Any, num_computed_tokens: int
+        self, request: Request, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
         """Return the tokens to load asynchronously; None while the lookup runs."""
         if not self._scheduler:
@@ -133,7 +134,9 @@ class KvorumConnector(RouteConnector[Scheduler]):
         tokens = self._scheduler.match(request, num_computed_tokens, may_load=may_load)
         return tokens, bool(tokens)
 
-    def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
+    def update_state_after_alloc(
+        self, request: Request, blocks: Any, num_external_tokens: int
+    ) -> None:
         """Plan the load into the allocated pages."""
         pages = blocks.get_block_ids()[0] if num_external_tokens else []
         if self._scheduler:
@@ -152,13 +155,13 @@ class KvorumConnector(RouteConnector[Scheduler]):
         else:
             super().update_connector_output(connector_output)
 
-    def request_finished(self, request: Any, block_ids: object) -> tuple[bool, Any]:
+    def request_finished(self, request: Request, block_ids: object) -> tuple[bool, Any]:
         """Let vLLM free the request; its saves hold their own references to pages."""
         report = self._scheduler.finished(request) if self._scheduler else None
         self._send_last_saves()
         return False, report
 
-    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
+    def request_finished_all_groups(self, request: Request, block_ids: Any) -> tuple[bool, Any]:
         """See `request_finished`."""
         return self.request_finished(request, block_ids[0])
 

@@ -7,16 +7,14 @@ in a packed page, in padding, and in the unused columns of a convolution's state
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final
 
 import torch
 from vllm.platforms import current_platform
 
 from kvorum.client.engines.connector.floats import FORMATS, FloatFormat
-from kvorum.client.engines.vllm.messages import Save
 from kvorum.client.engines.vllm.pages import PagedKv
 from kvorum.client.engines.vllm.precision import audited_layers
 
@@ -33,8 +31,6 @@ _MASKS: Final = {
 _FNUZ_NAN: Final = -0x80
 """The only non-finite value of AMD's FP8. In other types, it is a negative zero."""
 _MATRIX_STATE_DIMS: Final = 3
-_REFUSED_SAVES_MAX: Final = 4096
-"""A refusal is needed only until the scheduler has it, and stops the request's saves."""
 
 
 class FiniteCheck:
@@ -82,43 +78,6 @@ class Verdict:
             self._event.synchronize()
         flags = self._flags.numpy()
         return None if flags.all() else int(flags.argmin())
-
-
-class SaveChecks:
-    """Checks the saves of the direct route in one thread, and so in the order of their prompt."""
-
-    def __init__(self, kv: PagedKv, check: FiniteCheck, block_pages: int) -> None:
-        self._kv = kv
-        self._check = check
-        self._block_pages = block_pages
-        self._thread = ThreadPoolExecutor(1, "kvorum-check")
-        self._refused: deque[int] = deque(maxlen=_REFUSED_SAVES_MAX)
-
-    def submit(self, save: Save, after: Any) -> Future[int | None]:
-        """Return the position of a save's first block that has or follows non-finite KV."""
-        return self._thread.submit(self._run, save, after)
-
-    def drain(self) -> None:
-        """Wait until no check reads pages."""
-        self._thread.submit(lambda: None).result()
-
-    def close(self) -> None:
-        """Finish the checks."""
-        self._thread.shutdown()
-
-    def _run(self, save: Save, after: Any) -> int | None:
-        if save.stored is not None:  # an audit stores nothing
-            return None
-        if not self._check.has_layers:
-            return None
-        page: int | None = 0
-        if save.previous_id not in self._refused:
-            with self._kv.side_stream(after):
-                page = self._check.launch(save.pages).first_non_finite()
-        if page is None:
-            return None
-        self._refused.append(save.save_id)
-        return page // self._block_pages
 
 
 def _finite_pages(by_page: torch.Tensor, dtype: torch.dtype, index: torch.Tensor) -> torch.Tensor:

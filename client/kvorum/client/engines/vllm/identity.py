@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import math
 import secrets
 import socket
@@ -18,24 +17,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-import torch
-import vllm
-import vllm.envs
-from vllm.logger import init_logger
-from vllm.platforms import current_platform
-
 from kvorum.client import Fingerprint, KeyExtras, MediaHash, environment
 from kvorum.client.engines.connector.keyed import keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import ranks, releases, weights
-from kvorum.client.engines.vllm.messages import Formats, PageFormat, Session
+from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.messages import Formats, Session
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.weights import digest
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
-
-_LOG: Final = init_logger("vllm.kvorum")
 
 _CONFIG_IGNORED: Final = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
 _MODEL_OPTIONS: Final = (
@@ -46,80 +38,8 @@ _MODEL_OPTIONS: Final = (
     "model_impl",
 )
 _MEDIA_OPTIONS: Final = ("mm_processor_kwargs", "video_pruning_rate")
-_PLAIN_DTYPES: Final = ("auto", "float16", "bfloat16")
-_SCALES: Final = ("_k_scale", "_v_scale")
+_VIDEO_LOADER: Final = "opencv"
 _LIST_S: Final = 5.0
-
-
-def page_format(
-    vllm_config: Any, kv_cache_config: Any, tensors: Mapping[str, Any], page_bytes: int
-) -> PageFormat:
-    """Describe the pages of one worker."""
-    modules = vllm_config.compilation_config.static_forward_context
-    layers = [
-        (
-            name,
-            modules[name].get_attn_backend().get_name(),
-            _instruction_set(modules[name]),
-            str(tensor.dtype),
-            tuple(tensor.shape[1:]),
-        )
-        for name, tensor in tensors.items()
-    ]
-    return PageFormat(
-        device=next(iter(tensors.values())).device.type,
-        layout=kv_cache_config.kv_cache_layout,
-        layers=layers,
-        encodings=_layer_encodings(modules, tensors),
-        page_bytes=page_bytes,
-        replicas=kv_cache_config.kv_tp_replicas,
-        host=socket.gethostname(),
-        prefix_caching=vllm_config.cache_config.enable_prefix_caching,
-        token_split=ranks.token_split(vllm_config.parallel_config),
-    )
-
-
-def _instruction_set(layer: Any) -> str | None:
-    """CPU kernels pack pages by instruction set."""
-    if not hasattr(layer, "isa") and layer.get_attn_backend().get_name() == "CPU_ATTN":
-        _warn_missing(type(layer).__name__, "isa")
-    return getattr(layer, "isa", None)
-
-
-def _layer_encodings(modules: Mapping[str, Any], tensors: Mapping[str, Any]) -> list[str]:
-    described = {name: _encoding(modules[name]) for name in tensors}
-    encodings = [encoding for encoding in described.values() if encoding]
-    # The index of sparse attention is FP8 whatever the type of the KV is. Leaving the usual variant
-    # unnamed keeps its namespaces.
-    if any(tensors[name].dtype == torch.uint8 for name in tensors if not described[name]):
-        variant = current_platform.fp8_dtype()
-        if variant != torch.float8_e4m3fn and str(variant) not in str(encodings):
-            encodings.append(f"uint8 {variant}")
-    return encodings
-
-
-def _encoding(layer: Any) -> str:
-    """Describe what a layer's bytes mean, if its tensor's type does not say so."""
-    if hasattr(layer, "get_state_dtype"):
-        layout = vllm.envs.VLLM_SSM_CONV_STATE_LAYOUT
-        return f"{layer.get_state_dtype()} {layer.get_state_shape()} {layout}"
-    if (dtype := getattr(layer, "kv_cache_dtype", "auto")) in _PLAIN_DTYPES:
-        return ""
-    return f"{dtype} {current_platform.fp8_dtype()} {_scales(layer)}"  # AMD's MI300 has its own FP8
-
-
-def _scales(layer: Any) -> list[object]:
-    if all(hasattr(layer, name) for name in _SCALES):
-        return [getattr(layer, name).tolist() for name in _SCALES]
-    # Some layers keep their scales in the pages, but vLLM may also have renamed them.
-    _warn_missing(type(layer).__name__, " or ".join(_SCALES))
-    values = (getattr(layer, name, None) for name in dir(layer) if "scale" in name)
-    return [value.tolist() for value in values if isinstance(value, torch.Tensor)]
-
-
-@functools.cache
-def _warn_missing(layer: str, attribute: str) -> None:
-    _LOG.warning("Kvorum's fingerprint may be incomplete: vLLM's %s lacks %s", layer, attribute)
 
 
 def session_of(
@@ -208,6 +128,7 @@ def stored_fingerprints(
     vllm_config: Any, settings: ConnectorSettings, weights_revision: str | None, release: str | None
 ) -> list[Fingerprint]:
     """Return those that the cluster has for these weights and this release; none if it is down."""
+    prefix = f"vllm {release or releases.version()} "
 
     async def list_namespaces() -> list[Fingerprint]:
         async with settings.open_admin(_LIST_S) as admin:
@@ -216,7 +137,7 @@ def stored_fingerprints(
                 for namespace in await admin.namespaces()
                 if settings.namespace in (None, namespace.name)
                 and namespace.fingerprint.model == vllm_config.model_config.architecture
-                and namespace.fingerprint.rope.startswith(f"vllm {release or vllm.__version__} ")
+                and namespace.fingerprint.rope.startswith(prefix)
             ]
 
     # In a thread, because the caller's may be running an event loop.
@@ -232,7 +153,7 @@ def _weights(vllm_config: Any, revision: str | None) -> str:
 
 
 def _release_and(release: str | None, *values: object) -> str:
-    return f"vllm {release or vllm.__version__} {digest(*values)}"
+    return f"vllm {release or releases.version()} {digest(*values)}"
 
 
 def _encodings(formats: Formats) -> list[list[str]]:
@@ -287,7 +208,7 @@ def _encoder_settings(media: Any) -> dict[str, Any]:
     return settings
 
 
-def _decoder_settings(media: Any) -> list[object]:
+def _decoder_settings(media: Any, video_loader: str) -> list[object]:
     """Return the options, other than defaults, that turn a file into frames or samples.
 
     vLLM's identifier of an item does not always cover them. They are not in the fingerprint,
@@ -295,8 +216,8 @@ def _decoder_settings(media: Any) -> list[object]:
     """
     options = getattr(media, "media_io_kwargs", None) or {}
     settings: list[object] = [item for item in sorted(options.items()) if item[1]]
-    if (loader := getattr(vllm.envs, "VLLM_VIDEO_LOADER_BACKEND", "opencv")) != "opencv":
-        settings.append(loader)
+    if video_loader != _VIDEO_LOADER:
+        settings.append(video_loader)
     return settings
 
 
@@ -321,6 +242,12 @@ def _without(config: Mapping[Any, Any], names: Iterable[str]) -> dict[str, Any]:
     }
 
 
+def request_keys(vllm_config: Any, bypass_reason: str | None = None) -> RequestKeys:
+    """Return the keys of the engine in this process."""
+    video_loader = getattr(releases.envs(), "VLLM_VIDEO_LOADER_BACKEND", _VIDEO_LOADER)
+    return RequestKeys(vllm_config, bypass_reason, video_loader)
+
+
 class RequestKeys:
     """Computes what separates the KV of requests with equal tokens. Thread-safe.
 
@@ -331,7 +258,9 @@ class RequestKeys:
         suspended: why every request bypasses the cache for now.
     """
 
-    def __init__(self, vllm_config: Any, bypass_reason: str | None = None) -> None:
+    def __init__(
+        self, vllm_config: Any, bypass_reason: str | None = None, video_loader: str = _VIDEO_LOADER
+    ) -> None:
         self._bypass_reason = bypass_reason
         media = vllm_config.model_config.multimodal_config
         # With both of its caches off, vLLM numbers media instead of hashing them.
@@ -339,13 +268,13 @@ class RequestKeys:
             vllm_config.cache_config.enable_prefix_caching
             or (media and media.mm_processor_cache_gb)
         )
-        self._decoder = _decoder_settings(media)
+        self._decoder = _decoder_settings(media, video_loader)
         lora = vllm_config.lora_config
         self._adapts_encoder = bool(lora and lora.enable_tower_connector_lora)
         self.variant = ""
         self.suspended: str | None = None
 
-    def extras(self, request: Any, adapter: str = "") -> KeyExtras:
+    def extras(self, request: Request, adapter: str = "") -> KeyExtras:
         """Return the key extras of a request that runs with the adapter of this identity.
 
         Raises:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Final, NamedTuple
 
 import torch
-from vllm.logger import init_logger
 from vllm.model_executor.layers.quantization.kv_cache import BaseKVCacheMethod
 from vllm.model_executor.parameter import SharedWeightParameter
 
 from kvorum.client.engines.vllm.weights import digest
 from kvorum.client.weights import checksums
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _PROBE_ROWS: Final = 16
 

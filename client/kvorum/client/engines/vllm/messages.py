@@ -1,6 +1,7 @@
 """What the connector's scheduler and worker sides send each other through vLLM.
 
 A *page* is one of vLLM's KV blocks. A *block* is one of Kvorum's, and holds one or more pages.
+`base` registers the outermost messages with vLLM's abstract classes.
 """
 
 from __future__ import annotations
@@ -8,12 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
-
-from vllm.distributed.kv_transfer.kv_connector.v1.base import (
-    KVConnectorHandshakeMetadata,
-    KVConnectorMetadata,
-    KVConnectorWorkerMetadata,
-)
 
 if TYPE_CHECKING:
     import numpy as np
@@ -24,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class PageFormat(KVConnectorHandshakeMetadata):  # type: ignore[misc]  # vLLM is untyped here
+class PageFormat:
     """How one worker stores its pages.
 
     Attributes:
@@ -69,7 +64,7 @@ Formats: TypeAlias = Mapping[tuple[int, int], PageFormat]
 
 
 @dataclass
-class Handshake(KVConnectorWorkerMetadata):  # type: ignore[misc]  # vLLM is untyped here
+class Handshake:
     """The formats as the result of a first step, since `MultiConnector` has only one handshake."""
 
     formats: Formats
@@ -129,7 +124,7 @@ class Save(NamedTuple):
 
 
 @dataclass
-class Transfers(KVConnectorMetadata):  # type: ignore[misc]  # vLLM is untyped here
+class Transfers:
     """The transfers to start in one step. There is no session before the handshake."""
 
     session: Session | None
@@ -167,7 +162,7 @@ class SaveResult(NamedTuple):
 
 
 @dataclass
-class Results(KVConnectorWorkerMetadata):  # type: ignore[misc]  # vLLM is untyped here
+class Results:
     """The transfers that ended since the last step; one entry per transfer and worker."""
 
     loads: list[LoadResult] = field(default_factory=list)

@@ -21,11 +21,8 @@ import torch
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.vllm.pinning import PinnedAreas
+from kvorum.client.engines.vllm.worker import BufferTooSmallError
 from kvorum.core.errors import InvalidArgumentError
-
-
-class BufferTooSmallError(Exception):
-    """More blocks were gathered than a `StagingBuffer` holds."""
 
 
 class PagedKv:
@@ -60,6 +57,14 @@ class PagedKv:
         self._stream = torch.cuda.Stream(self.device) if self.device.type == "cuda" else None
         self._lock = threading.Lock()
         self._device_buffer: torch.Tensor | None = None
+
+    def staging_buffer(self, blocks: int, block_pages: int) -> StagingBuffer:
+        """Return a new buffer for one thread."""
+        return StagingBuffer(self, blocks, block_pages)
+
+    def close(self) -> None:
+        """Unpin the staging areas. No copy may be running."""
+        self.pinned_areas.close()
 
     def record_event(self) -> Any:
         """Return an event that follows the work launched so far on the current stream, on a GPU."""

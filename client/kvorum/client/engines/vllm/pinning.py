@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -10,11 +11,10 @@ from functools import partial
 from typing import Any, Final
 
 import torch
-from vllm.logger import init_logger
 
 from kvorum.client.buffers.shm import StagingArea
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _PORTABLE: Final = 1
 """`cudaHostRegisterPortable`: the memory is pinned for every device."""

@@ -15,15 +15,13 @@ for one request are, in order:
 from __future__ import annotations
 
 import functools
+import logging
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Hashable
 from concurrent import futures
 from typing import Any, Final, Generic, NamedTuple, Protocol
-
-from vllm import tracing
-from vllm.logger import init_logger
 
 from kvorum.client import Client, Fingerprint, KeyExtras
 from kvorum.client.engines.connector.admission import SaveAdmission
@@ -36,6 +34,7 @@ from kvorum.client.engines.connector.sources import count_by_source
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.identity import RequestKeys
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.request_state import (
@@ -54,7 +53,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.status.supply import Source
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _LOOKUP_THREADS: Final = 4
 _LOOKUP_WAIT_S_MAX: Final = 5.0
@@ -134,7 +133,7 @@ class Planner(ABC, Generic[Found]):
         self._threads = futures.ThreadPoolExecutor(_LOOKUP_THREADS, "kvorum-lookup")
         self._states: dict[str, RequestState[Found]] = {}
         self._timings: dict[str, Timing] = {}
-        self._prefilling: dict[str, Any] = {}
+        self._prefilling: dict[str, Request] = {}
         self._waited_s = 0.0
         self._logged_reasons: set[str] = set()
         self._tokens_to_log: Counter[str] = Counter()
@@ -176,14 +175,14 @@ class Planner(ABC, Generic[Found]):
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace `client` while no transfer runs; raises `KvorumError` and then keeps it."""
 
-    def arrived(self, request: Any) -> None:
+    def arrived(self, request: Request) -> None:
         """Start the lookup of a new request."""
         self._follow_audits()  # an idle engine takes no steps
         state = self.state(request)
         if state.origin is None and state.adapter.done():
             self.provenance.assign(state)  # in `match`, new hashes would cost a step
 
-    def state(self, request: Any) -> RequestState[Found]:
+    def state(self, request: Request) -> RequestState[Found]:
         """Return a request's state. A new, preempted or outdated request starts its lookup."""
         state = self._states.get(request.request_id)
         if state is None or state.preemptions != request.num_preemptions:
@@ -192,17 +191,17 @@ class Planner(ABC, Generic[Found]):
             return self._start(request, state, state.restarts + 1)
         return state
 
-    def hit_sources(self, request: Any, external_tokens: int) -> Counter[Source]:
+    def hit_sources(self, request: Request, external_tokens: int) -> Counter[Source]:
         """Divide the tokens for which a request has just got pages by their source."""
         state = self._states[request.request_id]
         start = state.local_tokens
         return count_by_source(state.sources, start, start + external_tokens)
 
-    def before_step(self, free_pages: Callable[[Any], bool]) -> None:
+    def before_step(self, free_pages: Callable[[Request], bool]) -> None:
         """Undo the loads whose KV must not be used."""
         self._follow_audits()
 
-        def free_if_outdated(request: Any) -> bool:
+        def free_if_outdated(request: Request) -> bool:
             state = self._states[request.request_id]
             return self.provenance.is_outdated(state) and free_pages(request)
 
@@ -219,7 +218,7 @@ class Planner(ABC, Generic[Found]):
         self._computed_tokens += output.total_num_scheduled_tokens
         self.provenance.observe_step(self._states[at] for at in output.num_scheduled_tokens)
 
-    def finished(self, request: Any) -> dict[str, Any] | None:
+    def finished(self, request: Request) -> dict[str, Any] | None:
         """Record a request's metrics, file it, and return the `kv_transfer_params` to respond."""
         self.provenance.adapters.confirm()  # an in-process engine may take no further step
         self._observe_first_token(request)
@@ -247,7 +246,7 @@ class Planner(ABC, Generic[Found]):
             self._release_state(state)
         self.provenance.foreign.requests.discard(request_id)
 
-    def origin_of(self, request: Any) -> Origin | None:
+    def origin_of(self, request: Request) -> Origin | None:
         """Return the origin of an unfinished request, once it has one."""
         state = self._states.get(request.request_id)
         return state.origin if state else None
@@ -263,7 +262,7 @@ class Planner(ABC, Generic[Found]):
             return at_home
         return state.end_tokens
 
-    def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
+    def undo_loads(self, free_pages: Callable[[Request], bool]) -> None:
         """Make waiting requests give up their loaded pages, and load them again before they run."""
         for request_id, state in self._states.items():
             if state.phase is Phase.LOADING and free_pages(state.request):
@@ -315,7 +314,7 @@ class Planner(ABC, Generic[Found]):
                 state.advance(Phase.OUTDATED)
 
     def _start(
-        self, request: Any, earlier: RequestState[Found] | None, restarts: int
+        self, request: Request, earlier: RequestState[Found] | None, restarts: int
     ) -> RequestState[Found]:
         """Create the state of a request that has no pages."""
         if earlier is not None:
@@ -352,7 +351,7 @@ class Planner(ABC, Generic[Found]):
         if state.pending is not None:
             state.pending.cancel()
 
-    def _prepare_match(self, request: Any, local_tokens: int) -> RequestState[Found] | None:
+    def _prepare_match(self, request: Request, local_tokens: int) -> RequestState[Found] | None:
         """Return the state of a request without pages; None if vLLM must ask again."""
         state = self.state(request)
         if self.provenance.is_outdated(state):
@@ -366,7 +365,7 @@ class Planner(ABC, Generic[Found]):
         # With other hashes, vLLM's own hit is no longer `local_tokens`.
         return None if self.provenance.assign(state) else state
 
-    def _allocated(self, request: Any, external_tokens: int) -> RequestState[Found]:
+    def _allocated(self, request: Request, external_tokens: int) -> RequestState[Found]:
         state = self.state(request)
         state.advance(Phase.LOADING if external_tokens else Phase.ALLOCATED)
         if external_tokens:
@@ -433,10 +432,11 @@ class Planner(ABC, Generic[Found]):
             _LOG.warning(message, reason)
 
     def _trace(
-        self, name: str, request: Any, started_s: float, ended_s: float, **values: int
+        self, name: str, request: Request, started_s: float, ended_s: float, **values: int
     ) -> None:
         """Export a span in the trace of a request. The times are monotonic."""
         if self.is_traced:
+            tracing = releases.tracing()
             offset_ns = time.time_ns() - time.monotonic_ns()
             attributes = {f"kvorum.{key}": value for key, value in values.items()}
             tracing.instrument_manual(
@@ -651,8 +651,9 @@ class Planner(ABC, Generic[Found]):
         if timing.cached_tokens:
             self.auditor.policy.observe_hit(timing.cached_tokens)
 
-    def _observe_first_token(self, request: Any) -> None:
-        if request.num_output_tokens and self._prefilling.pop(request.request_id, None):
+    def _observe_first_token(self, request: Request) -> None:
+        if request.num_output_tokens and request.request_id in self._prefilling:
+            del self._prefilling[request.request_id]
             timing = self._timings[request.request_id]
             timing.ttft_s = max(0.0, time.time() - request.arrival_time)
             prefill_s = time.monotonic() - timing.prefill_started_s

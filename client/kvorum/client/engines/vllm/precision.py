@@ -10,10 +10,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-import vllm.envs
-from vllm.platforms import current_platform
-
 from kvorum.client.engines.connector.floats import FORMATS, FloatFormat, format_of
+from kvorum.client.engines.vllm import releases
 
 _COARSEST_BITS: Final = 4
 _PLAIN_FP8: Final = ("fp8", "fp8_e4m3", "fp8_e5m2", "fp8_inc")
@@ -111,8 +109,8 @@ def _weight_types(vllm_config: Any) -> Iterator[object]:
     yield from named or [method]
     yield from _fields(checkpoint, *_CHECKPOINT_FIELDS)
     yield from _fields(vllm_config, "model_config.hf_text_config.expert_dtype")
-    all_reduce = getattr(vllm.envs, "VLLM_ROCM_QUICK_REDUCE_QUANTIZATION", None)
-    if current_platform.is_rocm() and all_reduce != "FP":
+    all_reduce = getattr(releases.envs(), "VLLM_ROCM_QUICK_REDUCE_QUANTIZATION", None)
+    if releases.platform().is_rocm() and all_reduce != "FP":
         yield all_reduce
 
 
@@ -159,7 +157,7 @@ def _layer_format(layer: Any, tensor: Any) -> FloatFormat | None:
 
 
 def _fp8_format(layer: Any, tensor: Any, encoding: str) -> FloatFormat | None:
-    native = format_of(tensor.dtype) or format_of(current_platform.fp8_dtype())
+    native = format_of(tensor.dtype) or format_of(releases.platform().fp8_dtype())
     if native is None:
         return None
     if encoding not in _PLAIN_FP8:

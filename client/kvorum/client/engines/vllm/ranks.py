@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from typing import Any, NamedTuple
 
-from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
+from kvorum.client.engines.vllm import releases
 
 
 class Position(NamedTuple):
@@ -31,10 +31,11 @@ class Position(NamedTuple):
 
 def position(parallel: Any) -> Position:
     """Return the position of the worker in this process."""
-    stage, shard = get_pp_group().rank_in_group, get_tp_group().rank_in_group
+    groups = releases.parallel_state()
+    stage, shard = groups.get_pp_group().rank_in_group, groups.get_tp_group().rank_in_group
     if parallel.prefill_context_parallel_size == 1:
         return Position(stage, shard)
-    pcp_rank = get_pcp_group().rank_in_group
+    pcp_rank = groups.get_pcp_group().rank_in_group
     if copies(parallel) > 1:
         return Position(stage, shard, pcp_rank)
     return Position(stage, pcp_rank * parallel.tensor_parallel_size + shard)

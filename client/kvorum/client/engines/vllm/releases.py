@@ -1,6 +1,7 @@
 """The supported releases of vLLM, and everything that differs between them.
 
 Differences are detected by feature, not by version number, so that nightly builds work too.
+The connector's logic reaches vLLM only through this module, which imports it on demand.
 """
 
 from __future__ import annotations
@@ -12,9 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-import torch
-import vllm
-
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.status.supply import Source
 
@@ -85,6 +84,31 @@ TIER_NEEDS: Final = {
 }
 
 
+def version() -> str:
+    """Return the version of the installed vLLM."""
+    return str(importlib.import_module("vllm").__version__)
+
+
+def envs() -> Any:
+    """Return vLLM's environment variables."""
+    return importlib.import_module("vllm.envs")
+
+
+def platform() -> Any:
+    """Return vLLM's description of this host's devices."""
+    return importlib.import_module("vllm.platforms").current_platform
+
+
+def parallel_state() -> Any:
+    """Return vLLM's module that has the process groups of a worker."""
+    return importlib.import_module("vllm.distributed.parallel_state")
+
+
+def tracing() -> Any:
+    """Return vLLM's module that exports spans."""
+    return importlib.import_module("vllm.tracing")
+
+
 def check(needs: Mapping[str, str] = NEEDS) -> None:
     """Raise `InvalidArgumentError` if vLLM is too old, or untested and lacks one of `needs`."""
     release = _release()
@@ -97,7 +121,7 @@ def check(needs: Mapping[str, str] = NEEDS) -> None:
 
 
 def _release() -> tuple[int, int] | None:
-    match = re.match(r"(\d+)\.(\d+)\.\d", vllm.__version__)  # a build without tags is 0.1.devN
+    match = re.match(r"(\d+)\.(\d+)\.\d", version())  # a build without tags is 0.1.devN
     return (int(match[1]), int(match[2])) if match else None
 
 
@@ -109,7 +133,7 @@ def check_implemented(*classes: Any) -> None:
 
 def _unsupported(reason: str) -> InvalidArgumentError:
     return InvalidArgumentError(
-        f"Kvorum does not support vLLM {vllm.__version__}: {reason}",
+        f"Kvorum does not support vLLM {version()}: {reason}",
         field="vllm",
         limit="vLLM {}.{} to {}.{}".format(*OLDEST, *NEWEST),
         hint="pip install 'vllm=={}.{}.*'".format(*NEWEST),
@@ -175,7 +199,7 @@ def _spec_name(spec: Any) -> str:
     return "AttentionSpec" if is_kv else bases[0]
 
 
-def free_loaded_pages(scheduler: Any, request: Any) -> bool:
+def free_loaded_pages(scheduler: Any, request: Request) -> bool:
     """Put a waiting request in the state that follows a failed load; False while it is loading."""
     if request.status.name == "WAITING_FOR_REMOTE_KVS":
         if request.request_id not in scheduler.finished_recving_kv_req_ids:
@@ -188,7 +212,7 @@ def free_loaded_pages(scheduler: Any, request: Any) -> bool:
     return True
 
 
-def skips_loads(request: Any) -> bool:
+def skips_loads(request: Request) -> bool:
     """Return whether a request must compute its prompt, for example for its logprobs."""
     if hasattr(request, "skip_reading_external_kv"):  # since 0.34
         return bool(request.skip_reading_external_kv)
@@ -230,6 +254,7 @@ def applies_adapters_to_all(vllm_config: Any) -> bool:
         return False
     if _missing("lora.ops.torch_ops:bgmv_shrink", ""):
         return False
+    torch = importlib.import_module("torch")
     shrink = importlib.import_module("vllm.lora.ops.torch_ops").bgmv_shrink
     output = torch.zeros(1, 1)
     shrink(torch.ones(1, 1), torch.ones(1, 1, 1), output, torch.tensor([-1]))
@@ -279,7 +304,7 @@ def allocate_rows(job: Any) -> bool:
     return not hasattr(job, "materialize") or bool(job.materialize())  # since 0.36
 
 
-def forget_row_keys(offloading: Any, request: Any) -> None:
+def forget_row_keys(offloading: Any, request: Request) -> None:
     """Make the scheduler of `OffloadingConnector` use a request's new block hashes."""
     for group in offloading._req_status[request.request_id].group_states:  # noqa: SLF001  # vLLM has no getter
         if isinstance(group.offload_keys, list):  # since 0.36 a view of the hashes

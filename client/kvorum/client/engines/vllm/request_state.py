@@ -6,13 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.audit_evidence import Part
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.sources import SourceRun
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.metrics import Unloaded
@@ -151,7 +152,7 @@ class RequestState(Generic[Found]):
         is_disputed: whether its hit may be wrong. It then neither loads nor saves.
     """
 
-    request: Any
+    request: Request
     preemptions: int
     restarts: int
     usable_tokens: int

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.connector.request_filing import RequestFiling
 from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.request_pins import PinLimits, RequestPins
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
 
@@ -58,7 +59,7 @@ class RequestActions:
         self._pins = RequestPins(prefixes, limits, keys.block_bytes)
         self._conversations = ConversationIndex(prefixes)
 
-    def pin(self, request: Any, params: RequestParams, extras: Callable[[], KeyExtras]) -> None:
+    def pin(self, request: Request, params: RequestParams, extras: Callable[[], KeyExtras]) -> None:
         """Pin the prefixes of a request whose prompt has been computed, once they are stored."""
         prompt = request.all_token_ids[: request.num_prompt_tokens]
         end = len(prompt) - self._keys.last_tokens
@@ -70,7 +71,9 @@ class RequestActions:
 
         self._pins.submit(params, request.cache_salt, keys)
 
-    def file(self, request: Any, params: RequestParams, extras: Callable[[], KeyExtras]) -> None:
+    def file(
+        self, request: Request, params: RequestParams, extras: Callable[[], KeyExtras]
+    ) -> None:
         """File the blocks of a finished request under its user."""
         tokens, user = request.all_token_ids[:], str(params.user)
 

@@ -8,15 +8,12 @@ It serves one group of full attention. The *tier* route is a secondary tier of v
 from __future__ import annotations
 
 import copy
+import logging
 import re
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Final, Self
-
-import vllm.envs
-from vllm.logger import init_logger
-from vllm.platforms import current_platform
 
 from kvorum.client.engines.connector.audit import AuditMode
 from kvorum.client.engines.connector.settings import ConnectorSettings
@@ -25,7 +22,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import parse_boolean, parse_duration, parse_size
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 AUTO: Final = "auto"
 DIRECT: Final = "direct"
@@ -243,9 +240,9 @@ def reuse_obstacle(vllm_config: Any) -> str | None:
         return "vLLM does not support prefix caching for this model or its pooling"
     if vllm_config.cache_config.enable_prefix_caching:
         return None
-    if current_platform.is_cpu() and not vllm_config.scheduler_config.enable_chunked_prefill:
+    if releases.platform().is_cpu() and not vllm_config.scheduler_config.enable_chunked_prefill:
         return "vLLM computes each prompt in one step on this CPU"
-    if vllm.envs.VLLM_BATCH_INVARIANT or _model_disables_prefix_caching(vllm_config):
+    if releases.envs().VLLM_BATCH_INVARIANT or _model_disables_prefix_caching(vllm_config):
         return "vLLM turns prefix caching off for this model or for batch invariance"
     return None
 
@@ -268,21 +265,21 @@ def _model_disables_prefix_caching(vllm_config: Any) -> bool:
 
 
 def _check_processes(vllm_config: Any) -> None:
-    parallel = vllm_config.parallel_config
+    parallel, envs = vllm_config.parallel_config, releases.envs()
     if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
         # Each rank has its own scheduler, and the timing of lookups would make them disagree.
         raise InvalidArgumentError(
             "Kvorum does not support several ranks under an external launcher",
             field="distributed_executor_backend",
         )
-    if vllm_config.model_config.enable_sleep_mode and not vllm.envs.VLLM_ENABLE_V1_MULTIPROCESSING:
+    if vllm_config.model_config.enable_sleep_mode and not envs.VLLM_ENABLE_V1_MULTIPROCESSING:
         # Such an engine does not step between calls, so saves would still hold their pages.
         raise InvalidArgumentError(
             "Kvorum does not support sleep mode in an in-process engine",
             field="enable_sleep_mode",
             hint="unset VLLM_ENABLE_V1_MULTIPROCESSING",
         )
-    is_compiled_graph = not getattr(vllm.envs, "VLLM_USE_RAY_V2_EXECUTOR_BACKEND", True)
+    is_compiled_graph = not getattr(envs, "VLLM_USE_RAY_V2_EXECUTOR_BACKEND", True)
     if is_compiled_graph and ranks.uses_ray(parallel) and parallel.pipeline_parallel_size > 1:
         # Only the last stage's output reaches the scheduler, so no transfer would ever end.
         raise InvalidArgumentError(

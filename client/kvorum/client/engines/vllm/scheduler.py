@@ -30,6 +30,7 @@ from kvorum.client.engines.connector.kv_distance import merge_ranks
 from kvorum.client.engines.connector.load_queue import BYTES_PER_S_MIN
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.sources import prompt_runs
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import (
     Load,
     LoadResult,
@@ -123,7 +124,7 @@ class Scheduler(Planner[Hit]):
         self._saved_pages: dict[int, tuple[object, float]] = {}
         """For the last page of each saved block: vLLM's hash of it, and when the save ended."""
 
-    def match(self, request: Any, local_tokens: int, *, may_load: bool) -> int | None:
+    def match(self, request: Request, local_tokens: int, *, may_load: bool) -> int | None:
         """Return how many tokens after `local_tokens` to load; None to be asked again."""
         self._loads.pop(request.request_id, None)  # it is asked again if nothing has arrived
         if (state := self._prepare_match(request, local_tokens)) is None:
@@ -140,7 +141,7 @@ class Scheduler(Planner[Hit]):
             return None
         return self._tokens_to_load(state, state.lookup.found, usable)
 
-    def allocated(self, request: Any, pages: list[int], external_tokens: int) -> None:
+    def allocated(self, request: Request, pages: list[int], external_tokens: int) -> None:
         """Record that a request has `pages`, and plan the load of its `external_tokens`."""
         state = self._allocated(request, external_tokens)
         self._loads.pop(request.request_id, None)
@@ -208,7 +209,7 @@ class Scheduler(Planner[Hit]):
         for save in results.saves:
             self._end_save(save)
 
-    def finished(self, request: Any) -> dict[str, Any] | None:
+    def finished(self, request: Request) -> dict[str, Any] | None:
         """Record a request's metrics and forget it."""
         report = super().finished(request)
         if self._loads.pop(request.request_id, None):
@@ -217,7 +218,7 @@ class Scheduler(Planner[Hit]):
         self.forget(request.request_id)
         return report
 
-    def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
+    def undo_loads(self, free_pages: Callable[[Request], bool]) -> None:
         """Make waiting requests give up their loaded pages, and load them again before they run."""
         super().undo_loads(free_pages)
         self._loads = {

@@ -18,23 +18,22 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import logging
 import secrets
 import time
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, Protocol
 
-from vllm.logger import init_logger
-
 from kvorum.client.engines.vllm import releases, weights
-from kvorum.client.engines.vllm.loaded_weights import checksum_weights
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
 from kvorum.client.engines.vllm.provenance.steps import WithdrawnPages
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.core.errors import KvorumError
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _READ_ONLY_CALLS: Final = (
     "compute_weight_checksums",
@@ -62,6 +61,13 @@ class WeightsId(NamedTuple):
     is_private: bool = False
 
 
+class Probes(NamedTuple):
+    """The functions that read a worker's tensors; see `loaded_weights` and `held_adapters`."""
+
+    checksum_weights: Callable[..., Any]
+    held_adapters: Callable[..., Any]
+
+
 class WeightsListener(Protocol):
     """The connector. All calls come from the scheduler's thread, between two steps."""
 
@@ -74,10 +80,10 @@ class WeightsListener(Protocol):
     def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
         """Release the pages of saves, which would make a reset of the prefix cache fail."""
 
-    def undo_loads(self, free_pages: Callable[[Any], bool]) -> None:
+    def undo_loads(self, free_pages: Callable[[Request], bool]) -> None:
         """Likewise for the pages of waiting requests. `free_pages` is False during a load."""
 
-    def before_step(self, free_pages: Callable[[Any], bool]) -> None:
+    def before_step(self, free_pages: Callable[[Request], bool]) -> None:
         """Undo the loads that were for other weights or adapters than their requests would get."""
 
     def after_step(self, *, follows_failure: bool) -> None:
@@ -97,9 +103,12 @@ class WeightMonitor:
         FingerprintError: there is no `revision`, and the weights are not in local files.
     """
 
-    def __init__(self, vllm_config: Any, kv_cache_manager: Any, revision: str | None) -> None:
+    def __init__(
+        self, vllm_config: Any, kv_cache_manager: Any, revision: str | None, probes: Probes
+    ) -> None:
         self.listener: WeightsListener | None = None
         self._config = vllm_config
+        self._probes = probes
         self._cache = kv_cache_manager
         self._scheduler = caller_with("schedule")
         self._core = caller_with("model_executor")
@@ -116,7 +125,8 @@ class WeightMonitor:
         self._tensor_names: set[str] = set()
         self.revision = revision or self._identify_start(is_complete=is_complete)
         self._revisions[self._current] = self.revision
-        self._adapters = AdapterMonitor(vllm_config, self.run_in_workers)
+        read_adapters = functools.partial(self.run_in_workers, probes.held_adapters)
+        self._adapters = AdapterMonitor(vllm_config, read_adapters)
         self.provenance = Provenance(self._adapters, ForeignPages(kv_cache_manager))
         self._free_pages = functools.partial(releases.free_loaded_pages, self._scheduler)
         intercept(self._scheduler, "schedule", self._schedule)
@@ -303,7 +313,7 @@ class WeightMonitor:
 
     def _checksum(self) -> tuple[str, bool]:
         """Return the checksum of all ranks, and whether equal weights have an equal one."""
-        ranks = self.run_in_workers(checksum_weights)
+        ranks = self.run_in_workers(self._probes.checksum_weights)
         if not ranks or None in ranks:
             return secrets.token_hex(32), False
         # vLLM divides experts among data-parallel engines, and prefetching reuses layers' memory.

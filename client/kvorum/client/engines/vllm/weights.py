@@ -5,19 +5,16 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import logging
 import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-import safetensors
-import vllm.envs
-from huggingface_hub import constants
-from vllm.logger import init_logger
-
+from kvorum.client.engines.vllm import releases
 from kvorum.core.errors import FingerprintError
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _OTHER_WEIGHTS: Final = (".bin", ".pt", ".pth", ".gguf")
 _SUFFIXES_BY_FORMAT: Final = {"pt": (".pt",), "npcache": (".bin",), "tensorizer": (".tensors",)}
@@ -99,7 +96,9 @@ def weight_files(
 
 def _snapshot(name: str, revision: str | None, cache: str | None) -> Path:
     """Return the directory to which vLLM downloads a repository."""
-    if vllm.envs.VLLM_USE_MODELSCOPE and "://" not in name:
+    from huggingface_hub import constants  # noqa: PLC0415  # installed with vLLM
+
+    if releases.envs().VLLM_USE_MODELSCOPE and "://" not in name:
         from vllm.model_executor.model_loader import weight_utils  # noqa: PLC0415  # rarely used
 
         return Path(weight_utils.maybe_download_from_modelscope(name, revision))
@@ -137,6 +136,8 @@ def changed_since(location: str, files: list[Path], time_ns: int) -> bool:
 
 def tensor_names(files: list[Path]) -> set[str]:
     """Return the names of the tensors in safetensors files; none for another format."""
+    import safetensors  # noqa: PLC0415  # installed with vLLM
+
     names: set[str] = set()
     for file in files:
         try:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import logging
 import threading
 import time
 import weakref
@@ -20,16 +21,13 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final
-
-from vllm.logger import init_logger
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client import Client, Fingerprint, Hit
 from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.connector.floats import FloatFormat
 from kvorum.client.engines.connector.kv_distance import Sample, Span
 from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.vllm.finite import FiniteCheck, SaveChecks
 from kvorum.client.engines.vllm.messages import (
     Load,
     LoadResult,
@@ -39,7 +37,6 @@ from kvorum.client.engines.vllm.messages import (
     Session,
     part_of,
 )
-from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.routes import SHARED_MEMORY
@@ -48,7 +45,11 @@ from kvorum.client.ops.calls import writing_as
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment
 
-_LOG: Final = init_logger("vllm.kvorum")
+if TYPE_CHECKING:  # they need torch
+    from kvorum.client.engines.vllm.finite import FiniteCheck
+    from kvorum.client.engines.vllm.pages import PagedKv, StagingBuffer
+
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _WINDOW_BYTES_MAX: Final = 64 << 20
 """Larger windows are no faster, and leave threads idle on short prompts."""
@@ -56,8 +57,14 @@ _STAGED_WINDOW_BYTES: Final = 256 << 20
 """Of a save that bypasses the buffer. A save ends after the first window with a refused block."""
 _IDLE_WAIT_S: Final = 0.005
 """Also the longest delay of a request that arrives meanwhile."""
+_REFUSED_SAVES_MAX: Final = 4096
+"""A refusal is needed only until the scheduler has it, and stops the request's saves."""
 _WORKERS: Final[weakref.WeakValueDictionary[str, Worker]] = weakref.WeakValueDictionary()
 """The workers of this process, by their session's writer."""
+
+
+class BufferTooSmallError(Exception):
+    """More blocks were gathered than a `StagingBuffer` holds."""
 
 
 @dataclass(slots=True)
@@ -124,7 +131,7 @@ class Worker:
         self._window_numbers = itertools.count()
         self._loader = ThreadPoolExecutor(self._threads, "kvorum-load")
         self._saver = ThreadPoolExecutor(self._threads, "kvorum-save")
-        self._checks = SaveChecks(kv, finite or FiniteCheck((), 0), self._block_pages)
+        self._checks = _SaveChecks(kv, finite, self._block_pages)
         settings = replace(settings, host=session.home or settings.host)
         self._open = functools.partial(settings.open_client, part=part, writer=session.writer)
         self._fingerprint = fingerprint
@@ -221,11 +228,11 @@ class Worker:
         self._saver.shutdown()
         self._checks.close()
         _close(self._client)
-        self._kv.pinned_areas.close()
+        self._kv.close()
 
     def _buffer(self) -> StagingBuffer:
         if not hasattr(self._local, "buffer"):
-            self._local.buffer = StagingBuffer(self._kv, self._window, self._block_pages)
+            self._local.buffer = self._kv.staging_buffer(self._window, self._block_pages)
         buffer: StagingBuffer = self._local.buffer
         return buffer
 
@@ -377,6 +384,43 @@ class Worker:
                 return False
             blocks = blocks[len(window) :]
         return True
+
+
+class _SaveChecks:
+    """Checks the saves in one thread, and so in the order of their prompt."""
+
+    def __init__(self, kv: PagedKv, check: FiniteCheck | None, block_pages: int) -> None:
+        self._kv = kv
+        self._check = check
+        self._block_pages = block_pages
+        self._thread = ThreadPoolExecutor(1, "kvorum-check")
+        self._refused: deque[int] = deque(maxlen=_REFUSED_SAVES_MAX)
+
+    def submit(self, save: Save, after: Any) -> Future[int | None]:
+        """Return the position of a save's first block that has or follows non-finite KV."""
+        return self._thread.submit(self._run, save, after)
+
+    def drain(self) -> None:
+        """Wait until no check reads pages."""
+        self._thread.submit(lambda: None).result()
+
+    def close(self) -> None:
+        """Finish the checks."""
+        self._thread.shutdown()
+
+    def _run(self, save: Save, after: Any) -> int | None:
+        if save.stored is not None:  # an audit stores nothing
+            return None
+        if self._check is None or not self._check.has_layers:
+            return None
+        page: int | None = 0
+        if save.previous_id not in self._refused:
+            with self._kv.side_stream(after):
+                page = self._check.launch(save.pages).first_non_finite()
+        if page is None:
+            return None
+        self._refused.append(save.save_id)
+        return page // self._block_pages
 
 
 def start_saves(_vllm_worker: object, writer: str, saves: list[Save]) -> None:

@@ -18,18 +18,20 @@ from typing import Any
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter, Versions
-from kvorum.client.engines.vllm.provenance.held_adapters import held_adapters
 from kvorum.client.engines.vllm.provenance.origins import Origin
 
 
 class AdapterMonitor:
-    """Calls the workers only when their adapters may have changed. For the scheduler's thread."""
+    """Calls the workers only when their adapters may have changed. For the scheduler's thread.
 
-    def __init__(self, vllm_config: Any, call_workers: Callable[..., list[Any]]) -> None:
+    `read_adapters` runs `held_adapters` with its `args` in every worker.
+    """
+
+    def __init__(self, vllm_config: Any, read_adapters: Callable[..., list[Any]]) -> None:
         self.is_enabled = vllm_config.lora_config is not None
         self._applies_to_all = releases.applies_adapters_to_all(vllm_config)
         self._config = vllm_config
-        self._call_workers = call_workers
+        self._read_adapters = read_adapters
         self._held: dict[int, Adapter] | None = None
         """None if the workers cannot report them."""
         self._unconfirmed: set[tuple[int, Origin]] = set()
@@ -78,7 +80,7 @@ class AdapterMonitor:
         """Request the adapters from the workers, which first finish their steps."""
         if not self.is_enabled:
             return
-        ranks = self._call_workers(held_adapters, args=(may_be_written,))
+        ranks = self._read_adapters(args=(may_be_written,))
         if not ranks or None in ranks:
             self._held = None
             return

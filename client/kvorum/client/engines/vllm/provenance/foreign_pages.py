@@ -11,6 +11,8 @@ import itertools
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from kvorum.client.engines.vllm.interfaces import Request
+
 _NULL_PAGE: Final = 0
 
 
@@ -30,7 +32,9 @@ class ForeignPages:
         self._last_load: dict[str, set[int]] = {}
         """The last allocation by request id, if only its load made it foreign."""
 
-    def allocate(self, allocate: Callable[..., Any], request: Any, *args: Any, **named: Any) -> Any:
+    def allocate(
+        self, allocate: Callable[..., Any], request: Request, *args: Any, **named: Any
+    ) -> Any:
         """Wrap `KVCacheManager.allocate_slots`. A load counts as foreign until `claim_load`."""
         blocks, request_id = allocate(request, *args, **named), request.request_id
         if blocks is None or not (self.has_other_connectors or self._pages or self.requests):

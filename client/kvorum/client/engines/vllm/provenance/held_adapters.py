@@ -6,13 +6,13 @@ of its tensors. A later write to its slot on the device makes it unknown.
 
 from __future__ import annotations
 
+import logging
 import weakref
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 import torch
-from vllm.logger import init_logger
 from vllm.lora.request import LoRARequest
 
 from kvorum.client.engines.vllm import weights
@@ -20,7 +20,7 @@ from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter
 from kvorum.client.weights import checksums
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _RECORDERS: Final[weakref.WeakValueDictionary[str, _Recorder]] = weakref.WeakValueDictionary()
 """By the id of the engine."""

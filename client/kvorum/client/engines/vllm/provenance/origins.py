@@ -13,6 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from kvorum.client.engines.vllm.interfaces import Request
+
 UNKNOWN: Final = "unknown"
 """The identity of an adapter that cannot be identified."""
 _ORIGINS_MAX: Final = 16_384
@@ -94,17 +96,17 @@ class Origins:
 class _SaltedHasher:
     """Replaces a request's block hasher."""
 
-    plain: Callable[[Any], list[bytes]]
+    plain: Callable[[Request], list[bytes]]
     salt: str
 
-    def __call__(self, request: Any) -> list[bytes]:
+    def __call__(self, request: Request) -> list[bytes]:
         if not request.block_hashes:  # each later hash depends on the first
             request = copy.copy(request)  # lookups read the request's own salt in other threads
             request.cache_salt = self.salt + (request.cache_salt or "")
         return self.plain(request)
 
 
-def salt_hashes(request: Any, salt: str) -> bool:
+def salt_hashes(request: Request, salt: str) -> bool:
     """Give a request without pages the hashes of an origin; return whether they have changed."""
     hasher = request._block_hasher  # noqa: SLF001  # vLLM has no accessor
     earlier_salt = ""

@@ -10,6 +10,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from kvorum.client.engines.vllm.interfaces import Request
+
 
 class Steps:
     """Numbers the steps. Their outputs arrive in order, or never.
@@ -47,7 +49,9 @@ class WithdrawnPages:
         self._cache = kv_cache_manager
         self._page_tokens = page_tokens
 
-    def preempt(self, preempt: Callable[..., Any], request: Any, *args: Any, **named: Any) -> Any:
+    def preempt(
+        self, preempt: Callable[..., Any], request: Request, *args: Any, **named: Any
+    ) -> Any:
         """Wrap `Scheduler._preempt_request`. Only steps that were sent count as computed then."""
         tables = self._cache.get_block_ids(request.request_id)
         for table, tokens in zip(tables, self._page_tokens, strict=True):

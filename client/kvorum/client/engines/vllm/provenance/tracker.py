@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from concurrent import futures
 from typing import Any, Final
 
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor, resolved
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
@@ -29,10 +30,10 @@ class Provenance:
         self.foreign = foreign
         self.origins = Origins()
         self.steps = Steps()
-        self.on_rehash: Callable[[Any], None] = lambda _: None
+        self.on_rehash: Callable[[Request], None] = lambda _: None
 
     def expect(
-        self, request: Any, restarts: int, threads: futures.Executor
+        self, request: Request, restarts: int, threads: futures.Executor
     ) -> futures.Future[Adapter]:
         """Start to identify the adapter of a request that has no pages."""
         self.foreign.requests.discard(request.request_id)

@@ -1,0 +1,266 @@
+"""Small fakes of what the connector uses of vLLM: a request, the KV cache, a step and a config.
+
+They have vLLM's names. tests/engines/vllm/test_fakes.py compares them with the real classes.
+"""
+
+import hashlib
+import itertools
+import time
+from dataclasses import dataclass
+from enum import Enum, auto
+from types import SimpleNamespace
+
+PAGE_TOKENS = 16
+"""As on a GPU. With the CPU's 128, a page would be a whole block of Kvorum."""
+
+_REQUEST_IDS = itertools.count()
+
+
+class Status(Enum):
+    WAITING = auto()
+    WAITING_FOR_REMOTE_KVS = auto()
+    RUNNING = auto()
+    PREEMPTED = auto()
+    FINISHED_LENGTH_CAPPED = auto()
+    FINISHED_ABORTED = auto()
+
+
+class FinishReason(Enum):
+    LENGTH = Status.FINISHED_LENGTH_CAPPED
+    ABORT = Status.FINISHED_ABORTED
+
+
+def lora(name="a", lora_id=1, path=None):
+    """Return a `LoRARequest`."""
+    return SimpleNamespace(
+        lora_name=name,
+        lora_int_id=lora_id,
+        lora_path=path or f"/{name}",
+        load_inplace=False,
+        is_3d_lora_weight=False,
+    )
+
+
+def page_hasher(page_tokens):
+    """Return a function for the hashes that a request lacks. Each covers its page's prefix."""
+
+    def new_hashes(request):
+        hashes, adapter = list(request.block_hashes), request.lora_request
+        for at in range(len(hashes), request.num_tokens // page_tokens):
+            previous = hashes[-1] if hashes else request.cache_salt
+            tokens = request.all_token_ids[at * page_tokens : (at + 1) * page_tokens]
+            inputs = previous, tokens, adapter and (adapter.lora_name, adapter.lora_path)
+            hashes.append(hashlib.sha256(repr(inputs).encode()).digest())
+        return hashes[len(request.block_hashes) :]
+
+    return new_hashes
+
+
+class FakeRequest:
+    """An `interfaces.Request`. `fields` replace the defaults of its attributes."""
+
+    def __init__(self, prompt, *, page_tokens=PAGE_TOKENS, **fields):
+        self.request_id = f"request-{next(_REQUEST_IDS)}"
+        self.arrival_time = time.time()
+        self.status = Status.WAITING
+        self.all_token_ids = list(prompt)
+        self.num_prompt_tokens = len(prompt)
+        self.max_tokens = 1
+        self.num_computed_tokens = 0
+        self.num_preemptions = 0
+        self.cache_salt = None
+        self.lora_request = None
+        self.mm_features = []
+        self.prompt_embeds = None
+        self.resumable = False
+        self.kv_transfer_params = None
+        self.trace_headers = None
+        self.skip_reading_prefix_cache = False
+        self.shared_prefix_boundary = 0
+        self.block_hashes = []
+        self._block_hasher = page_hasher(page_tokens)
+        assert fields.keys() <= vars(self).keys()
+        vars(self).update(fields)
+        self.update_block_hashes()
+
+    @property
+    def num_tokens(self):
+        return len(self.all_token_ids)
+
+    @property
+    def num_output_tokens(self):
+        return self.num_tokens - self.num_prompt_tokens
+
+    def append_output_token_ids(self, token_ids):
+        self.all_token_ids += token_ids
+        self.update_block_hashes()
+
+    def update_block_hashes(self):
+        self.block_hashes += self._block_hasher(self)
+
+    def is_finished(self):
+        return self.status.name.startswith("FINISHED")
+
+    def get_finished_reason(self):
+        return FinishReason(self.status) if self.is_finished() else None
+
+
+@dataclass(eq=False)
+class FakePage:
+    """A `KVCacheBlock`."""
+
+    block_id: int
+    ref_cnt: int = 0
+    block_hash: bytes | None = None
+
+
+class FakeBlockPool:
+    """A `BlockPool`. Page 0 is never used, and a free page keeps its hash until it is reused."""
+
+    def __init__(self, pages):
+        self.blocks = [FakePage(page_id) for page_id in range(pages)]
+        self.enable_kv_cache_events = False
+        self._free = self.blocks[1:]
+        """In the order of their reuse."""
+
+    def get_num_free_blocks(self):
+        return len(self._free)
+
+    def get_new_blocks(self, count):
+        pages, self._free = self._free[:count], self._free[count:]
+        assert len(pages) == count
+        for page in pages:
+            page.ref_cnt = 1
+            page.block_hash = None
+        return pages
+
+    def touch(self, pages):
+        for page in pages:
+            if not page.ref_cnt:
+                self._free.remove(page)
+            page.ref_cnt += 1
+
+    def free_blocks(self, pages):
+        for page in pages:
+            assert page.ref_cnt, "a page was freed twice"
+            page.ref_cnt -= 1
+            if not page.ref_cnt:
+                self._free.append(page)
+
+
+@dataclass
+class FakeBlocks:
+    """A `KVCacheBlocks` with one group."""
+
+    pages: list[FakePage]
+
+    def get_block_ids(self):
+        return ([page.block_id for page in self.pages],)
+
+
+class FakeCache:
+    """A `KVCacheManager` with one group of full attention, and prefix caching."""
+
+    def __init__(self, pages, page_tokens=PAGE_TOKENS):
+        self.block_pool = FakeBlockPool(pages)
+        self._page_tokens = page_tokens
+        self._tables = {}
+        self._hashed_pages = {}
+
+    @property
+    def usage(self):
+        return 1 - self.block_pool.get_num_free_blocks() / (len(self.block_pool.blocks) - 1)
+
+    def get_computed_blocks(self, request):
+        """Return the pages and the tokens of a request's hit, which excludes its last token."""
+        cached = {page.block_hash: page for page in self.block_pool.blocks}
+        usable = request.block_hashes[: (request.num_tokens - 1) // self._page_tokens]
+        hit = [cached[key] for key in itertools.takewhile(cached.__contains__, usable)]
+        return FakeBlocks(hit), len(hit) * self._page_tokens
+
+    def allocate_slots(
+        self,
+        request,
+        num_new_tokens,
+        num_new_computed_tokens=0,
+        new_computed_blocks=None,
+        num_external_computed_tokens=0,
+        delay_cache_blocks=False,
+    ):
+        """Return the new pages for a request's next tokens; None if there is no room."""
+        hit = new_computed_blocks.pages if new_computed_blocks else []
+        computed = request.num_computed_tokens + num_new_computed_tokens
+        computed += num_external_computed_tokens
+        table = self._tables.get(request.request_id, []) + hit
+        missing = max(0, -(-(computed + num_new_tokens) // self._page_tokens) - len(table))
+        if missing + sum(not page.ref_cnt for page in hit) > self.block_pool.get_num_free_blocks():
+            return None
+        self.block_pool.touch(hit)
+        self._hashed_pages.setdefault(request.request_id, len(hit))
+        first_new = len(table)
+        if num_external_computed_tokens:  # the result omits the pages of a load
+            first_new = -(-computed // self._page_tokens)
+        table += self.block_pool.get_new_blocks(missing)
+        self._tables[request.request_id] = table
+        if not delay_cache_blocks:
+            self.cache_blocks(request, min(computed + num_new_tokens, request.num_tokens))
+        return FakeBlocks(table[first_new:])
+
+    def cache_blocks(self, request, num_computed_tokens):
+        """Give the complete pages their hashes, whether or not a step has written them."""
+        table, end = self._tables[request.request_id], num_computed_tokens // self._page_tokens
+        for at in range(self._hashed_pages[request.request_id], end):
+            table[at].block_hash = request.block_hashes[at]
+            self._hashed_pages[request.request_id] = at + 1
+
+    def get_blocks(self, request_id):
+        return FakeBlocks(self._tables.get(request_id, []))
+
+    def get_block_ids(self, request_id):
+        return self.get_blocks(request_id).get_block_ids()
+
+    def free(self, request):
+        self._hashed_pages.pop(request.request_id, None)
+        self.block_pool.free_blocks(reversed(self._tables.pop(request.request_id, [])))
+
+    def evict_blocks(self, page_ids):
+        for page_id in page_ids:
+            self.block_pool.blocks[page_id].block_hash = None
+
+    def reset_prefix_cache(self):
+        if self.usage:
+            return False
+        self.evict_blocks(range(len(self.block_pool.blocks)))
+        return True
+
+
+class FakeStep:
+    """A `SchedulerOutput`. `scheduled` has the tokens to compute, by request id."""
+
+    def __init__(self, scheduled, cache=None):
+        self.num_scheduled_tokens = scheduled
+        self.total_num_scheduled_tokens = sum(scheduled.values())
+        self.kv_connector_block_state = cache
+        self.kv_connector_metadata = None
+
+
+def fake_config(*, has_adapters=False):
+    """Return the `VllmConfig` of a text model on one GPU."""
+    adapters = SimpleNamespace(
+        enable_tower_connector_lora=False, target_modules=None, lora_dtype="float16"
+    )
+    return SimpleNamespace(
+        model_config=SimpleNamespace(dtype="float16", is_moe=False, multimodal_config=None),
+        cache_config=SimpleNamespace(enable_prefix_caching=True),
+        device_config=SimpleNamespace(device_type="cuda"),
+        lora_config=adapters if has_adapters else None,
+        offload_config=SimpleNamespace(prefetch=SimpleNamespace(offload_group_size=0)),
+        parallel_config=SimpleNamespace(data_parallel_size=1),
+        speculative_config=None,
+    )
+
+
+def missing_members(instance, protocol):
+    """Return the attributes and methods of a `Protocol` that an object lacks."""
+    names = {*protocol.__annotations__, *(name for name in vars(protocol) if name[0] != "_")}
+    return {name for name in names if not hasattr(instance, name)}
