@@ -1,0 +1,62 @@
+"""Which pins a host may end, after it has offered them to three replicas that are stubs."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum.core.errors import DeadlineError, DrainingError, OverloadedError, UnavailableError
+from kvorum.node.control.holders.pins import offer_pins
+from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.v1 import host_pb2
+from tests.unit.client.virtual import timed
+
+MEMBERS = tuple(
+    Member(f"{zone}{shard}", zone, shard, f"127.0.0.1:{1 + 3 * shard + at}")
+    for shard in range(2)
+    for at, zone in enumerate("abc")
+)
+MAP = ClusterMap("test", 1, MEMBERS, SlotMap.even(2))
+RECORD = SimpleNamespace(policy=SimpleNamespace(replicas=3))
+SLOTS = {b"first": 0, b"other shard": 16_383, b"second": 0}
+SILENT = object()
+
+
+async def held(**responses):
+    """A member's response is an error, `SILENT` until it is found down, or the refused indices."""
+    down = set()
+
+    def peer(member):
+        async def call(_method, _request, _timeout_s):
+            response = responses.get(member.name, ())
+            if response is SILENT:
+                down.add(member)
+                await asyncio.Event().wait()
+            if isinstance(response, Exception):
+                raise response
+            return host_pb2.HoldPinsResponse(refused=response)
+
+        return SimpleNamespace(call=call, host=SimpleNamespace(HoldPins=None))
+
+    marks = [{"key": key, "slot": slot} for key, slot in SLOTS.items()]
+    request, channels = host_pb2.HoldPinsRequest(marks=marks), SimpleNamespace(peer=peer)
+    return await offer_pins(request, RECORD, MAP, channels, lambda member: member not in down)
+
+
+@timed
+async def test_a_pin_that_one_replica_refuses_is_not_held():
+    assert await held() == set(SLOTS)
+    assert await held(b0=[1]) == {b"first", b"other shard"}, "an index is into that member's part"
+
+
+@pytest.mark.parametrize("error", [DeadlineError("late"), OverloadedError("busy")])
+@timed
+async def test_a_replica_that_serves_but_fails_refuses_its_whole_part(error):
+    assert await held(b0=error) == {b"other shard"}
+
+
+@pytest.mark.parametrize("absence", [UnavailableError("down"), DrainingError("leaving"), SILENT])
+@timed
+async def test_a_pin_needs_only_the_replicas_that_serve_but_at_least_one(absence):
+    assert await held(a0=absence, b0=absence) == set(SLOTS)
+    assert await held(a0=absence, b0=absence, c0=absence) == {b"other shard"}
