@@ -1,18 +1,24 @@
-"""Members around a real `HostLogs`, and hosts around a real `Follower`.
+"""Members and hosts that add transport, delays and blocks to the real rules of both sides.
 
 Their processes are generators that yield the seconds to wait.
 """
 
 import math
+from types import SimpleNamespace
 
+from kvorum.consensus.machines.control.host_leases import LeaseRequest, Lessor, Step
 from kvorum.consensus.machines.control.host_logs import Append, Enroll, HostLogs, RosterEntry
-from kvorum.node.groups.host_log import BARRIER_AGE_S_MAX
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.member.cluster.hosts import SETTLE_S_MAX
 from kvorum.placement.host_changes import Action, Follower, HostChange, lease_s
+from kvorum.placement.host_serials import Contact, ContactState, HostProgress, Serials
 from tests.sim.hosts.oracle import LEASES_MS, Version
 
 FAILED = object()
+
+
+class NoQuorumError(Exception):
+    """Fails the call in whose handler it is raised."""
 
 
 def new_logs():
@@ -28,6 +34,7 @@ class Node:
         self.run = None
         self.paused_until_s = 0.0
         self.is_full = False
+        self.lag_s = 0.0
         self.wall_offset_s = 0.0
 
     def timestamp(self):
@@ -38,79 +45,90 @@ class Node:
 
 
 class Member(Node):
+    """Its replica lags as far as Raft allows: only its own barriers and commands advance it."""
+
+    revision = 0  # no command changes the rest of the control state
+
     def __init__(self, world, name):
         super().__init__(world, name)
-        self.logs = new_logs()
+        self.host_logs = new_logs()
         self.applied = 0
 
     def start(self):
         self.run = self.world.rng.getrandbits(63)
-        self.barrier_s = -math.inf
-        self.serial = 1
-        self.confirmed = {}
+        self.lessor = Lessor()
+        self.serials = Serials()
+        self.registered = {}  # a host's run and its progress, by name
 
     def replace_volume(self):
         """Get the leader's state through a snapshot."""
-        self.logs = new_logs()
+        self.host_logs = new_logs()
         self.applied = len(self.world.commands)
         for chunk in self.world.leader.encoded(4_096):
-            self.logs.load(chunk)
+            self.host_logs.load(chunk)
 
-    def _apply_until(self, index):
+    def _reach_quorum(self):
+        yield self.world.delay_s()
+        if not self.world.has_quorum(self):
+            raise NoQuorumError
+
+    def _catch_up(self):
+        index = len(self.world.commands)
+        yield self.world.delay_s() + self.lag_s
         for _, body in self.world.commands[self.applied : index]:
-            self.logs.record_hosts(None, body)
+            self.host_logs.record_hosts(None, body)
             self.applied += 1
 
-    def _barrier(self):
-        started_s = self.world.now_s
-        yield self.world.delay_s()
-        if not self.world.has_quorum(self):
-            return False
-        index = len(self.world.commands)
-        yield self.world.delay_s()
-        self._apply_until(index)
-        self.barrier_s = max(self.barrier_s, started_s)
-        return True
+    def pass_barrier(self):
+        with self.lessor.barrier(self.world.now_s):
+            yield from self._reach_quorum()
+            yield from self._catch_up()
 
     def submit(self, operations):
-        """Return the oracle's commits, or `FAILED`."""
-        yield self.world.delay_s()
-        if not self.world.has_quorum(self):
-            return FAILED
+        """Return the oracle's commits."""
+        yield from self._reach_quorum()
         commits = self.world.commit(self.run, operations)
-        index = len(self.world.commands)
-        yield self.world.delay_s()
-        self._apply_until(index)
-        self.serial += 1
+        yield from self._catch_up()
         return commits
 
+    def append(self, changes):
+        yield from self.submit(list(map(Append, changes)))
+        self.serials.advance()
+
     def delete(self, name, keys):
+        """The oracle gets `unconfirmed` repeatedly, because a client's deadline can be any."""
         changes = [HostChange(*name, Action.DELETE, 0, self.timestamp(), key) for key in keys]
         commits = yield from self.submit(list(map(Append, changes)))
-        if commits is FAILED:
-            return
-        serial, hosts = self.serial, self.world.hosts
-        absent = {host.name for host in hosts if not host.has_lease()} - self.logs.roster.keys()
+        roster = self.host_logs.roster
+        settlement = self.serials.settle([one for _, one in self.registered.values()], roster)
+        # A return to an earlier state may have taken a host with a lease off the roster.
+        covered = {one.name for one in self.world.hosts if one.is_listed or not one.has_lease()}
+        covered.update(roster)
         for _ in range(10):
-            confirmed = {host for host, known in self.confirmed.items() if known >= serial}
             for commit in commits:
-                commit.confirmed = absent | confirmed
+                commit.confirmed = covered.difference(settlement.unconfirmed())
             yield SETTLE_S_MAX / 10
 
-    def sync(self, entry, poll, confirms):
-        received_s = self.world.now_s
-        if confirms is not None and confirms[0] == self.run:
-            self.confirmed[entry.name] = confirms[1]
-            while confirms[1] == self.serial and self.world.now_s < received_s + HOST_POLL_S:
+    def sync(self, stream, host, poll, serial, may_wait):
+        request = LeaseRequest(host, poll, self.revision, self.world.now_s)
+        if self._register(host).on_poll(stream, serial, may_wait=may_wait):
+            ends_s = self.world.now_s + HOST_POLL_S
+            while self.serials.is_current(serial) and self.world.now_s < ends_s:
                 yield 0.25
-        serial = self.serial
-        is_recent = self.world.now_s - self.barrier_s < BARRIER_AGE_S_MAX
-        if (not is_recent or self.logs.needs_barrier(poll)) and not (yield from self._barrier()):
-            return FAILED
-        is_enrolled = self.logs.roster.get(entry.name) == entry
-        if not is_enrolled and (yield from self.submit([Enroll(entry)])) is FAILED:
-            return FAILED
-        return (self.run, serial), self.logs.read(poll.position, self.barrier_s - received_s)
+        serial = self.serials.current
+        for step in self.lessor.steps(self, request, self.world.now_s):
+            if step is Step.PASS_BARRIER:
+                yield from self.pass_barrier()
+            elif step is Step.ENROLL:
+                yield from self.submit([Enroll(host)])
+        return serial, self.lessor.page(self, request)
+
+    def _register(self, host):
+        known, progress = self.registered.get(host.name, (None, None))
+        if known != host:
+            progress = HostProgress(host.name)
+            self.registered[host.name] = host, progress
+        return progress
 
 
 class Host(Node):
@@ -120,6 +138,7 @@ class Host(Node):
         super().__init__(world, name)
         self.has_drives = has_drives
         self.clock_rate = 1.0
+        self.blocks = {}
         self.drive = {}
         self.saved = None
         self.outbox = []
@@ -138,6 +157,11 @@ class Host(Node):
     def replace_volume(self):
         self.saved = None
         self.outbox = []
+
+    @property
+    def is_listed(self):
+        """Whether it has caught up with a member since they all returned to an earlier state."""
+        return self.listed_s > self.world.restored_s
 
     def _monotonic_s(self):
         return self.world.now_s * self.clock_rate
@@ -164,27 +188,36 @@ class Host(Node):
 
     def fill(self, name, key, needed):
         yield 0.0
-        is_listed = self.listed_s > self.world.restored_s  # a restart empties the directory
-        if is_listed and self.has_lease(name) and self.follower.has_applied(needed):
+        # A restart of all members empties the directory.
+        if self.is_listed and self.has_lease(name) and self.follower.has_applied(needed):
             return self.blocks.get((name, key))
         return None
 
     def _follow(self, member):
-        entry, confirms = RosterEntry(self.name, self.run, self.has_drives), None
+        entry, contact, stream = RosterEntry(self.name, self.run, self.has_drives), Contact(), None
         while True:
+            if stream is None or stream.run != member.run:  # between polls, it reopens unnoticed
+                stream = SimpleNamespace(run=member.run)
             poll, sent_s = self.follower.poll(self._monotonic_s()), self.world.now_s
-            response = yield from self.world.call(self, member, member.sync(entry, poll, confirms))
-            confirms = None
+            is_serving, may_wait = self.has_lease(), contact.may_wait(needs_lease=poll.has_lapsed)
+            handler = member.sync(stream, entry, poll, contact.serial, may_wait)
+            response = yield from self.world.call(self, member, handler)
             if response is FAILED:
+                contact.on_failure()
+                stream = None
                 yield 0.5
                 continue
+            serial, page = response
+            contact.on_response(serial, reported_serving=is_serving)
             while self.is_applying:
                 yield 0.02
             self.is_applying = True
-            if (yield from self._apply(poll, response[1])):
-                confirms = response[0]
+            if (yield from self._apply(poll, page)):
+                contact.on_caught_up()
                 self.listed_s = max(self.listed_s, sent_s)
             self.is_applying = False
+            if contact.state is ContactState.ANNOUNCING:
+                yield 0.1
 
     def _apply(self, poll, page):
         if page is None:
@@ -228,8 +261,8 @@ class Host(Node):
     def _log(self):
         while True:
             yield 0.5
-            if operations := list(map(Append, self.outbox)):
+            if changes := list(self.outbox):
                 member = self.world.rng.choice(self.world.members)
-                result = yield from self.world.call(self, member, member.submit(operations))
+                result = yield from self.world.call(self, member, member.append(changes))
                 if result is not FAILED:
-                    del self.outbox[: len(operations)]
+                    del self.outbox[: len(changes)]

@@ -4,11 +4,15 @@ from collections import Counter
 
 import pytest
 
+from tests.sim.hosts import scenarios
+from tests.sim.hosts.oracle import ViolationError
 from tests.sim.hosts.world import FAULTS, simulate
 from tests.sim.source_patches import SourcePatch, patched
 
 FOLLOWER = "kvorum.placement.host_changes:Follower."
 LOGS = "kvorum.consensus.machines.control.host_logs:"
+LESSOR = "kvorum.consensus.machines.control.host_leases:Lessor."
+SERIALS = "kvorum.placement.host_serials:"
 ABLATIONS = {
     "lease-ignores-the-barrier": (FOLLOWER + "advance", "page.barrier_s", "2.5"),
     "lease-from-a-partial-page": (FOLLOWER + "advance", "not page.more", "True"),
@@ -30,6 +34,29 @@ ABLATIONS = {
         LOGS + "HostLogs.needs_barrier",
         "not self._has(poll.position)",
         "0",
+    ),
+    "no-enrolment": (LESSOR + "steps", "yield Step.ENROLL", "pass"),
+    "delete-without-a-new-serial": (SERIALS + "Serials.settle", "if hosts:", "if False:"),
+    "roster-is-not-unconfirmed": (SERIALS + "Settlement.__init__", ".union(roster)", ""),
+    "partial-page-confirms": (SERIALS + "Contact.serial", "if is_applied", "if True"),
+}
+SCENARIOS = {
+    scenarios.forgotten_host_returns: (LOGS + "HostLogs.needs_barrier", "poll.has_lapsed", "False"),
+    # `Lessor` is never given a barrier's end, so only its caller can make this mistake.
+    scenarios.delete_during_a_slow_barrier: (
+        "tests.sim.hosts.nodes:Member.pass_barrier",
+        "yield from self._catch_up()",
+        "yield from self._catch_up(); self.lessor.barrier_s = self.world.now_s",
+    ),
+    scenarios.delete_after_a_shared_barrier: (
+        LESSOR + "page",
+        "self.barrier_s - request.received_s",
+        "max(self.barrier_s - request.received_s, 0)",
+    ),
+    scenarios.member_restarts_between_polls: (
+        SERIALS + "HostProgress.on_poll",
+        "return False",
+        "pass",
     ),
 }
 
@@ -54,6 +81,17 @@ def test_the_invariants_hold():
 @pytest.mark.timeout(1_800)
 def test_the_invariants_hold_for_many_seeds():
     check_seeds(range(2_000))
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_the_invariants_hold_in_a_scenario(scenario):
+    scenario()
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_a_scenario_finds_its_missing_rule(scenario):
+    with patched([SourcePatch(*SCENARIOS[scenario])]), pytest.raises(ViolationError):
+        scenario()
 
 
 def test_a_seed_replays_its_run():

@@ -10,7 +10,7 @@ from unittest import mock
 from kvorum.consensus.machines.control import host_logs
 from kvorum.consensus.machines.control.host_logs import Append, Forget, encode_body
 from kvorum.placement import host_changes
-from tests.sim.hosts.nodes import FAILED, Host, Member, Node, new_logs
+from tests.sim.hosts.nodes import FAILED, Host, Member, Node, NoQuorumError, new_logs
 from tests.sim.hosts.oracle import LEASES_MS, Oracle, ViolationError
 
 FAULTS_S = 120.0
@@ -18,7 +18,10 @@ RECOVERY_S = 30.0
 CALL_S = 7.0
 KEYS = [bytes([number]) * 64 for number in range(6)]
 NAMES = list(LEASES_MS)
-FAULTS = ("crash", "pause", "partition", "clock", "full", "replace", "resize", "restore", "cleanup")
+FAULTS = (
+    "crash", "pause", "lag", "partition", "clock",
+    "full", "replace", "resize", "restore", "cleanup",
+)  # fmt: skip
 SMALL_LOGS = {"LOG_BYTES_MAX": 16_000, "ALL_LOGS_BYTES_MAX": 30_000, "PAGE_BYTES": 1_500}
 
 
@@ -35,7 +38,8 @@ class World:
         self.hosts = [Host(self, f"host-{at}", has_drives=at > 0) for at in range(3)]
         self._other_shard = Node(self, "other shard")
         self._outside = Node(self, "outside")
-        self._cuts = []
+        self._outside.run = self._other_shard.run = 1
+        self.cuts = []
         self._events = []
         self._order = itertools.count()
 
@@ -45,8 +49,8 @@ class World:
         event = (self.now_s + delay_s, next(self._order), node, node.run, process)
         heapq.heappush(self._events, event)
 
-    def _run_until(self, end_s):
-        while self.now_s < end_s:
+    def run_until(self, end_s):
+        while self._events and self._events[0][0] <= end_s:
             self.now_s, _, node, run, process = heapq.heappop(self._events)
             if run is None or node.run != run:
                 continue
@@ -54,6 +58,7 @@ class World:
                 self.spawn(node, process, node.paused_until_s - self.now_s + self.delay_s())
             elif (delay_s := next(process, None)) is not None and node.run == run:
                 self.spawn(node, process, delay_s)
+        self.now_s = end_s
 
     def delay_s(self):
         is_slow = self.now_s < FAULTS_S and self.rng.random() < 0.03
@@ -62,14 +67,17 @@ class World:
     def _is_connected(self, source, target):
         if source in self.hosts and target in self.hosts:
             return True
-        return all((source in side) == (target in side) for side in self._cuts)
+        return all((source in side) == (target in side) for side in self.cuts)
 
     def call(self, source, target, handler):
         """Run `handler` on `target`, and return its result or `FAILED`."""
         results, ends_s = [], self.now_s + CALL_S
 
         def serve():
-            result = yield from handler
+            try:
+                result = yield from handler
+            except NoQuorumError:
+                result = FAILED
             if self._is_connected(source, target):
                 results.append(result)
 
@@ -82,6 +90,10 @@ class World:
             wait_s = min(2 * wait_s, 0.4)
         yield self.delay_s()
         return results[0] if results else FAILED
+
+    def request(self, member, handler):
+        """Start `handler` on a member, whatever the partitions, and ignore its result."""
+        self.spawn(member, self.call(member, member, handler))
 
     # Consensus
 
@@ -147,7 +159,7 @@ class World:
         yield duration_s / 2
         if not node.run and node.name in self.leader.roster and self.rng.random() < 0.3:
             member = self.rng.choice(self.members)
-            self.spawn(member, member.submit([Forget(self.leader.roster[node.name])]))
+            self.request(member, member.submit([Forget(self.leader.roster[node.name])]))
         yield duration_s / 2
         if not node.run:
             node.start()
@@ -156,12 +168,18 @@ class World:
         node.paused_until_s = self.now_s + duration_s
         yield duration_s
 
+    def _lag(self, node, duration_s):
+        """A member is slow to apply commands, so its barriers end long after they began."""
+        node.lag_s = self.rng.uniform(0, 2)
+        yield duration_s
+        node.lag_s = 0.0
+
     def _partition(self, node, duration_s):
         """Hosts that are cut off from the members still reach each other."""
         side = {node, *self.rng.sample(self.members + self.hosts, self.rng.randint(0, 2))}
-        self._cuts.append(side)
+        self.cuts.append(side)
         yield duration_s
-        self._cuts.remove(side)
+        self.cuts.remove(side)
 
     def _clock(self, node, duration_s):
         node.wall_offset_s = self.rng.choice((1, 100, 100_000)) * self.rng.uniform(-1, 1)
@@ -201,19 +219,23 @@ class World:
         self._delete(NAMES[-1], [self.rng.randbytes(64) for _ in range(self.rng.randint(5, 70))])
         yield 0.0
 
+    def start(self, hosts):
+        """Start the members, some hosts, and the readers with which the oracle checks them."""
+        for node in self.members + hosts:
+            node.start()
+        self.spawn(self._outside, self._readers())
+
     def run(self):
-        self._outside.run = self._other_shard.run = 1
         for host in self.hosts:
             host.clock_rate = self.rng.choice((0.991, 1.0, 1.05))
-        for node in self.members + self.hosts:
-            node.start()
-        for process in (self._clients(), self._readers(), self._faults()):
+        self.start(self.hosts)
+        for process in (self._clients(), self._faults()):
             self.spawn(self._outside, process)
-        self._run_until(FAULTS_S + RECOVERY_S)
+        self.run_until(FAULTS_S + RECOVERY_S)
         for host in self.hosts:
             if not host.has_lease(NAMES[0]) or host.follower.position != self.leader.end:
                 raise ViolationError(f"{host.name} has not recovered")
-        if len({tuple(member.logs.encoded(4_096)) for member in self.members}) > 1:
+        if len({tuple(member.host_logs.encoded(4_096)) for member in self.members}) > 1:
             raise ViolationError("the replicas differ")
 
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, NoReturn
 
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome
 from kvorum.consensus.machines.command import COMMAND_BYTES_MAX
+from kvorum.consensus.machines.control.host_leases import LeaseRequest, Lessor, Step
 from kvorum.consensus.machines.control.host_logs import (
     Append,
     Enroll,
@@ -49,8 +50,7 @@ from kvorum.v1 import common_pb2, host_pb2
 _LOG: Final = logging.getLogger(__name__)
 
 FORGET_DRIVES_AFTER_S: Final = 86_400.0
-BARRIER_AGE_S_MAX: Final = 0.5
-"""Polls share a read barrier for this long, so that more hosts cause no more of them."""
+_RELEASES_AGE_S_MAX: Final = 0.5
 _BARRIER_PAUSE_S: Final = 0.02
 _BARRIER_S: Final = 2.0
 _COMMIT_S: Final = 5.0
@@ -95,7 +95,7 @@ class HostLog:
         self._run = secrets.randbits(63)
         self._gate = ReleaseGate("log for host nodes", membership, membership.has_audit)
         self._barriers = CoalescedCall(self._pass_barrier)
-        self._barrier_s = -math.inf  # when the last successful one began
+        self._lessor = Lessor()
         self._gate_s = -math.inf
         self._commits = GroupCommit[Operation, None](
             self._commit, items_max=_BATCH_OPERATIONS, bytes_max=COMMAND_BYTES_MAX // 2
@@ -207,32 +207,28 @@ class HostLog:
         return self._machine
 
     async def _pass_barrier(self) -> int:
-        await asyncio.sleep(self._barrier_s + _BARRIER_PAUSE_S - time.monotonic())
-        started_s = time.monotonic()
-        machine = await self._groups.read_control(_BARRIER_S)
-        self._barrier_s = started_s
+        await asyncio.sleep(self._lessor.barrier_s + _BARRIER_PAUSE_S - time.monotonic())
+        with self._lessor.barrier(time.monotonic()):
+            machine = await self._groups.read_control(_BARRIER_S)
         return machine.applied
 
-    async def read(
-        self, host: RosterEntry, poll: Poll, revision: int, received_s: float
-    ) -> Page | None:
+    async def read(self, request: LeaseRequest) -> Page | None:
         """Answer a poll; return None if the host's state is not from this cluster's history.
 
         Raises:
             KvorumError: this member cannot confirm that it has all changes.
         """
-        self._silent.pop(host.name, None)
+        self._silent.pop(request.host.name, None)
         machine = self._machine
-        is_recent = time.monotonic() - self._barrier_s < BARRIER_AGE_S_MAX
-        if not is_recent or revision > machine.revision or machine.host_logs.needs_barrier(poll):
-            await self.read_control()
-        await self._check_releases()
-        if machine.host_logs.roster.get(host.name) != host:
-            await self._submit([Enroll(host)])
-            await self.read_control()
-        if revision > machine.revision:
-            return None
-        return machine.host_logs.read(poll.position, self._barrier_s - received_s)
+        for step in self._lessor.steps(machine, request, time.monotonic()):
+            match step:
+                case Step.PASS_BARRIER:
+                    await self.read_control()
+                case Step.CHECK_RELEASES:
+                    await self._check_releases()
+                case Step.ENROLL:
+                    await self._submit([Enroll(request.host)])
+        return self._lessor.page(machine, request)
 
     async def changes_after(self, position: Position | None) -> Page | None:
         """Return the next changes for a member, which needs no lease; see `HostLogs.read`."""
@@ -251,7 +247,7 @@ class HostLog:
 
     async def _check_releases(self) -> None:
         """A member of 0.5.0 would accept deletes without logging them, in any shard."""
-        if time.monotonic() - self._gate_s > BARRIER_AGE_S_MAX:
+        if time.monotonic() - self._gate_s > _RELEASES_AGE_S_MAX:
             cluster_map, is_in_use = self._groups.map_store.map, self._machine.host_logs.is_in_use
             shards = {CONTROL_SHARD, *cluster_map.slots.counts()}
             await self._gate.check(cluster_map, _BARRIER_S, is_in_use=is_in_use, shards=shards)

@@ -30,6 +30,7 @@ from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
 from kvorum.placement import Member
 from kvorum.placement.host_changes import Action, Follower, Page, Poll, lease_s
+from kvorum.placement.host_serials import Contact, ContactState
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -42,20 +43,16 @@ _CLOCK_SAMPLES: Final = 8
 
 
 @dataclass(slots=True)
-class _Contact:
-    """What the host knows of one member.
+class _Contact(Contact):
+    """What else the host knows of one member.
 
     Attributes:
-        serial: that of its last response which the host has applied.
         offsets_ms: recent lower bounds of its clock minus the host's.
-        knows_serving: whether it has a report that the host serves.
         problem: why its last poll has failed.
         other_hosts: how many other hosts it knows to serve clients.
     """
 
-    serial: int = 0
     offsets_ms: deque[int] = field(default_factory=lambda: deque(maxlen=_CLOCK_SAMPLES))
-    knows_serving: bool = False
     problem: str = ""
     other_hosts: int = 0
 
@@ -137,7 +134,7 @@ class ChangeFollower:
                     if not contact.problem:
                         _LOG.warning("cannot follow a member: node=%s: %s", member.name, problem)
                     contact.problem = problem
-                    contact.serial = 0
+                    contact.on_failure()
                     pause_s = _RETRY_S
                 await asyncio.sleep(pause_s)
         finally:
@@ -168,25 +165,25 @@ class ChangeFollower:
         """Apply one response, and return the pause before the next request."""
         report = await self._report()
         poll = self.state.poll(time.monotonic())
-        is_leaseless = poll.has_lapsed and member.shard == CONTROL_SHARD
+        needs_lease = poll.has_lapsed and member.shard == CONTROL_SHARD
         request = host_pb2.SyncRequest(
             report=report,
             serial=contact.serial,
-            may_wait=bool(contact.serial) and contact.knows_serving and not is_leaseless,
+            may_wait=contact.may_wait(needs_lease=needs_lease),
             revision=self._control.view.revision,
             position=position_message(poll.position),
             has_lapsed=poll.has_lapsed,
         )
         response = await self._sync(member, request)
-        contact.serial = 0
-        contact.knows_serving = not report.problem or report.drain.serves_pulls
+        is_serving = not report.problem or report.drain.serves_pulls
+        contact.on_response(response.serial, reported_serving=is_serving)
         contact.other_hosts = response.other_hosts
         self._set_clock(contact, response.cluster_ms)
         self.on_response(member, response)
         if not await self._apply(member, poll, response):
             return 0.0
-        contact.serial = response.serial
-        if contact.knows_serving:
+        contact.on_caught_up()
+        if contact.state is ContactState.FOLLOWING:
             return 0.0
         return _RETRY_S if self._has_restored and not self.lease_s else _START_POLL_S
 

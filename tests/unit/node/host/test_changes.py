@@ -24,7 +24,7 @@ from kvorum.node.member.service.hosts import stream
 from kvorum.node.member.service.hosts.directory import HostDirectory
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement import ClusterMap, Member, SlotMap
-from kvorum.placement.host_changes import Action, Position
+from kvorum.placement.host_changes import Action, Position, lease_s
 from kvorum.v1 import common_pb2, host_pb2
 from tests.unit.client.virtual import timed
 from tests.unit.consensus.machines.controlling import CANONICAL, POLICY, Control
@@ -46,6 +46,8 @@ def _virtual_clocks(monkeypatch):
 class FakeMember:
     def __init__(self):
         self.has_quorum = True
+        self.barrier_delay_s = 0.0
+        self.barriers_s = []  # when each began
         self.old_members = set()
         self.clock = Clock(lambda: round((now_s() + 1e6) * 1e9))
         self._control = Control(ControlMachine())
@@ -70,14 +72,26 @@ class FakeMember:
             map_digest=b"", cluster_ms=self.clock.now_ms,
         )  # fmt: skip
 
-    async def _read_control(self, _deadline_s):
+    def _require_quorum(self):
         if not self.has_quorum:
             raise UnavailableError("no leader")
+
+    async def _read_control(self, _deadline_s):
+        self._require_quorum()
+        self.barriers_s.append(now_s())
+        await asyncio.sleep(self.barrier_delay_s)
         return self.machine
 
-    async def _submit(self, kind, body, deadline_s):
-        await self._read_control(deadline_s)
+    async def _submit(self, kind, body, _deadline_s):
+        self._require_quorum()
         return self._control.run(kind, body)
+
+    def open_stream(self, name="gpu"):
+        host = host_pb2.Host(name=name, zone="a", address="127.0.0.1:9", incarnation=1)
+        holder = mock.Mock(slots=SimpleNamespace(bitmap=b""))
+        context = mock.Mock(invocation_metadata=tuple)
+        directory = HostDirectory(self.node, holder, tls=False)
+        return stream.HostStream(self.node, directory, None, host, context)
 
     async def delete(self, number, namespace="n"):
         blocks = [common_pb2.BlockRef(key=bytes([number]) * 64)]
@@ -91,11 +105,8 @@ class FakeHost:
         self.events = []
         self.response_delay_s = 0.001
         self._saved = saved
-        host = host_pb2.Host(name=name, zone="a", address="127.0.0.1:9", incarnation=1)
-        holder = mock.Mock(slots=SimpleNamespace(bitmap=b""))
-        context = mock.Mock(invocation_metadata=tuple)
-        directory = HostDirectory(member.node, holder, tls=False)
-        self._stream = stream.HostStream(member.node, directory, None, host, context)
+        self.polls = []
+        self._stream = member.open_stream(name)
         driver = mock.Mock(clock=member.clock, apply=self._apply, post=self.events.append)
         driver.records = tuple
         self._view = SimpleNamespace(revision=0)
@@ -113,6 +124,7 @@ class FakeHost:
         self._view.revision = revision
 
     async def _call(self, _member, call, _timeout_s):
+        self.polls.append(call.sync)
         result = await self._stream._execute(call)
         await asyncio.sleep(self.response_delay_s)
         return result
@@ -137,6 +149,10 @@ class FakeHost:
     def applied(self):
         events = self.sent(ApplyHostChanges)
         return [(one.namespace, one.action) for event in events for one in event.changes]
+
+
+async def sync(host_stream, **request):
+    return (await host_stream._execute(host_pb2.HostCall(sync=request))).sync
 
 
 @timed
@@ -167,6 +183,83 @@ async def test_a_late_response_does_not_extend_the_lease():
         await asyncio.sleep(30)
         assert host.applied == []
         assert deleted_s + 8 < host.until_s < deleted_s + 10
+
+
+@timed
+async def test_a_lease_runs_from_the_start_of_a_slow_barrier():
+    member = FakeMember()
+    async with FakeHost(member).running() as host:
+        member.barrier_delay_s = 1.5
+        await asyncio.sleep(10)
+        member.has_quorum = False
+        await asyncio.sleep(10)
+        assert host.until_s == pytest.approx(member.barriers_s[-1] + lease_s())
+
+
+@timed
+async def test_a_recent_barrier_renews_a_lease_but_does_not_restore_a_lapsed_one():
+    member = FakeMember()
+    host_stream = member.open_stream()
+    await sync(host_stream)
+    member.has_quorum = False
+    await asyncio.sleep(0.25)
+    assert (await sync(host_stream)).page.barrier_s == pytest.approx(-0.25)
+    response = await sync(host_stream, has_lapsed=True)
+    assert (response.HasField("page"), response.problem) == (False, "no leader")
+
+
+@timed
+async def test_a_revision_that_the_member_lacks_gets_an_empty_page():
+    member = FakeMember()
+    response = await sync(member.open_stream(), revision=member.machine.revision + 1)
+    assert (response.HasField("page"), response.page.HasField("position")) == (True, False)
+
+
+@timed
+async def test_a_serial_of_the_members_earlier_run_confirms_no_delete():
+    member = FakeMember()
+    await sync(member.open_stream(), serial=90, may_wait=True)
+    assert await member.delete(1) == ["gpu"]
+
+
+@timed
+async def test_a_serial_counts_no_delete_that_its_page_lacks(monkeypatch):
+    member = FakeMember()
+    host_stream, read = member.open_stream(), member.log.read
+
+    async def read_and_delete(request):
+        page = await read(request)
+        await member.delete(1)
+        return page
+
+    monkeypatch.setattr(member.log, "read", read_and_delete)
+    assert (await sync(host_stream)).serial < member.node.control.hosts.serial
+
+
+@timed
+async def test_a_poll_is_held_until_a_delete_which_the_next_one_confirms(monkeypatch):
+    monkeypatch.setattr(hosts, "HOST_POLL_S", 3_600)
+    monkeypatch.setattr(hosts, "SETTLE_S_MAX", 3_600)
+    member = FakeMember()
+    async with FakeHost(member).running() as host:
+        assert [(one.serial, one.may_wait) for one in host.polls] == [(0, False), (1, True)]
+        async with asyncio.timeout(1):
+            assert await member.delete(1) == []
+        assert host.applied == [("n", Action.DELETE)]
+
+
+@timed
+async def test_a_host_confirms_nothing_between_pages_or_after_a_failure(monkeypatch):
+    monkeypatch.setattr(host_logs, "PAGE_BYTES", 1)
+    member = FakeMember()
+    async with FakeHost(member).running() as host:
+        host.polls.clear()
+        await asyncio.gather(member.delete(1), member.delete(2))
+        assert [bool(one.serial) for one in host.polls] == [False, True]
+        host.polls.clear()
+        with mock.patch.object(host, "_stream", _execute=mock.Mock(side_effect=TimeoutError)):
+            await asyncio.sleep(3)
+        assert [bool(one.serial) for one in host.polls[:2]] == [True, False]
 
 
 @timed

@@ -21,6 +21,7 @@ from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.directory import HOSTS_MAX, Directory
+from kvorum.placement.host_serials import HostProgress, Serials
 from kvorum.v1 import host_pb2, load_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -46,25 +47,23 @@ class HostEntry:
     """One run of a host.
 
     Attributes:
+        progress: the changes that it has confirmed.
         seen_s: this member's running time at the host's last poll.
         listing: the host's own number of its listing; 0 for none.
         number: the directory's number of it.
         is_listed: whether the listing is complete.
-        serial: the changes up to this one are applied on the host.
         token: that of its last poll, with which this member may call it.
-        stream: the one of its last poll; None for a host of 0.5.0.
         must_drain: whether an operator has requested its drain from this member.
     """
 
     report: host_pb2.HostReport
+    progress: HostProgress
     seen_s: float
     is_up: bool = False
     listing: int = 0
     number: int = -1
     is_listed: bool = False
-    serial: int = 0
     token: str | None = field(default=None, repr=False)
-    stream: object = None
     must_drain: bool = False
 
     @property
@@ -87,7 +86,6 @@ class HostRegistry:
         refills: how often the hosts had to add their blocks again after an overflow.
         lookups: searches of the directory.
         upkeep_calls: all other calls on the hosts' streams.
-        serial: counts the calls of `notify`, from 1.
         revision: the control revision that hosts must have before they confirm `serial`.
         on_first_host: called when the first host of this run registers.
         roster: returns the names of all hosts that may hold blocks, if this member knows them.
@@ -103,7 +101,6 @@ class HostRegistry:
         self.refills = 0
         self.lookups = 0
         self.upkeep_calls = 0
-        self.serial = 1
         self.revision = 0
         self.roster: Callable[[], Iterable[str]] = tuple
         self.on_first_host: Callable[[], None] = lambda: None
@@ -115,6 +112,7 @@ class HostRegistry:
         self._clock = clock
         self._stalled_ms = clock.stalled_ms()
         self._alone_s = self._running_s()
+        self._serials = Serials()
         self._changed = asyncio.Event()
         self._has_hosts = asyncio.Event()
         self._settling: dict[asyncio.Event, tuple[int, set[HostEntry]]] = {}
@@ -210,7 +208,9 @@ class HostRegistry:
         if len(self.hosts) >= HOSTS_MAX:
             raise TooLargeError("too many hosts", field="name", limit=f"{HOSTS_MAX} hosts")
         _LOG.info("host registered: name=%s address=%s", host.name, host.address)
-        self.hosts[host.name] = entry = HostEntry(report, self._running_s())
+        self.hosts[host.name] = entry = HostEntry(
+            report, HostProgress(host.name), self._running_s()
+        )
         if not self._has_hosts.is_set():
             self.on_first_host()
         self._has_hosts.set()
@@ -271,23 +271,40 @@ class HostRegistry:
 
     # Changes
 
+    @property
+    def serial(self) -> int:
+        """The serial for a response whose changes are read from now on."""
+        return self._serials.current
+
     def notify(self, revision: int = 0) -> None:
         """End the waiting polls, because there is a change, or a new control revision."""
         self.revision = max(self.revision, revision)
-        self.serial += 1
+        self._serials.advance()
+        self._wake_polls()
+
+    def _wake_polls(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
+
+    async def receive_poll(
+        self, entry: HostEntry, stream: object, serial: int, *, may_wait: bool
+    ) -> None:
+        """Record what a poll on a stream confirms, and return when its response is due."""
+        is_held = entry.progress.on_poll(stream, serial, may_wait=may_wait)
+        self._stop_waiting(entry, entry.progress.serial)
+        if is_held:
+            await self.wait_changed(serial)
 
     async def wait_changed(self, serial: int) -> None:
         """Hold the poll of a host that has the changes up to `serial`."""
         earliest_s = time.monotonic() + min(len(self.hosts) / _POLLS_PER_S_MAX, HOST_POLL_S)
-        if serial == self.serial:
+        if self._serials.is_current(serial):
             await wait_for_event(self._changed, HOST_POLL_S)
         await asyncio.sleep(earliest_s - time.monotonic())
 
     def confirm(self, entry: HostEntry, serial: int) -> None:
-        """Record that a host has applied the changes up to `serial`."""
-        entry.serial = max(entry.serial, serial)
+        """Record that a host of 0.5.0 has applied the changes up to `serial`."""
+        entry.progress.confirm(serial)
         self._stop_waiting(entry, serial)
 
     def _stop_waiting(self, entry: HostEntry, serial: int) -> None:
@@ -299,18 +316,20 @@ class HostRegistry:
 
     async def settle(self, deadline_s: float, *, only_legacy: bool = False) -> list[str]:
         """Wait until the serving hosts have this member's changes; return all that lack them."""
-        entries = [one for one in self.hosts.values() if one.stream is None or not only_legacy]
+        entries = list(self.hosts.values())
+        if only_legacy:
+            entries = [one for one in entries if one.progress.stream is None]
+        settlement = self._serials.settle([one.progress for one in entries], self.roster())
         if entries:
-            self.notify()
-        serial, names = self.serial, {one.report.host.name for one in entries}.union(self.roster())
+            self._wake_polls()
         settled, pending = asyncio.Event(), {one for one in entries if one.serves_pulls}
         if pending:
-            self._settling[settled] = serial, pending
+            self._settling[settled] = settlement.serial, pending
             try:
                 await wait_for_event(settled, min(deadline_s / 2, SETTLE_S_MAX))
             finally:
                 del self._settling[settled]
-        return sorted(names - {one.report.host.name for one in entries if one.serial >= serial})
+        return settlement.unconfirmed()
 
     # Upkeep
 

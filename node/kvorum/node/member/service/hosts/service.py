@@ -78,7 +78,7 @@ class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
         entry = self._registry.hosts.get(name)
         if entry is None or not entry.is_up:
             raise UnavailableError(f"the host {name} is not connected", field="name")
-        if entry.stream is None:
+        if entry.progress.stream is None:
             message = f"the host {name} runs {entry.report.version}, which cannot be drained"
             raise InvalidArgumentError(message, field="name", hint="stop it with SIGTERM")
         entry.must_drain = True

@@ -15,6 +15,7 @@ from typing import Final
 import grpc.aio
 
 from kvorum.consensus.machines import ControlMachine
+from kvorum.consensus.machines.control.host_leases import LeaseRequest
 from kvorum.consensus.machines.control.host_logs import RosterEntry
 from kvorum.core import limits
 from kvorum.core.errors import (
@@ -89,7 +90,7 @@ class HostStream:
             for task in self._tasks:
                 task.cancel()
             entry = self._registry.find(self._host)
-            if entry is not None and entry.stream is self:
+            if entry is not None and entry.progress.stream is self:
                 self._registry.mark_down(entry)
 
     def _check_token(self) -> None:
@@ -190,11 +191,7 @@ class HostStream:
     async def _sync(self, request: host_pb2.SyncRequest) -> host_pb2.SyncResponse:
         received_s, node, registry = time.monotonic(), self._node, self._registry
         entry = self._directory.register(request.report)
-        if entry.stream is self:  # otherwise the serial may be that of this member's earlier run
-            registry.confirm(entry, request.serial)
-            if request.may_wait:
-                await registry.wait_changed(request.serial)
-        entry.stream = self
+        await registry.receive_poll(entry, self, request.serial, may_wait=request.may_wait)
         entry.token = self._token
         # The serial comes first, so that the response has all changes that it counts.
         response = host_pb2.SyncResponse(serial=registry.serial, revision=registry.revision)
@@ -222,8 +219,9 @@ class HostStream:
         received_s: float,
         response: host_pb2.SyncResponse,
     ) -> None:
-        poll, log = Poll(position_of(request), request.has_lapsed), self._node.host_log
-        page = await log.read(_roster_entry(entry), poll, request.revision, received_s)
+        poll = Poll(position_of(request), request.has_lapsed)
+        lease_request = LeaseRequest(_roster_entry(entry), poll, request.revision, received_s)
+        page = await self._node.host_log.read(lease_request)
         response.page.CopyFrom(page_message(page))
 
     def _add_control(
