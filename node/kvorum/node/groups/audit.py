@@ -75,7 +75,7 @@ class AuditRecorder:
     def __init__(self, groups: Groups, membership: Membership, clock: Clock) -> None:
         self._groups = groups
         self._clock = clock
-        self._gate = ReleaseGate("audit reporting", membership, membership.has_audit)
+        self._gate = ReleaseGate("audit reporting", membership, membership.is_after_0_5)
         self._queue = ReportQueue("audit", self._propose)
 
     async def record(self, name: NamespaceId, report: Report) -> NamespaceAudit:

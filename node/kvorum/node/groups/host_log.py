@@ -93,7 +93,7 @@ class HostLog:
         self._driver = driver
         self._context = request_context(map_digest)
         self._run = secrets.randbits(63)
-        self._gate = ReleaseGate("log for host nodes", membership, membership.has_audit)
+        self._gate = ReleaseGate("log for host nodes", membership, membership.is_after_0_5)
         self._barriers = CoalescedCall(self._pass_barrier)
         self._lessor = Lessor()
         self._gate_s = -math.inf

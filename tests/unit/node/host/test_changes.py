@@ -63,7 +63,7 @@ class FakeMember:
         node.authorizer.authenticator.tenants = ()
         node.lifecycle.answerer = lambda: common_pb2.Answerer(node="a0")
         membership = mock.Mock(
-            has_audit=lambda name: name not in self.old_members, awaits_release=lambda _: False
+            is_after_0_5=lambda name: name not in self.old_members, awaits_release=lambda _: False
         )
         self.policy = SimpleNamespace(host_lease_ms=0)
         driver = mock.Mock(clock=self.clock, records=lambda: [SimpleNamespace(policy=self.policy)])

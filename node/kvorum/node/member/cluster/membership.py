@@ -138,8 +138,9 @@ class Membership:
         """Return whether a member was last seen running a release after 0.1.0."""
         return name == self._own_name or self._member(name).is_legacy is False
 
-    def has_audit(self, name: str) -> bool:
+    def is_after_0_5(self, name: str) -> bool:
         """Return whether a member was last seen running a release after 0.5.0."""
+        # The heartbeat's flag is named after one feature of 0.6.0, but stands for all of them.
         return name == self._own_name or self._member(name).has_audit
 
     def knows_release(self, name: str) -> bool:

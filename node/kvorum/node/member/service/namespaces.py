@@ -70,7 +70,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         self._membership = membership
         self._auto_replicas = auto_replicas
         self._auto_host_lease_ms = round(auto_host_lease_s * 1000)
-        self._lease_gate = ReleaseGate("choice of host leases", membership, membership.has_audit)
+        self._lease_gate = ReleaseGate("choice of host leases", membership, membership.is_after_0_5)
 
     async def CreateNamespace(
         self, request: namespace_pb2.CreateNamespaceRequest, context: Context
