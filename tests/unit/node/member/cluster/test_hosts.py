@@ -42,6 +42,16 @@ async def test_a_change_reports_the_hosts_that_lack_it_at_the_deadline(registry)
     assert await registry.settle(0.01) == ["slow", "stopped"]
 
 
+async def test_a_forwarded_change_waits_only_for_the_hosts_without_a_stream(registry):
+    legacy, upgraded = registry.register(report("legacy")), registry.register(report("upgraded"))
+    await registry.receive_poll(upgraded, object(), 0, may_wait=False)
+    assert await registry.settle(0.01, only_legacy=True) == ["legacy"]
+    settling = asyncio.ensure_future(registry.settle(120.0, only_legacy=True))
+    await asyncio.sleep(0)
+    registry.confirm(legacy, registry.serial)
+    assert await settling == []
+
+
 def test_a_restarted_host_replaces_its_earlier_run_and_its_listing(registry):
     registry.start_listing(registry.register(report("host")), 1)
     later = registry.register(report("host", incarnation=2))
