@@ -28,7 +28,7 @@ import numpy as np
 
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamedValues
-from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5, surface
+from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5, stored_0_6, surface
 from tests.compat import stored_state as state
 from tests.integration.support.release import RELEASES, REPOSITORY, extract_release
 
@@ -98,6 +98,7 @@ COMMANDS = [
     "chaos list",
     "doctor --zone a",
     "plan config.json",
+    "plan config.json --pinned-tokens 1000",
     "prices --gpu-price 3 --cluster cluster.toml",
     "prices --reset --cluster cluster.toml",
     "drain c --cluster cluster.toml",
@@ -110,8 +111,13 @@ HOST_COMMANDS = [
     "selftest",
     "doctor --zone a",
     "up --port 0 --zones 1 --hosts 1 --memory 64MiB",
+    "namespace show host",
+    "namespace list",
+    "token rotate host --cluster cluster.toml",
 ]
 """Run in a cluster with a host node, which gets the HTTP requests."""
+FLEET_COMMANDS = ["status", "GET /status.json", f"drain {stored_0_6.HOST} --cluster cluster.toml"]
+"""Run in a cluster with a host node and an audit ledger."""
 _MODEL_CONFIG = {
     "model_type": "llama",
     "hidden_size": 4096,
@@ -205,6 +211,8 @@ def _write_state(target, release, root):
         _write_variant(clusters[name])
     stored_0_4.write(clusters["drives"])
     stored_0_5.write(clusters["hosts"])
+    stored_0_6.write(clusters["fleet"], _EARLY_SNAPSHOTS)
+    stored_0_6.write(clusters["fleet-log"], "")
     with tarfile.open(target / "state.tar.xz", "w:xz") as archive:
         for name in clusters:
             archive.add(root / name, name, filter=_anonymous)
@@ -212,6 +220,9 @@ def _write_state(target, release, root):
         _write_shapes(target / "json_output.json", cli, COMMANDS)
     with clusters["hosts"].running() as members, members.running_host(stored_0_5.HOST) as cluster:
         _write_shapes(target / "json_output_hosts.json", cluster, HOST_COMMANDS)
+    fleet = clusters["fleet"]
+    with fleet.running(), fleet.running_host(stored_0_6.HOST, stored_0_6.HOST_TOKEN_FILE):
+        _write_shapes(target / "json_output_fleet.json", fleet, FLEET_COMMANDS)
 
 
 def write(release, source):

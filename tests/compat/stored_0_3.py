@@ -188,7 +188,7 @@ def check_chat_response(cluster):
 
 
 @functools.cache
-def _rows_module():
+def rows_module():
     """Load the module by its path, because its package imports vLLM."""
     path = Path(engines.__file__).with_name("vllm") / "tier/rows.py"
     spec = importlib.util.spec_from_file_location("tier_rows", path)
@@ -199,7 +199,7 @@ def _rows_module():
 
 @contextlib.contextmanager
 def _row_store(cluster, lookahead):
-    module = _rows_module()
+    module = rows_module()
     settings = ConnectorSettings(
         endpoints=tuple(cluster.endpoints), token_file=cluster.directory / "token", zone="a"
     )
@@ -212,7 +212,7 @@ def _row_store(cluster, lookahead):
 
 
 def _row_payloads():
-    return {_rows_module().Row(*row): memoryview(byte * ROW_BYTES) for row, byte in ROWS.items()}
+    return {rows_module().Row(*row): memoryview(byte * ROW_BYTES) for row, byte in ROWS.items()}
 
 
 def write_tier_rows(cluster):

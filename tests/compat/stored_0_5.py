@@ -87,11 +87,12 @@ def write(cluster):
         assert any(cluster.directory.glob(f"{HOST}/{drive}/*.seg")), f"{drive} has no blocks"
 
 
-def check_files(directory):
+def check_files(directory, release):
     """Read the files whose loss a running node would not show. A start replaces them."""
     state_dir = directory / HOST / "state"
     cursors = ChangeHistory(None, state_dir, None, None, None)._load_cursors()
-    assert cursors.keys() == {"", *PORTS}
+    position = ("/epoch", "/number", "/pending", "/logged")  # in the hosts' log, from 0.6.0 on
+    assert cursors.keys() == {"", *(PORTS if release == "0.5.0" else position)}
     last_use = LastUseFile(state_dir)
     last_use.load()
     _, times_ms = last_use._columns.tolist()

@@ -21,8 +21,10 @@ from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, Fingerprint, NamespacePolicy
 from tests.integration.support.release import RELEASES
 
-VARIANTS = ("embedded", "etcd", "remote", "log", "restored", "drives", "hosts")
-"""How the state is stored. "embedded" has snapshots, "log" has none, and "restored" is a backup."""
+VARIANTS = (
+    "embedded", "etcd", "remote", "log", "restored", "drives", "hosts", "fleet", "fleet-log",
+)  # fmt: skip
+"""How the state is stored. "embedded" and "fleet" have snapshots, and "restored" is a backup."""
 # Member addresses are part of the stored state, so they are fixed. The ports are below the
 # ephemeral range, and each release and variant has its own loopback address.
 PORTS = {"a": 17411, "b": 17412, "c": 17413}
@@ -122,11 +124,15 @@ class Cluster:
         self.nodes[name].wait()
 
     @contextlib.contextmanager
-    def running_host(self, name):
+    def running_host(self, name, token_file=None):
         """Run a host node, and yield a copy of the cluster whose HTTP requests go to it."""
         (http_port,) = free_ports(1)
         cold_dir = ",".join(f"{name}/{drive}" for drive in HOST_DRIVES)
-        flags = f"host --cluster cluster.toml --name {name} --zone a --memory 64MiB"
+        flags = f"host --name {name} --zone a --memory 64MiB"
+        if token_file:
+            flags += f" --join {','.join(self.endpoints)} --host-token-file {token_file}"
+        else:
+            flags += " --cluster cluster.toml"
         flags += f" --address {self.host}:{HOST_PORTS[name]} --http-listen {self.host}:{http_port}"
         flags += f" --state-dir {name}/state --cold-dir {cold_dir} --cold-max 128MiB"
         command = [sys.executable, "-m", "kvorum.cli.main", *flags.split()]

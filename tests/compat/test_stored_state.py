@@ -9,7 +9,7 @@ import aetcd
 import pytest
 
 from kvorum.client import NamedValues
-from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5
+from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5, stored_0_6
 from tests.compat import stored_state as state
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.support.release import RELEASES
@@ -19,12 +19,14 @@ HERE = Path(__file__).parent
 SINCE_0_2 = list(RELEASES)[1:]
 SINCE_0_4 = list(RELEASES)[3:]
 SINCE_0_5 = list(RELEASES)[4:]
+SINCE_0_6 = list(RELEASES)[5:]
 FORMATS = {
     "0.1.0": (),
     "0.2.0": (stored_0_2,),
     "0.3.0": (stored_0_2, stored_0_3),
     "0.4.0": (stored_0_2, stored_0_3),
     "0.5.0": (stored_0_2, stored_0_3),
+    "0.6.0": (stored_0_2, stored_0_3),
 }
 """The modules whose writers ran with each release."""
 
@@ -112,7 +114,7 @@ def test_several_drives_blocks_in_use_and_incarnation(tmp_path, subtests, releas
 @pytest.mark.parametrize("release", cases(SINCE_0_5))
 def test_host_nodes_pins_and_logs_of_changes(tmp_path, subtests, release):
     members = extract(tmp_path, release, "hosts")
-    stored_0_5.check_files(members.directory)
+    stored_0_5.check_files(members.directory, release)
     shapes = json.loads((HERE / f"v{release}/json_output_hosts.json").read_text())
     with members.running(), members.running_host(stored_0_5.HOST) as cluster:
         for command, before in shapes.items():
@@ -121,6 +123,22 @@ def test_host_nodes_pins_and_logs_of_changes(tmp_path, subtests, release):
         for check in stored_0_5.CHECKS:
             with subtests.test(check.__name__):
                 check(cluster)
+
+
+@pytest.mark.parametrize(
+    ("release", "variant"), [*cases(SINCE_0_6, "fleet"), *cases(SINCE_0_6, "fleet-log")]
+)
+def test_log_of_the_hosts_ledger_pins_on_members_and_packs(tmp_path, subtests, release, variant):
+    cluster = extract(tmp_path, release, variant)
+    assert any(cluster.directory.glob("a/state/**/*.snap")) == (variant == "fleet")
+    shapes = json.loads((HERE / f"v{release}/json_output_fleet.json").read_text())
+    with cluster.running(), cluster.running_host(stored_0_6.HOST, stored_0_6.HOST_TOKEN_FILE):
+        for check in stored_0_6.CHECKS:
+            with subtests.test(check.__name__):
+                check(cluster)
+        for command, before in shapes.items():  # the last one drains the host
+            with subtests.test(command):
+                assert missing_keys(before, cluster.output_shape(command), command) == []
 
 
 @pytest.mark.parametrize("release", cases(SINCE_0_2))

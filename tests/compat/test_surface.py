@@ -1,5 +1,6 @@
 """Names, signatures, flags, settings, metrics and Helm values of every release keep working."""
 
+import functools
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,11 @@ API = {release: read_snapshot(HERE / f"v{release}/api.txt") for release in RELEA
 NEEDS_TORCH = {
     f"kvorum.client.engines.{name}" for name in ("transformers", "calibrate", "identity")
 }
+
+
+@functools.cache
+def current_snapshot(file):
+    return SNAPSHOTS[file]()
 
 
 @pytest.mark.parametrize(
@@ -37,7 +43,7 @@ def test_python_api(release, module):
     [(r, file) for r in RELEASES for file in SNAPSHOTS if r != "0.1.0" or file == "cli.txt"],
 )
 def test_snapshot(release, file):
-    changes = breaking_changes(read_snapshot(HERE / f"v{release}" / file), SNAPSHOTS[file]())
+    changes = breaking_changes(read_snapshot(HERE / f"v{release}" / file), current_snapshot(file))
     assert not changes, "\n".join(changes)
 
 

@@ -15,6 +15,7 @@ RELEASES = {
     "0.3.0": "c9ca88ff",
     "0.4.0": "c27c7a93",
     "0.5.0": "5d787db6",
+    "0.6.0": "8e6b515d",
 }
 """The commit of each release, oldest first."""
 REPOSITORY = Path(__file__).parents[3]

@@ -101,6 +101,11 @@ async def test_only_the_latest_retired_runs_are_kept(group, monkeypatch):
     assert await group.register(4) is Outcome.FORBIDDEN
 
 
+async def test_retired_runs_keep_the_format_of_release_0_6(group):
+    await group.retire()
+    assert group.machine.values.policies.get(b"cluster/retired").value.hex() == "e025a3d616985e38"
+
+
 async def test_members_of_a_shard_that_was_not_retired_still_register(group):
     member = MEMBERS[-1]
     await group.register(1, member)
