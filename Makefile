@@ -66,7 +66,7 @@ endef
 # Otherwise each of the tests' many processes compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools sim chaos fuzz docs site fix check check-workflows dist dist-manylinux image proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools helm sim chaos fuzz docs site fix check check-workflows dist dist-manylinux image proto proto-check lock bench clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -74,13 +74,13 @@ help: ## List the targets
 demo: $(VENV)/demo.stamp ## Serve a real model's KV from a three-zone cluster; ARGS="--json"
 	@$(BIN)/kvorum demo $(ARGS)
 
-test: $(VENV)/dev.stamp ## Run all but the slow tests; narrow with ARGS="-k arena"
+test: $(VENV)/collected.stamp ## Run the unit tests, the simulations and one cluster with host nodes; narrow with ARGS="-k arena"
 	@$(PYTEST) -m "not slow" $(ARGS)
 
-test-smoke: $(VENV)/engines.stamp ## Run one short test of each slow suite, and the compatibility tests; installs torch
+test-smoke: $(VENV)/engines.stamp ## Run the short tests that need their own cluster or torch, and the compatibility tests; installs torch
 	@$(call TWO_PASSES,smoke and )
 
-test-all: $(VENV)/engines.stamp ## Run the quick tests and, if they pass, the slow ones; installs torch
+test-all: $(VENV)/engines.stamp $(VENV)/collected.stamp helm ## Run the quick tests and, if they pass, the slow ones; installs torch and helm
 	@$(LOCKED) $(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and not release and )
 
 test-release: $(VENV)/engines.stamp ## Run what test-all leaves out: soaks, fresh environments, benchmarks and real models
@@ -95,7 +95,7 @@ test-vllm-smoke: $(VENV)/engines/vllm.stamp ## Run requests through the connecto
 
 test-k8s: export PATH := $(K8S)/bin:$(PATH)
 test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control plane, as root; ARGS="--steps scale-out"
-	@$(PYTEST) tests/helm tests/k8s >&2
+	@$(PYTEST) -m slow tests/helm tests/k8s >&2
 	@# First, because it needs the most packages, and names those that are missing.
 	@$(if $(ARGS),,$(BIN)/python -m tests.k8s --scenario host-nodes)
 	@$(BIN)/python -m tests.k8s $(ARGS)
@@ -104,6 +104,10 @@ test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control p
 k8s-tools: | $(BIN)/python ## Install helm, kubectl and the Kubernetes servers from conda-forge, unless they are on PATH
 	@$(call PROVIDE,$(K8S),helm kubectl kube-apiserver kube-controller-manager kube-scheduler,\
 	    kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4)
+
+test-all dist helm: export PATH := $(K8S)/bin:$(TOOLS)/helm/bin:$(PATH)
+helm: | $(BIN)/python
+	@$(call PROVIDE,$(TOOLS)/helm,helm,kubernetes-helm=4)
 
 bench: $(VENV)/dev.stamp ## Measure put, get and lookup next to other systems; ARGS="--json"
 	@$(LOCKED) $(BIN)/kvorum bench $(ARGS)
@@ -148,9 +152,7 @@ check-workflows: | $(BIN)/python ## Lint the GitHub workflows and their shell co
 	actionlint .github/workflows/*.yml
 
 # `build` makes the wheel from the sdist, so a file that the sdist lacks fails here.
-dist: export PATH := $(K8S)/bin:$(TOOLS)/helm/bin:$(PATH)
-dist: $(VENV)/dist.stamp ## Build the sdist, a wheel with the C module, and the chart into dist/
-	@$(call PROVIDE,$(TOOLS)/helm,helm,kubernetes-helm=4)
+dist: $(VENV)/dist.stamp helm ## Build the sdist, a wheel with the C module, and the chart into dist/
 	rm -f "$(DIST)"/kvorum-*
 	KVORUM_NATIVE=required $(VENV)/dist/bin/python -m build --outdir "$(DIST)"
 	helm package deploy/helm/kvorum --destination "$(DIST)"
@@ -199,6 +201,13 @@ $(VENV)/run.stamp: pyproject.toml requirements.lock native/build.py $(wildcard n
 $(VENV)/dev.stamp: requirements.lock $(VENV)/run.stamp
 	@echo "Installing the test and lint tools into $(VENV)." >&2
 	@$(PIP) --requirement requirements.lock
+	@touch $@
+
+# A first collection compiles every module, which the test processes would otherwise all do at once.
+# They report its errors themselves.
+$(VENV)/collected.stamp: $(VENV)/dev.stamp
+	@echo "Compiling the tests." >&2
+	@$(BIN)/pytest --collect-only -m "not slow" >/dev/null 2>&1 || true
 	@touch $@
 
 # torch first and pinned, so that nothing else picks a build of it.

@@ -129,3 +129,22 @@ def test_litellm_gets_a_newer_python_than_3_11_or_no_environment(checkout, sourc
     else:
         assert done.returncode == 0, done.stderr
         assert (checkout / ".venv/engines/litellm/bin/python").read_text() == newer
+
+
+def test_the_slow_tests_get_helm(checkout):
+    (checkout / "bin").mkdir()
+    for name in ("make", "sh", "mkdir", "touch", "cp", "install", "true", "sed"):
+        (checkout / "bin" / name).symlink_to(shutil.which(name))
+    for stamp in ("engines", "collected"):
+        assert make(checkout, stamp).returncode == 0
+    for path, text in {
+        "bin/conda": 'install -D "$0" "$5/bin/helm"',
+        ".venv/bin/pytest": "command -v helm >>found",
+    }.items():
+        (checkout / path).write_text(f"#!/bin/sh\n{text}\n")
+        (checkout / path).chmod(0o755)
+    env = {"PATH": str(checkout / "bin")}
+    subprocess.run([shutil.which("make"), "test-all"], cwd=checkout, env=env, check=True)
+    assert set((checkout / "found").read_text().split()) == {
+        f"{checkout}/.venv/tools/helm/bin/helm"
+    }

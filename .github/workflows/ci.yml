@@ -34,12 +34,16 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
-      - run: make test
+      - run: .ci/run test
 
-  smoke:
-    name: Checks, demo, vLLM, Kubernetes and upgrades
+  parts:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [check, demo, smoke, vllm, kubernetes]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v7
         with:
@@ -52,7 +56,7 @@ jobs:
         with:
           init-shell: none
       # As root, for packages and network namespaces.
-      - run: sudo env "PATH=$PATH" .ci/run
+      - run: sudo env "PATH=$PATH" .ci/run packages ${{ matrix.part }}
 
   build:
     name: Workflows, packages and site

@@ -10,11 +10,19 @@ permissions:
 
 jobs:
   test:
-    name: make ${{ matrix.target }}
+    name: make ${{ matrix.target }} ${{ matrix.engine }}
     strategy:
       fail-fast: false
       matrix:
-        target: [test-all, test-release]
+        include:
+          - target: test-all
+          - target: test-release
+          # A job for each engine, because together they take hours.
+          - {target: test-engines, engine: vllm}
+          - {target: test-engines, engine: lmcache}
+          - {target: test-engines, engine: sglang}
+          - {target: test-engines, engine: transformers}
+          - {target: test-engines, engine: resp}
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
@@ -25,10 +33,10 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
-      # Installs the newest Python for tests/test_environments.py.
+      # Installs helm, and other Pythons for LiteLLM and tests/test_environments.py.
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: sudo .ci/install-packages
       # As root, or the tests that need network namespaces skip.
-      - run: sudo env "PATH=$PATH" KVORUM_NATIVE=required make ${{ matrix.target }}
+      - run: sudo env "PATH=$PATH" KVORUM_NATIVE=required make ${{ matrix.target }} ENGINES=${{ matrix.engine }}

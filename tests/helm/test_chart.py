@@ -36,7 +36,6 @@ from tests.helm.support import (
 )
 
 pytestmark = NEEDS_HELM
-smoke = pytest.mark.smoke
 
 MIB, GIB = 1 << 20, 1 << 30
 FIRST = "StatefulSet/kv-kvorum-us-east-1a"
@@ -69,14 +68,12 @@ def everything():
     return render(EVERYTHING)
 
 
-@smoke
 def test_lint():
     for flags, values in (([], PRODUCTION | EVERYTHING), (["-f", CHART / "values-dev.yaml"], None)):
         output = helm("lint", "--strict", "--kube-version=1.34.0", CHART, *flags, values=values)
         assert "0 chart(s) failed" in output
 
 
-@smoke
 def test_a_node_loads_its_environment(everything):
     config = load_config({}, environment(everything[FIRST], 3))
     assert (config.name, config.zone, config.shard) == ("kv-kvorum-us-east-1a-3", ZONES[0], 3)
@@ -101,7 +98,6 @@ def test_an_edge_loads_its_environment(everything):
     assert EdgeNode.member(config).address == f"kv-kvorum-edge-1.{DOMAIN}:7411"
 
 
-@smoke
 def test_the_autoscaler_loads_its_settings(everything):
     def loaded(objects):
         text = objects["ConfigMap/kv-kvorum-autoscaler"]["data"]["autoscaler.toml"]
@@ -131,7 +127,7 @@ def test_every_command_line_parses(everything, monkeypatch):
 @pytest.mark.parametrize(
     ("quantity", "limit", "settings"),
     [
-        pytest.param("8Gi", 8 * GIB, {}, marks=smoke),
+        ("8Gi", 8 * GIB, {}),
         ("8G", 8 * 10**9, {}),
         ("1.5Gi", 1536 * MIB, {}),
         ("600Mi", 600 * MIB, {}),
@@ -224,7 +220,6 @@ def test_a_smaller_arena_can_be_set_and_a_setting_removed():
     assert (config.memory, config.drain_s) == (GIB, 10)
 
 
-@smoke
 def test_a_new_chart_version_alone_restarts_no_pod(everything, tmp_path):
     """Also shows that rendering is deterministic, and that a package has the copied files."""
     helm("package", CHART, "--version=9.9.9", "--destination", tmp_path)
@@ -257,14 +252,12 @@ def test_the_revision_changes_only_with_the_cache_pods(default):
     assert spec(render({"node.logLevel": "debug"}))["revision"] != spec(default)["revision"]
 
 
-@smoke
 def test_helm_owns_no_size_that_a_controller_sets(default, everything):
     assert not {"shards", "chartShards"} & set(default["KvorumCluster/kv-kvorum"]["spec"])
     sets = [one for one in everything.values() if one["kind"] == "StatefulSet"]
     assert ["replicas" in one["spec"] for one in sets] == [False] * 4
 
 
-@smoke
 def test_every_pod_is_restricted_and_only_api_clients_have_a_token(everything):
     with_token = []
     for pod in pods(everything).values():
@@ -336,7 +329,6 @@ def test_cert_manager_names_every_member_in_the_node_certificate_only(everything
     assert everything["KvorumCluster/kv-kvorum"]["spec"]["tls"]["generate"] is False
 
 
-@smoke
 def test_the_resp_port_reaches_only_the_cache_pods_and_is_off_by_default(default, everything):
     assert "6379" not in json.dumps(default)
     objects = render(EVERYTHING | {"resp.enabled": True})

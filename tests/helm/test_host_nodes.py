@@ -61,7 +61,6 @@ def test_they_are_off_by_default_and_with_the_values_of_an_older_chart():
     assert render({"host": None, "node.coldTier.holdsState": None}) == default
 
 
-@pytest.mark.smoke
 def test_a_host_node_has_the_name_and_the_directories_of_its_host(objects):
     config, spec = config_of(objects), pods(objects)[HOSTS]["spec"]
     volumes = {one["name"]: one.get("hostPath") for one in spec["volumes"]}

@@ -28,7 +28,7 @@ def refusal(values) -> str:
 @pytest.mark.parametrize(
     ("field", "value", "others"),
     [
-        pytest.param("image.repository", "", {}, marks=pytest.mark.smoke),
+        ("image.repository", "", {}),
         ("image.repository", "registry.example/kvorum:1", {}),
         ("zones", [], {}),
         ("zones", ["a", "b"], {}),
@@ -61,7 +61,6 @@ def test_the_error_for_one_zone_names_the_alternatives():
         assert word in message
 
 
-@pytest.mark.smoke
 def test_the_schema_names_every_field():
     invalid = {
         "zones": ["a", "a", "B"],
