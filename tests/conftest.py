@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -16,6 +17,7 @@ from kvorum.node.member.timers import SCALE_VARIABLE
 from tests import failure_report, machine_lock
 from tests.fork_server import ForkServers
 from tests.leaks import LeakCheck
+from tests.shared_fixtures import SharedFixtures
 
 # Path prefixes of tests that run one after the other in one process, even in a parallel run.
 SERIAL_GROUPS = {
@@ -31,6 +33,8 @@ SERIAL_GROUPS = {
         "tests/unit/client/engines/test_",
     ),
 }
+
+SLOW_MODULE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 
 # Property tests are seeded and have no time limits, so the machine's load cannot fail them.
 settings.register_profile(
@@ -81,6 +85,7 @@ def short_timers(monkeypatch):
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(LeakCheck())
+    config.pluginmanager.register(SharedFixtures())
     config.pluginmanager.register(ForkServers(), "fork_servers")
     config.pluginmanager.register(failure_report)
     if config.getoption("dist") != "no":  # the workers collect, so only the markers are known here
@@ -99,11 +104,27 @@ def lock_machine(config: pytest.Config, *, is_slow: bool) -> None:
         machine_lock.exempt_children()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item):
+    """The quick tests have one cluster, because each takes seconds to start and CPU while idle."""
+
+    def refuse(*_):
+        pytest.fail("a quick test cannot start a cluster: use `shared_cluster`, or mark it `slow`")
+
+    with pytest.MonkeyPatch.context() as patch:
+        if not (item.get_closest_marker("slow") or "shared_nodes" in item.fixturenames):
+            patch.setattr("kvorum.cli.LocalCluster.start", refuse)
+        return (yield)
+
+
 def pytest_xdist_make_scheduler(config: pytest.Config, log) -> GroupScheduler:
     return GroupScheduler(config, log)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare each process of `make test` the import of the models, whose tests are all slow."""
-    is_quick = config.getoption("markexpr") == "not slow"
-    return (is_quick and collection_path == Path(__file__).with_name("engines")) or None
+    """Do not import the modules that have only slow tests into each process of `make test`."""
+    if config.getoption("markexpr") != "not slow":
+        return None
+    if collection_path.match("test_*.py"):
+        return bool(SLOW_MODULE.search(collection_path.read_text(encoding="utf-8"))) or None
+    return collection_path == Path(__file__).with_name("engines") or None

@@ -16,17 +16,26 @@ import pytest
 THREAD_EXIT_S = 5.0
 """Time for a thread that was told to stop to do so."""
 LASTING_PROCESSES = ("multiprocessing.resource_tracker", "fork_server.py")
+_PEEK = os.WEXITED | os.WNOHANG | os.WNOWAIT
 
 
 def running():
     """Return the threads and child processes of this process."""
     found = set(threading.enumerate())
-    for pid in psutil.pids():
+    for pid in psutil.pids() if has_children() else ():
         # Fails unless it is a child, and is much cheaper than reading each process's parent.
         with contextlib.suppress(OSError, psutil.NoSuchProcess):
-            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            os.waitid(os.P_PID, pid, _PEEK)
             found.add(psutil.Process(pid))
     return found
+
+
+def has_children():
+    try:
+        os.waitid(os.P_ALL, 0, _PEEK)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def belongs_to_a_library(thread):

@@ -16,6 +16,8 @@ TESTS = """
 import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 
+pytestmark = pytest.mark.slow
+
 def cluster(**settings):
     return LocalCluster(LocalSettings(zones=1, memory_bytes=16 << 20, **settings))
 

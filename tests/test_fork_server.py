@@ -10,13 +10,15 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from tests.integration.cli.commands import gone
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("variable", "is_forked"),
     [
-        ("UNRELATED", True),
-        pytest.param("UNRELATED", False, marks=[pytest.mark.slow, pytest.mark.fresh_processes]),
-        pytest.param("PYTHONHASHSEED", False, marks=pytest.mark.slow),
+        pytest.param("UNRELATED", True, marks=pytest.mark.smoke),
+        pytest.param("UNRELATED", False, marks=pytest.mark.fresh_processes),
+        ("PYTHONHASHSEED", False),
     ],
 )
 def test_a_node_is_a_child_with_its_own_command_line_and_group(monkeypatch, variable, is_forked):

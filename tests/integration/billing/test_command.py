@@ -18,9 +18,12 @@ from tests.integration.cli.commands import SMALL
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.support.usage import admin_token, report
 
+pytestmark = pytest.mark.slow
+
 FULL = [{"tokens": 2048}]
 
 
+@pytest.mark.smoke
 def test_2048_tokens_cost_exactly_793_6(cluster, kvorum, namespace):
     with opened(cluster, namespace) as client:
         client.fetch(find(client))
@@ -102,7 +105,6 @@ def test_invalid_arguments_are_usage_errors(cluster, kvorum, arguments):
     assert kvorum("usage", *arguments, f"--cluster={cluster.cluster_file}").code == ExitCode.USAGE
 
 
-@pytest.mark.slow
 def test_internal_readers_are_not_billed(kvorum, tmp_path):
     before = kvorum("usage", "--json").value
     assert kvorum("put", "-", "--name", "file", stdin=b"x" * 100_000).code == 0
@@ -111,7 +113,6 @@ def test_internal_readers_are_not_billed(kvorum, tmp_path):
     assert kvorum("usage", "--json").value == before
 
 
-@pytest.mark.slow
 def test_tenants_see_only_their_own_usage_and_cannot_change_settings(here, monkeypatch):
     tokens = {"alpha": "a" * 32, "beta": "b" * 32}
     with LocalCluster(replace(SMALL, zones=1, tenants=tokens)) as cluster:
@@ -150,7 +151,6 @@ def test_tenants_see_only_their_own_usage_and_cannot_change_settings(here, monke
             assert "beta" in here("usage", listing, admin).out
 
 
-@pytest.mark.slow
 @pytest.mark.release
 def test_the_guides_commands_work_with_tls(tmp_path):
     guide = (Path(__file__).parents[3] / "docs/guides/billing.md").read_text(encoding="utf-8")

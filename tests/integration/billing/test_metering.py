@@ -22,6 +22,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, billed, flush, report, with_admin
 from tests.integration.support.values import TENSORS
 
+pytestmark = pytest.mark.slow
+
 PROMPT = Prompt.draw(128, 1)  # 2,048 tokens
 ONCE = (1, 2048, 0, Decimal("793.6"))
 
@@ -48,6 +50,7 @@ def window(hit, begin, end):
 @pytest.mark.parametrize(
     ("transport", "tier"), [("auto", "eventual"), ("grpc", "eventual"), ("tcp", "strong")]
 )
+@pytest.mark.smoke
 def test_a_lookup_is_billed_once_however_it_is_read(cluster, namespace, transport, tier):
     options = {
         "settings": ClientSettings(transport=transport),
@@ -181,7 +184,6 @@ def test_usage_outlives_its_namespace(cluster, namespace):
     assert billed(cluster, namespace) == ONCE
 
 
-@pytest.mark.slow
 def test_a_program_that_never_closes_its_client_reports_at_exit(cluster, namespace):
     opened(cluster, namespace, zone="a").close()
     program = f"""

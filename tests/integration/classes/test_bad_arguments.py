@@ -21,6 +21,8 @@ from tests.integration.classes.conftest import Connect
 from tests.integration.support.prompts import TIMEOUT_S, Prompt
 from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 
 @pytest.fixture
 def client(cluster: LocalCluster, connect: Connect, name: str) -> Client:

@@ -29,6 +29,8 @@ from tests.integration.support.wire import (
     typed,
 )
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 MessageT = TypeVar("MessageT", bound=Message)
 
 KEY = b"k" * limits.KEY_BYTES

@@ -24,6 +24,8 @@ from tests.integration.support.wire import (
     typed,
 )
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 KEY = b"k" * limits.KEY_BYTES
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 RESET = struct.pack("ii", 1, 0)  # SO_LINGER of 0 s: closing sends a reset

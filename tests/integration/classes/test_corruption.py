@@ -17,6 +17,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens, marked
 from tests.integration.support.wire import Block, Scope, Wire
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 BLOCKS = 8
 BAD = 3
 SIZE = 200_000

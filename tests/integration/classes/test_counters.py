@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+import pytest
+
 from kvorum.cli import LocalCluster
 from kvorum.client import Client
 from kvorum.v1.zone_traffic import restored_bytes
@@ -12,6 +14,8 @@ from tests.integration.classes.conftest import Connect
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, store
 from tests.integration.support.values import OPAQUE, draw_bytes, generator, with_field
 from tests.integration.support.wire import Block, Wire
+
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 STEPS = 120
 PROMPTS = 12

@@ -15,6 +15,8 @@ from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, 
 from tests.integration.support.values import CHANGED, TENSORS, draw_bytes, draw_tokens, with_field
 from tests.integration.support.wire import CALL_S, Wire, request_context, typed
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 FIELDS = [field.name for field in fields(Fingerprint)]
 
 

@@ -16,11 +16,12 @@ from tests.integration.support.prompts import TIMEOUT_S, Prompt, store
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens, generator
 from tests.integration.support.wire import CALL_S, Block, Wire, request_context, typed
 
+pytestmark = pytest.mark.slow
+
 NEVER_STORED = common_pb2.MISS_REASON_NEVER_STORED
 HASH_SEEDS = ("0", "1", "random", "random", "4294967295", "random")
 
 
-@pytest.mark.slow
 def test_separate_processes_compute_the_same_keys(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
@@ -51,6 +52,7 @@ def test_separate_processes_compute_the_same_keys(
     assert len({one["hash"] for one in seen}) > 1
 
 
+@pytest.mark.smoke
 def test_keys_that_share_their_first_64_bits_do_not_collide(
     wire: Wire, name: str, seed: int
 ) -> None:
@@ -83,6 +85,7 @@ def test_keys_that_share_their_first_64_bits_do_not_collide(
     assert [bytes(g.data) for g in left[1:]] == [b.payload for b in present[1:]]
 
 
+@pytest.mark.smoke
 def test_node_and_client_compute_the_same_keys(wire: Wire, name: str, seed: int) -> None:
     """Goal: a client in another language may leave the hashing to the node.
 

@@ -16,6 +16,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 from tests.integration.support.wire import Wire
 
+pytestmark = pytest.mark.slow
+
 ARENA = 16 * MIB
 BLOCK = 128 << 10
 BLOCKS = 8
@@ -60,6 +62,7 @@ def found(client: Client, tokens: list[int], lease_s: float) -> Hit:
     return hit
 
 
+@pytest.mark.smoke
 def test_leased_blocks_stay_under_pressure(
     small: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
@@ -81,7 +84,6 @@ def test_leased_blocks_stay_under_pressure(
     assert (gone.tokens, gone.reason) == (0, MissReason.EVICTED)
 
 
-@pytest.mark.slow
 def test_expired_lease_no_longer_prevents_eviction(
     small: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
@@ -97,7 +99,6 @@ def test_expired_lease_no_longer_prevents_eviction(
     assert gone.blocks == []
 
 
-@pytest.mark.slow
 def test_touch_renews_a_lease(small: LocalCluster, connect: Connect, name: str, seed: int) -> None:
     """Goal: a slow worker can keep its blocks. Method: touch an unleased hit, then overfill."""
     client = connect(small.endpoints, name, OPAQUE)
@@ -109,7 +110,6 @@ def test_touch_renews_a_lease(small: LocalCluster, connect: Connect, name: str, 
     assert [bytes(block) for block in fetched.blocks] == payloads(seed)
 
 
-@pytest.mark.slow
 def test_a_dead_node_is_a_typed_miss_and_a_restarted_one_is_stale(
     small: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:

@@ -19,6 +19,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, generator
 from tests.integration.support.wire import Block, Scope, Wire, put_messages
 
+pytestmark = pytest.mark.slow
+
 STORED = cache_pb2.PUT_OUTCOME_STORED
 ALREADY_STORED = cache_pb2.PUT_OUTCOME_ALREADY_STORED
 OVERWRITE = cache_pb2.PUT_CONDITION_OVERWRITE
@@ -33,6 +35,7 @@ def read(wire: Wire, scope: Scope, block: Block) -> bytes:
     return bytes(wire.get_blocks(scope, [block])[0].data)
 
 
+@pytest.mark.smoke
 def test_second_store_of_a_key_returns_already_stored(wire: Wire, name: str, seed: int) -> None:
     """Goal: the first group stays, and the second writer gets ALREADY_STORED."""
     scope = wire.create(name, OPAQUE)
@@ -47,6 +50,7 @@ def test_second_store_of_a_key_returns_already_stored(wire: Wire, name: str, see
     assert read(wire, scope, first) == first.payload
 
 
+@pytest.mark.smoke
 def test_overwrite_replaces_and_if_group_requires_the_current_group(
     wire: Wire, name: str, seed: int
 ) -> None:
@@ -74,6 +78,7 @@ def test_overwrite_replaces_and_if_group_requires_the_current_group(
     assert read(wire, scope, first) == third.payload
 
 
+@pytest.mark.smoke
 def test_get_of_a_replaced_group_is_invalidated(wire: Wire, name: str, seed: int) -> None:
     """Goal: ranks that read one group after the other cannot get parts of two.
 
@@ -93,7 +98,6 @@ def test_get_of_a_replaced_group_is_invalidated(wire: Wire, name: str, seed: int
     assert bytes(present.data) == bytes(any_group.data) == second.payload
 
 
-@pytest.mark.slow
 def test_reader_never_sees_a_mix_of_two_versions(wire: Wire, name: str, seed: int) -> None:
     """Goal: an overwrite is atomic. Method: readers read a block of three frames all the while.
 
@@ -128,7 +132,6 @@ def test_reader_never_sees_a_mix_of_two_versions(wire: Wire, name: str, seed: in
     assert read(wire, scope, versions[0]) == versions[-1].payload
 
 
-@pytest.mark.slow
 def test_a_writer_killed_in_mid_overwrite_leaves_the_old_value(
     wire: Wire, name: str, seed: int
 ) -> None:
@@ -158,7 +161,6 @@ def test_a_writer_killed_in_mid_overwrite_leaves_the_old_value(
     assert [read(wire, scope, block) for block in old] == [b.payload for b in new]
 
 
-@pytest.mark.slow
 def test_concurrent_stores_converge_on_one_group(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:
@@ -207,6 +209,7 @@ def test_concurrent_stores_converge_on_one_group(
         assert_one_of(load(readers[0], pair[0].tokens).blocks, pair)
 
 
+@pytest.mark.smoke
 def test_concurrent_overwrites_converge_on_one_group(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:

@@ -22,6 +22,8 @@ from tests.integration.support.values import (
 )
 from tests.integration.support.wire import Block, Wire
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 ranks = pytest.mark.parametrize("size", [2, 4])
 
 

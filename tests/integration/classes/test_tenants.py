@@ -24,6 +24,8 @@ from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, 
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 from tests.integration.support.wire import CALL_S, Scope, Wire, request_context, typed
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 RED, BLUE = "token-of-the-red-tenant", "token-of-the-blue-tenant"
 
 

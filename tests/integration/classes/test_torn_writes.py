@@ -20,6 +20,8 @@ from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, generator, marked
 from tests.integration.support.wire import Block, Scope, Wire, put_messages, typed
 
+pytestmark = pytest.mark.slow
+
 SIZE = 300_000
 STORED = cache_pb2.PUT_OUTCOME_STORED
 
@@ -44,6 +46,7 @@ def absent(wire: Wire, scope: Scope, blocks: list[Block]) -> bool:
     return not any((*looked, *read, *known))
 
 
+@pytest.mark.smoke
 def test_killed_writer_leaves_no_block_and_no_memory(wire: Wire, name: str, seed: int) -> None:
     """Goal: SIGKILL at any byte: lookups miss, memory is released, the next store succeeds at once.
 
@@ -74,6 +77,7 @@ def test_killed_writer_leaves_no_block_and_no_memory(wire: Wire, name: str, seed
     ]
 
 
+@pytest.mark.smoke
 def test_connection_cut_at_any_byte_leaves_no_partial_block(
     wire: Wire, name: str, seed: int
 ) -> None:
@@ -100,6 +104,7 @@ def test_connection_cut_at_any_byte_leaves_no_partial_block(
             assert bytes(wire.get_blocks(scope, [block])[0].data) == block.payload
 
 
+@pytest.mark.smoke
 def test_a_stream_that_ends_early_is_refused(wire: Wire, name: str, seed: int) -> None:
     """Goal: a writer that ends its stream without all bytes gets a typed refusal for the item.
 
@@ -117,6 +122,7 @@ def test_a_stream_that_ends_early_is_refused(wire: Wire, name: str, seed: int) -
     assert bytes(wire.get_blocks(scope, [whole])[0].data) == whole.payload
 
 
+@pytest.mark.smoke
 def test_stalled_store_does_not_block_another_writer(wire: Wire, name: str, seed: int) -> None:
     """Goal: another writer need not wait for one that hangs in the middle of the same block.
 
@@ -141,7 +147,6 @@ def test_stalled_store_does_not_block_another_writer(wire: Wire, name: str, seed
     assert bytes(wire.get_blocks(scope, [other])[0].data) == other.payload
 
 
-@pytest.mark.slow
 def test_store_after_a_torn_write_is_readable_in_every_zone(
     cluster: LocalCluster, connect: Connect, name: str, seed: int
 ) -> None:

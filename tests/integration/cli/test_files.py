@@ -15,6 +15,8 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from tests.integration.cli.commands import MIB, SMALL, Kvorum, call, command, environment
 
+pytestmark = pytest.mark.slow
+
 TOKENS = ",".join(str(number) for number in range(48))
 
 
@@ -32,6 +34,7 @@ def write(path: Path, size: int, seed: int = 0) -> bytes:
 
 
 @pytest.mark.parametrize("size", [0, 1, 5_000, 4 * MIB - 64, 4 * MIB - 63, 9 * MIB + 7])
+@pytest.mark.smoke
 def test_get_returns_the_bytes_of_a_stored_file(kvorum: Kvorum, tmp_path: Path, size: int) -> None:
     content = write(tmp_path / "in", size)
     name = f"file of {size} bytes, ä"
@@ -57,7 +60,6 @@ def test_get_returns_the_bytes_of_a_stored_file(kvorum: Kvorum, tmp_path: Path, 
     assert sum(read.value["bytes_by_zone"].values()) >= size
 
 
-@pytest.mark.slow
 def test_file_larger_than_the_block_limit_round_trips(kvorum: Kvorum, tmp_path: Path) -> None:
     content = write(tmp_path / "in", 30 * MIB)
     assert kvorum("put", str(tmp_path / "in"), "--name", "large", "--replicas", "1").code == 0
@@ -65,7 +67,6 @@ def test_file_larger_than_the_block_limit_round_trips(kvorum: Kvorum, tmp_path: 
     assert (tmp_path / "out").read_bytes() == content
 
 
-@pytest.mark.slow
 def test_put_reads_stdin_and_get_writes_stdout(cluster: LocalCluster) -> None:
     stored = call("put", "-", "--name", "piped", endpoints=cluster.endpoints, stdin=b"\x00\xff")
     assert stored.code == 0, stored
@@ -84,7 +85,6 @@ def test_name_defaults_to_the_file_name(kvorum: Kvorum, tmp_path: Path) -> None:
     assert kvorum("put", str(tmp_path / "plain.txt"), "--json").value["name"] == "plain.txt"
 
 
-@pytest.mark.slow
 def test_file_that_does_not_fit_fails_with_arena_full(
     here: Kvorum, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -234,7 +234,6 @@ def test_unreachable_cluster_is_unavailable(here: Kvorum, tmp_path: Path, args: 
     assert [path.name for path in tmp_path.iterdir()] == ["in"]
 
 
-@pytest.mark.slow
 def test_file_is_readable_after_a_zone_is_lost(
     here: Kvorum, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -261,7 +260,6 @@ def await_copies(here: Kvorum, zones: int) -> None:
     raise AssertionError(f"not all blocks are in {zones} zones: {found}")
 
 
-@pytest.mark.slow
 def test_key_extras_separate_equal_token_lists(kvorum, tmp_path):
     content = write(tmp_path / "in", 500)
     plain = ["--namespace", "extras", "--tokens", TOKENS]

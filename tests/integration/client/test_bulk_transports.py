@@ -25,6 +25,8 @@ from tests.integration.support.prompts import TIMEOUT_S, Prompt, same_kv
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
+pytestmark = pytest.mark.slow
+
 TRANSPORTS = ("grpc", "tcp", "unix", "shm")
 BLOCKS = 6
 
@@ -55,6 +57,7 @@ def open_client(nodes: LocalCluster, way: str, fingerprint: Fingerprint = TENSOR
     return client
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", TRANSPORTS)
 @pytest.mark.parametrize("other", TRANSPORTS)
 def test_blocks_stored_over_one_transport_are_fetched_over_any_other(
@@ -75,6 +78,7 @@ def test_blocks_stored_over_one_transport_are_fetched_over_any_other(
         assert not writer.stats.errors | reader.stats.errors
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", TRANSPORTS)
 def test_fetch_fills_any_destination_layout(nodes: LocalCluster, way: str) -> None:
     prompt = Prompt.draw(BLOCKS, 50)
@@ -99,6 +103,7 @@ def test_fetch_fills_any_destination_layout(nodes: LocalCluster, way: str) -> No
         assert some.kv.tobytes() == prompt.kv[1:].tobytes()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", TRANSPORTS)
 def test_opaque_blocks_keep_their_sizes(nodes: LocalCluster, way: str) -> None:
     seed = 60 + TRANSPORTS.index(way)
@@ -113,6 +118,7 @@ def test_opaque_blocks_keep_their_sizes(nodes: LocalCluster, way: str) -> None:
             assert view.shared is (way == "shm")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", TRANSPORTS)
 def test_miss_reasons_are_the_same_on_every_transport(nodes: LocalCluster, way: str) -> None:
     prompt = Prompt.draw(BLOCKS, 70, TRANSPORTS.index(way))
@@ -128,7 +134,6 @@ def test_miss_reasons_are_the_same_on_every_transport(nodes: LocalCluster, way: 
         assert client.lookup(prompt.tokens).reason is MissReason.INVALIDATED
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", TRANSPORTS)
 async def test_concurrent_calls_on_one_event_loop_succeed(nodes: LocalCluster, way: str) -> None:
     prompts = [Prompt.draw(BLOCKS, 80, TRANSPORTS.index(way), at) for at in range(24)]
@@ -150,7 +155,6 @@ async def test_concurrent_calls_on_one_event_loop_succeed(nodes: LocalCluster, w
         assert way in client.stats.fetched_bytes_by_transport
 
 
-@pytest.mark.slow
 def test_session_is_reopened_after_a_node_restart(nodes: LocalCluster) -> None:
     prompt = Prompt.draw(BLOCKS, 90)
     with open_client(nodes, "shm") as client:
@@ -169,6 +173,7 @@ def test_session_is_reopened_after_a_node_restart(nodes: LocalCluster) -> None:
             raise AssertionError(client.stats)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", ["tcp", "shm"])
 async def test_cancelled_fetch_stops_writing_to_the_destination(
     nodes: LocalCluster, way: str
@@ -199,7 +204,6 @@ async def test_cancelled_fetch_stops_writing_to_the_destination(
         assert [bytes(block) for block in fetched.blocks] == contents
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", TRANSPORTS)
 def test_expired_fetch_returns_the_blocks_that_arrived(nodes: LocalCluster, way: str) -> None:
     tokens = draw_tokens(8 * OPAQUE.block_tokens, 92)

@@ -23,6 +23,8 @@ from tests.integration.support.reduced_python import remove_missing_names
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
+pytestmark = pytest.mark.slow
+
 SMALL = LocalSettings(zones=1, memory_bytes=16 << 20, drain_s=1)
 OPTIONS = {"namespace": "n", "fingerprint": OPAQUE}
 TOKENS = {"alpha": "alpha-token-0123456789", "beta": "beta-token-0123456789"}
@@ -68,13 +70,12 @@ def test_entering_does_not_raise_for_a_dead_cluster(silent):
             assert not client.lookup(range(16))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tenants", "flags", "shared"),
     [
         (TOKENS, {}, False),
-        pytest.param(TOKENS, {"share-arena-across-tenants": "true"}, True, marks=pytest.mark.slow),
-        pytest.param({"alpha": TOKENS["alpha"]}, {}, True, marks=pytest.mark.slow),
+        (TOKENS, {"share-arena-across-tenants": "true"}, True),
+        ({"alpha": TOKENS["alpha"]}, {}, True),
     ],
 )
 def test_an_arena_of_several_tenants_is_shared_only_by_opt_in(tenants, flags, shared):
@@ -85,7 +86,6 @@ def test_an_arena_of_several_tenants_is_shared_only_by_opt_in(tenants, flags, sh
         assert store_and_view(client) == shared
 
 
-@pytest.mark.slow
 def test_strong_stores_work_without_shared_memory():
     policy = NamespacePolicy(tier=Tier.STRONG)
     with (
@@ -95,7 +95,6 @@ def test_strong_stores_work_without_shared_memory():
         assert not store_and_view(client)
 
 
-@pytest.mark.slow
 def test_proxy_variables_are_ignored(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as proxy:
         for name in "https_proxy", "http_proxy", "grpc_proxy":
@@ -110,7 +109,7 @@ def test_proxy_variables_are_ignored(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "encrypted", [pytest.param(False, marks=pytest.mark.slow), True], ids=["plain", "tls"]
+    "encrypted", [False, pytest.param(True, marks=pytest.mark.smoke)], ids=["plain", "tls"]
 )
 def test_payload_takes_each_bulk_transport_on_a_reduced_python(
     monkeypatch, tmp_path, tls, encrypted
@@ -183,7 +182,6 @@ def test_tls_needs_no_memory_file_strict_ca_or_openssl_3(monkeypatch, tls):
     PythonStream(socket.socket(), context, "localhost").close()
 
 
-@pytest.mark.slow
 def test_a_failed_bulk_handshake_is_logged_once(monkeypatch, tmp_path, tls, caplog):
     stranger = TlsMaterial(ca=trustme.CA().cert_pem.bytes())
     monkeypatch.setattr(

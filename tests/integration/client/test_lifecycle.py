@@ -24,6 +24,8 @@ from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluste
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
+pytestmark = pytest.mark.slow
+
 SOON_S = 20.0
 
 
@@ -36,6 +38,7 @@ def threads() -> set[str]:
     return {thread.name for thread in threading.enumerate()}
 
 
+@pytest.mark.smoke
 async def test_many_threads_share_one_client(cluster: FaultyCluster) -> None:
     """Eight threads store, look up and fetch different prompts at once."""
 
@@ -56,6 +59,7 @@ async def test_many_threads_share_one_client(cluster: FaultyCluster) -> None:
     assert "kvorum-client" not in threads()
 
 
+@pytest.mark.smoke
 async def test_closed_client_causes_no_errors_in_other_event_loops(
     cluster: FaultyCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -79,6 +83,7 @@ async def test_closed_client_causes_no_errors_in_other_event_loops(
     assert not [record.getMessage() for record in caplog.records if record.name == "asyncio"]
 
 
+@pytest.mark.smoke
 async def test_closing_ends_the_calls_of_other_threads(cluster: FaultyCluster) -> None:
     """A fetch hangs; close returns, and the fetch does too."""
     fetched: list[Fetched] = []
@@ -107,6 +112,7 @@ async def test_closing_ends_the_calls_of_other_threads(cluster: FaultyCluster) -
     assert "kvorum-client" not in threads()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("method", ["Lookup", "Get", "Put", "GetTopology"])
 async def test_closing_does_not_wait_for_a_black_hole(
     cluster: FaultyCluster, connect: Connect, method: str
@@ -135,6 +141,7 @@ async def test_closing_does_not_wait_for_a_black_hole(
         assert not running.result()
 
 
+@pytest.mark.smoke
 async def test_cancelled_fetch_leaves_no_task_and_zeroes_the_buffer(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -153,6 +160,7 @@ async def test_cancelled_fetch_leaves_no_task_and_zeroes_the_buffer(
     assert not any(into[: sum(map(len, case.data))])
 
 
+@pytest.mark.smoke
 async def test_a_client_that_is_closed_leaves_no_task(cluster: FaultyCluster) -> None:
     def ours() -> list[str]:
         return [repr(t) for t in asyncio.all_tasks() if "kvorum/client" in repr(t)]
@@ -164,6 +172,7 @@ async def test_a_client_that_is_closed_leaves_no_task(cluster: FaultyCluster) ->
     assert not ours()
 
 
+@pytest.mark.smoke
 async def test_garbage_collected_client_ends_its_thread(cluster: FaultyCluster) -> None:
     def run() -> None:
         client = sync_client(cluster)
@@ -179,7 +188,6 @@ async def test_garbage_collected_client_ends_its_thread(cluster: FaultyCluster) 
         assert "kvorum-client" not in threads()
 
 
-@pytest.mark.slow
 def test_process_exits_cleanly_without_closing_its_client() -> None:
     code = """
 from kvorum.client import Client
@@ -199,6 +207,7 @@ print(client.lookup(range(64)).tokens)
     assert "Warning" not in done.stderr
 
 
+@pytest.mark.smoke
 def test_client_raises_in_a_forked_child() -> None:
     """In a process of its own: forking one with gRPC's threads is the test's subject."""
     code = """
@@ -226,6 +235,7 @@ sys.exit(os.waitstatus_to_exitcode(status))
     assert done.returncode == 7, done.stderr
 
 
+@pytest.mark.smoke
 async def test_an_async_client_belongs_to_one_loop(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -241,6 +251,7 @@ async def test_an_async_client_belongs_to_one_loop(
         await client.lookup(range(64))
 
 
+@pytest.mark.smoke
 async def test_token_is_sent_with_every_call(cluster: FaultyCluster, connect: Connect) -> None:
     secret = draw_bytes(16, 1).hex()
     client, case = await connect(cluster, token=secret), Case(1)
@@ -287,6 +298,7 @@ async def guarded() -> AsyncIterator[tuple[FaultyCluster, Authority]]:
         yield cluster, authority
 
 
+@pytest.mark.smoke
 async def test_store_and_fetch_work_over_mutual_tls(
     guarded: tuple[FaultyCluster, Authority], connect: Connect
 ) -> None:
@@ -296,6 +308,7 @@ async def test_store_and_fetch_work_over_mutual_tls(
     assert case.is_prefix(await client.fetch(await case.find(client)), 2)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("who", ["plain", "stranger", "other authority"])
 async def test_client_without_a_valid_certificate_cannot_connect(
     guarded: tuple[FaultyCluster, Authority], who: str
@@ -317,6 +330,7 @@ async def test_client_without_a_valid_certificate_cannot_connect(
     assert cluster.calls("GetTopology") == 0
 
 
+@pytest.mark.smoke
 async def test_status_and_topology_name_every_node(
     cluster: FaultyCluster, connect: Connect
 ) -> None:

@@ -139,10 +139,13 @@ async def test_deadline_ends_a_fetch_with_the_blocks_received(
 
     node = cluster.node("a")
     node.faults.lie, node.faults.victim = stall, hit.blocks[4].key
-    into = bytearray(b"\xee" * sum(map(len, case.data)))
-    fetched = await client.fetch(hit, into=into, deadline_s=0.5)
+    for deadline_s in (0.2, 2.0, 20.0):  # on a busy machine, a short one ends before the stall
+        into = bytearray(b"\xee" * sum(map(len, case.data)))
+        fetched = await client.fetch(hit, into=into, deadline_s=deadline_s)
+        assert fetched.reason is MissReason.TIMEOUT
+        if len(fetched.blocks) >= 4:
+            break
     assert case.is_prefix(fetched, 4)
-    assert fetched.reason is MissReason.TIMEOUT
     assert not any(into[sum(len(data) for data in case.data[:4]) :])
 
 

@@ -31,6 +31,8 @@ from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluste
 from tests.integration.client.faulty_node import SALT
 from tests.integration.support.values import OPAQUE
 
+pytestmark = pytest.mark.slow
+
 QUICK = ClientSettings(
     lookup_budget_s=0.2,
     fetch_deadline_s=10.0,
@@ -58,6 +60,7 @@ def name_of(error: KvorumError) -> str:
     return type(error).__name__
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("error", ELSEWHERE, ids=name_of)
 async def test_a_store_goes_to_another_zone_when_one_refuses_it(
     cluster: FaultyCluster, connect: Connect, error: KvorumError
@@ -70,6 +73,7 @@ async def test_a_store_goes_to_another_zone_when_one_refuses_it(
     assert len(result.zones) == 1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("error", ELSEWHERE[:3], ids=name_of)
 async def test_only_the_blocks_that_were_refused_are_sent_again(
     cluster: FaultyCluster, connect: Connect, error: KvorumError
@@ -83,6 +87,7 @@ async def test_only_the_blocks_that_were_refused_are_sent_again(
     assert [item.index for item in other.openings[0].items] == [1, 3]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "error", [FingerprintError("other model"), PermissionDeniedError("not yours")], ids=name_of
 )
@@ -100,6 +105,7 @@ async def test_non_retryable_refusal_does_not_fail_over(
     assert cluster.node("b").calls["Put"] == cluster.node("c").calls["Put"] == 0
 
 
+@pytest.mark.smoke
 async def test_each_block_reports_arena_full_when_every_zone_is_full(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -111,6 +117,7 @@ async def test_each_block_reports_arena_full_when_every_zone_is_full(
     assert not result
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("error", "refusals"),
     [
@@ -143,6 +150,7 @@ async def test_part_is_retried_at_the_same_node_after_a_transient_error(
     assert not any(node.calls["Put"] for node in others)
 
 
+@pytest.mark.smoke
 async def test_part_fails_over_if_a_node_never_learns_the_namespace(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -154,6 +162,7 @@ async def test_part_fails_over_if_a_node_never_learns_the_namespace(
     assert (await client.store(case.tokens, case.data)).stored == 1
 
 
+@pytest.mark.smoke
 async def test_a_draining_node_is_tried_last_for_a_while(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -165,6 +174,7 @@ async def test_a_draining_node_is_tried_last_for_a_while(
     assert cluster.node("a").calls["Put"] == 1
 
 
+@pytest.mark.smoke
 async def test_store_fails_over_from_a_node_that_stops_reading(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -177,6 +187,7 @@ async def test_store_fails_over_from_a_node_that_stops_reading(
     assert result.zones != ("a",)
 
 
+@pytest.mark.smoke
 async def test_store_fails_over_from_a_node_that_never_responds(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -186,6 +197,7 @@ async def test_store_fails_over_from_a_node_that_never_responds(
     assert (result.stored, result.zones) == (2, ("b",)) or result.zones == ("c",)
 
 
+@pytest.mark.smoke
 async def test_early_response_to_a_store_is_accepted(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -199,6 +211,7 @@ async def test_early_response_to_a_store_is_accepted(
     assert result
 
 
+@pytest.mark.smoke
 async def test_map_mismatch_refreshes_the_map_and_retries(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -223,6 +236,7 @@ async def test_map_mismatch_refreshes_the_map_and_retries(
     assert client.stats.topology_refreshes > refreshes
 
 
+@pytest.mark.smoke
 async def test_lost_namespace_is_recreated(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(2)
     gone = NamespaceNotFoundError("there is none")
@@ -242,6 +256,7 @@ async def test_lost_namespace_is_recreated(cluster: FaultyCluster, connect: Conn
     assert "n" in cluster.namespaces
 
 
+@pytest.mark.smoke
 async def test_restarted_node_is_used_again(cluster: FaultyCluster, connect: Connect) -> None:
     """Stop one, wait for its breaker, start it again on its address: stores go there again."""
     client = await connect(cluster, settings=QUICK)
@@ -263,6 +278,7 @@ async def test_restarted_node_is_used_again(cluster: FaultyCluster, connect: Con
         zones = (await client.store(case.tokens, case.data)).zones
 
 
+@pytest.mark.smoke
 async def test_store_retries_an_overloaded_cluster(
     connect: Connect,
 ) -> None:
@@ -283,6 +299,7 @@ async def test_store_retries_an_overloaded_cluster(
         assert node.calls["Put"] == 3
 
 
+@pytest.mark.smoke
 async def test_attempts_of_a_store_are_bounded(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(1)
     cluster.every(lambda f: f.errors.update(Put=OverloadedError("busy", retry_after_s=0.01)))
@@ -290,6 +307,7 @@ async def test_attempts_of_a_store_are_bounded(cluster: FaultyCluster, connect: 
     assert cluster.calls("Put") == LONG_TIMEOUTS.attempts_max
 
 
+@pytest.mark.smoke
 async def test_blocks_stored_before_a_map_change_are_reported_as_stored(connect: Connect) -> None:
     """One shard of two takes its blocks, the other has another map and keeps it."""
     async with faulty_cluster(zones="a", shards=2) as cluster:
@@ -302,7 +320,6 @@ async def test_blocks_stored_before_a_map_change_are_reported_as_stored(connect:
         assert [error.code for error in result.errors] == [ErrorCode.MAP_MISMATCH]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["wakes", "deadline", "closed"])
 async def test_store_keeps_retrying_the_only_live_replica_while_it_hangs(
     cluster: FaultyCluster, connect: Connect, ending: str
@@ -328,6 +345,7 @@ async def test_store_keeps_retrying_the_only_live_replica_while_it_hangs(
     assert storing.result().refused == (ending != "wakes")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("error", [OverloadedError("busy"), NotOwnerError("moved")], ids=name_of)
 async def test_hung_replica_does_not_prevent_retries_at_other_replicas(
     cluster: FaultyCluster, connect: Connect, error: KvorumError
@@ -347,7 +365,6 @@ async def test_hung_replica_does_not_prevent_retries_at_other_replicas(
     assert storing.result().stored == isinstance(error, OverloadedError)
 
 
-@pytest.mark.slow
 async def test_a_strong_store_stays_with_a_node_that_makes_progress(cluster, connect):
     """All batches together take longer than one replica's share of the deadline."""
     settings = ClientSettings(put_batch_bytes=1 << 20, stall_s=10, hedge_max_s=10)

@@ -19,6 +19,8 @@ from tests.integration.support.prompts import store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = Path(__file__).parents[3] / "examples" / "nodejs"
 CONTEXT = {"protocol_version": 1}
 
@@ -84,7 +86,6 @@ def node_modules(tmp_path_factory):
     return directory / "node_modules"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "tier", "blocks", "head_size"),
     [
@@ -120,7 +121,6 @@ def test_the_nodejs_example_exchanges_kv_with_python(
         assert read(client, tokens, "salt") == b"".join(data)
 
 
-@pytest.mark.slow
 @pytest.mark.release
 def test_the_nodejs_example_exchanges_kv_with_an_engine_on_a_host_node(node_modules, tmp_path):
     first, second = prompt_of(40, 1), prompt_of(40, 2)

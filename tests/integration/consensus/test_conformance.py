@@ -23,9 +23,11 @@ from kvorum.core.errors import (
 from tests.integration.consensus.groups import NAMES, EmbeddedGroup, EtcdGroup, Group
 from tests.integration.support.settling import eventually_async
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(
-    params=[EmbeddedGroup, pytest.param(EtcdGroup, marks=pytest.mark.slow)],
+    params=[pytest.param(EmbeddedGroup, marks=pytest.mark.smoke), EtcdGroup],
     ids=["embedded", "etcd"],
 )
 async def group(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Group]:

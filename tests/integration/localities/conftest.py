@@ -12,7 +12,14 @@ from tests.integration.prompts.conftest import dead_store, other_store, store
 __all__ = ["dead_store", "other_store", "seed", "store"]
 
 # "writer" shares most of its code with "local", so a nightly run is enough.
-MARKS = {"spread": (), "writer": (pytest.mark.slow, pytest.mark.release)}
+MARKS = {"host": (), "spread": (), "writer": (pytest.mark.slow, pytest.mark.release)}
+
+
+def pytest_itemcollected(item):
+    """On the members, only the tests of blocks are quick. The others repeat the client's logic."""
+    locality = item.callspec.params.get("site") if hasattr(item, "callspec") else None
+    if locality == "spread" and item.path.name != "test_blocks.py":
+        item.add_marker(pytest.mark.slow)
 
 
 @pytest.fixture

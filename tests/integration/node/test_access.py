@@ -17,6 +17,8 @@ from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, namespace_pb2, replica
 from tests.integration.node.conftest import Process
 from tests.integration.node.rig import OPAQUE, Caller, local_file, part, running
 
+pytestmark = pytest.mark.slow
+
 ALICE, BOB = "alice-token-0123456789", "bob-token-0123456789"
 
 
@@ -42,6 +44,7 @@ async def closed() -> AsyncIterator[Closed]:
         yield Closed(file, node)
 
 
+@pytest.mark.smoke
 async def test_tenants_cannot_see_each_other(closed: Closed) -> None:
     """Goal: the same name and key in two tenants are two blocks, with different key salts."""
     async with closed.caller(ALICE) as alice, closed.caller(BOB) as bob:
@@ -61,6 +64,7 @@ async def test_tenants_cannot_see_each_other(closed: Closed) -> None:
         assert [n.blocks for n in (await bob.status()).namespaces] == [0]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("token", [None, "nobody-token-0123456789"])
 async def test_calls_without_a_tenant_token_are_unauthenticated(
     closed: Closed, token: str | None
@@ -80,6 +84,7 @@ async def test_calls_without_a_tenant_token_are_unauthenticated(
                 await call
 
 
+@pytest.mark.smoke
 async def test_topology_needs_no_token(closed: Closed) -> None:
     async with closed.caller(None) as anonymous:
         topology = await anonymous.call(
@@ -93,7 +98,6 @@ async def test_topology_needs_no_token(closed: Closed) -> None:
         assert topology.members[0].incarnation == 1_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("which", ["peer", "admin"])
 async def test_peer_and_admin_tokens_cannot_create_or_store(closed: Closed, which: str) -> None:
     token = getattr(closed.file, f"{which}_token")
@@ -104,12 +108,14 @@ async def test_peer_and_admin_tokens_cannot_create_or_store(closed: Closed, whic
             await other.put([part(b"x")])
 
 
+@pytest.mark.smoke
 async def test_an_operator_sees_all_tenants(closed: Closed) -> None:
     async with closed.caller(ALICE) as alice, closed.caller(closed.file.admin_token) as operator:
         await alice.create("hers")
         assert [n.name for n in (await operator.status()).namespaces] == ["alice/hers"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("which", ["tenant", "peer"])
 async def test_only_an_operator_drains(closed: Closed, which: str) -> None:
     token = ALICE if which == "tenant" else closed.file.peer_token
@@ -120,6 +126,7 @@ async def test_only_an_operator_drains(closed: Closed, which: str) -> None:
             )
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("which", ["tenant", "admin", "nobody"])
 async def test_replication_calls_require_the_peer_token(closed: Closed, which: str) -> None:
     tokens = {"tenant": ALICE, "admin": closed.file.admin_token}
@@ -154,7 +161,6 @@ CONTEXTS: dict[str, tuple[common_pb2.RequestContext, type[KvorumError], str]] = 
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", list(CONTEXTS))
 async def test_every_call_rejects_a_wrong_version_map_or_incarnation(
     caller: Caller, case: str
@@ -184,6 +190,7 @@ async def test_every_call_rejects_a_wrong_version_map_or_incarnation(
         assert caught.value.limit or caught.value.hint
 
 
+@pytest.mark.smoke
 async def test_matching_map_and_incarnation_are_accepted(process: Process) -> None:
     async with Caller(process.address, digest=process.file.digest()) as caller:
         incarnation = (await caller.status()).answerer.incarnation
@@ -191,6 +198,7 @@ async def test_matching_map_and_incarnation_are_accepted(process: Process) -> No
         assert (await caller.status()).answerer.incarnation == incarnation
 
 
+@pytest.mark.smoke
 async def test_miss_under_a_lease_of_an_earlier_incarnation_is_stale_epoch(caller: Caller) -> None:
     one, absent = part(b"here"), part(b"gone")
     await caller.put([one])
@@ -203,6 +211,7 @@ async def test_miss_under_a_lease_of_an_earlier_incarnation_is_stale_epoch(calle
     assert gone.miss == common_pb2.MISS_REASON_NEVER_STORED
 
 
+@pytest.mark.smoke
 async def test_node_serves_its_own_slots_and_names_the_shard_of_others() -> None:
     """Goal: a node serves its own slots, and reports the owner of the others.
 
@@ -239,6 +248,7 @@ async def test_node_serves_its_own_slots_and_names_the_shard_of_others() -> None
         assert after.lookup_hits + after.lookup_misses - before.lookup_hits == 128
 
 
+@pytest.mark.smoke
 async def test_same_name_with_another_fingerprint_is_a_conflict(caller: Caller) -> None:
     with pytest.raises(errors.NamespaceConflictError) as caught:
         await caller.create(caller.namespace.name, replace(OPAQUE, model="another"))

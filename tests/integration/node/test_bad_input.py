@@ -15,6 +15,8 @@ from kvorum.core.errors import KvorumError
 from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2
 from tests.integration.node.rig import CALL_S, MIB, Caller, part
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 DATA = random.Random(10).randbytes(2 * MIB)
 KEY = b"\2" * 64
 Case = tuple[str, type[KvorumError], dict[str, Any]]

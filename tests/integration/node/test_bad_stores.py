@@ -13,6 +13,8 @@ from kvorum.core.errors import KvorumError
 from kvorum.v1 import cache_pb2, common_pb2
 from tests.integration.node.rig import MIB, Caller, part, put_frame
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 DATA = random.Random(14).randbytes(2 * MIB)
 
 

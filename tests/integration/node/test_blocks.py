@@ -22,12 +22,15 @@ from tests.integration.node.rig import (
 )
 from tests.integration.support.settling import eventually_async
 
+pytestmark = pytest.mark.slow
+
 STORED = cache_pb2.PUT_OUTCOME_STORED
 ALREADY = cache_pb2.PUT_OUTCOME_ALREADY_STORED
 STAGED = cache_pb2.PUT_OUTCOME_STAGED
 DATA = random.Random(9).randbytes(5 * MIB)
 
 
+@pytest.mark.smoke
 async def test_parts_of_all_sizes_round_trip(caller: Caller) -> None:
     """Goal: parts from one byte to several frames are returned exactly, each with its header."""
     sizes = [1, 63, 4_096, MIB - 1, MIB, MIB + 1, 3 * MIB + 17]
@@ -44,7 +47,6 @@ async def test_parts_of_all_sizes_round_trip(caller: Caller) -> None:
     assert len({r.group for r in results}) == len(parts)
 
 
-@pytest.mark.slow
 async def test_largest_batch_round_trips(caller: Caller) -> None:
     """Goal: the largest batch of the API is one call, and every item has a status of its own."""
     size = 16 << 10
@@ -55,6 +57,7 @@ async def test_largest_batch_round_trips(caller: Caller) -> None:
     assert all(one.data == two.data for one, two in zip(got, parts, strict=True))
 
 
+@pytest.mark.smoke
 async def test_layers_can_be_read_alone(caller: Caller) -> None:
     sizes = (100, 200, 300, 400)
     one = part(DATA[:1_000], sizes=sizes)
@@ -70,6 +73,7 @@ async def test_layers_can_be_read_alone(caller: Caller) -> None:
         assert got.sizes == sizes[item.frame_begin : item.frame_end]
 
 
+@pytest.mark.smoke
 async def test_a_lookup_by_tokens_and_one_by_keys_find_the_same(caller: Caller) -> None:
     """Method: store two of three blocks of a prompt, then look it up by tokens and by keys."""
     made = await caller.create("by-tokens", replace(TENSORS, model="tokens"))
@@ -104,6 +108,7 @@ async def test_a_lookup_by_tokens_and_one_by_keys_find_the_same(caller: Caller) 
     assert (plain.present_blocks, len(plain.blocks)) == (2, 0)
 
 
+@pytest.mark.smoke
 async def test_stat_reflects_touch_pin_and_unpin_and_delete_invalidates(caller: Caller) -> None:
     one, absent = part(DATA[:100]), part(DATA[:100])
     await caller.put([one])
@@ -132,6 +137,7 @@ async def test_stat_reflects_touch_pin_and_unpin_and_delete_invalidates(caller: 
     assert (got.miss, bytes(got.data)) == (common_pb2.MISS_REASON_INVALIDATED, b"")
 
 
+@pytest.mark.smoke
 async def test_put_conditions_keep_or_replace_the_stored_group(caller: Caller) -> None:
     """Goal: another group stays out, replaces, or replaces only the group that is named."""
     first, other = part(DATA[:100]), DATA[100:200]
@@ -156,6 +162,7 @@ async def test_put_conditions_keep_or_replace_the_stored_group(caller: Caller) -
     assert bytes((await caller.get_parts([first]))[0].data) == first.data
 
 
+@pytest.mark.smoke
 async def test_get_of_another_group_is_a_miss(caller: Caller) -> None:
     one = part(DATA[:100])
     [stored] = await caller.put([one])
@@ -169,6 +176,7 @@ async def test_get_of_another_group_is_a_miss(caller: Caller) -> None:
     assert not wrong.data
 
 
+@pytest.mark.smoke
 async def test_the_parts_of_a_block_become_visible_together(caller: Caller) -> None:
     await caller.create("ranks", replace(OPAQUE, model="ranks", tp_size=2))
     one = part(DATA[:100], parts=2)
@@ -184,6 +192,7 @@ async def test_the_parts_of_a_block_become_visible_together(caller: Caller) -> N
     assert {g.group for g in got} == {stored.group}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "field", ["model", "kv_dtype", "tp_size", "block_tokens", "layout", "adapter"]
 )
@@ -204,6 +213,7 @@ async def test_another_fingerprint_reads_nothing_and_writes_nothing(
     assert list((await caller.on_blocks("Touch", [one])).misses) == [fingerprint]
 
 
+@pytest.mark.smoke
 async def test_a_mixed_batch_has_a_status_for_each_item(caller: Caller) -> None:
     """Method: of four items one is whole, one has a wrong byte, one is short, one came before."""
     whole, wrong, short, before = (part(DATA[i * 100 : (i + 1) * 100]) for i in range(4))
@@ -227,6 +237,7 @@ async def test_a_mixed_batch_has_a_status_for_each_item(caller: Caller) -> None:
     assert [bool(g.miss) for g in got] == [False, True, True]
 
 
+@pytest.mark.smoke
 async def test_hits_and_misses_add_up(caller: Caller, process: Process) -> None:
     """Goal: hits + misses = blocks looked up, to the unit, for the node and for the namespace."""
     before = await caller.status()

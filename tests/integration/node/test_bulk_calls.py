@@ -27,6 +27,8 @@ from kvorum.v1.frames import Frame, decode_get_response, serialize
 from tests.integration.node.rig import CALL_S, MIB, Caller, chunks, part
 from tests.integration.support.settling import eventually_async
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 PEER_REQUESTS = {
     Method.REPLICATE: replication_pb2.ReplicateRequest(open={}),
     Method.STAGE: strong_pb2.StageRequest(open={}),

@@ -18,6 +18,8 @@ from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2
 from tests.integration.node.rig import CALL_S, OPAQUE, Caller, local_file, part, running
 from tests.integration.support.settling import eventually_async
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("kvorum-a-0", "kvorum-b-0", "kvorum-c-0")
 
 
@@ -61,6 +63,7 @@ async def all_up(nodes: list[Node]) -> None:
     )
 
 
+@pytest.mark.smoke
 async def test_namespace_is_created_read_listed_updated_and_deleted(caller: Caller) -> None:
     name = caller.namespace.name
     made = await get(caller, name)
@@ -98,6 +101,7 @@ async def test_namespace_is_created_read_listed_updated_and_deleted(caller: Call
     assert (await caller.lookup([one.key])).present_blocks == 0
 
 
+@pytest.mark.smoke
 async def test_blocks_expire_after_the_namespace_ttl(caller: Caller) -> None:
     one = part(b"short-lived")
     await caller.put([one])
@@ -107,6 +111,7 @@ async def test_blocks_expire_after_the_namespace_ttl(caller: Caller) -> None:
     assert got.miss == common_pb2.MISS_REASON_EXPIRED
 
 
+@pytest.mark.smoke
 async def test_a_quota_is_a_typed_refusal(caller: Caller) -> None:
     await update(caller, caller.namespace.name, policy=policy(quota_bytes=8_192))
     parts = [part(bytes(8_000)) for _ in range(2)]
@@ -118,7 +123,6 @@ async def test_a_quota_is_a_typed_refusal(caller: Caller) -> None:
     assert second.error.retryable
 
 
-@pytest.mark.slow
 async def test_namespaces_of_the_cluster_file_exist_from_the_start() -> None:
     file = local_file()
     spec = NamespaceSpec("default", "born", OPAQUE, 1, ttl_ms=5)
@@ -127,7 +131,6 @@ async def test_namespaces_of_the_cluster_file_exist_from_the_start() -> None:
         assert (found.revision, found.policy.ttl_ms) == (1, 5)
 
 
-@pytest.mark.slow
 async def test_a_change_reaches_every_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: when the call returns, every member that is up knows; the salt is the same."""
     monkeypatch.setattr(control_client, "APPLY_WAIT_S", CALL_S)
@@ -145,7 +148,6 @@ async def test_a_change_reaches_every_member(monkeypatch: pytest.MonkeyPatch) ->
             await caller.channel.close()
 
 
-@pytest.mark.slow
 async def test_only_one_of_concurrent_conditional_updates_succeeds() -> None:
     """Goal: of changes conditional on one revision, one applies and the others conflict."""
     async with running(local_file(3), NAMES) as nodes:
@@ -167,7 +169,6 @@ async def test_only_one_of_concurrent_conditional_updates_succeeds() -> None:
             await caller.channel.close()
 
 
-@pytest.mark.slow
 async def test_a_member_that_was_away_catches_up() -> None:
     """Goal: a member that was down soon learns of creations, changes and deletions.
 
@@ -193,7 +194,6 @@ async def test_a_member_that_was_away_catches_up() -> None:
                 await get(other, "gone")
 
 
-@pytest.mark.slow
 async def test_namespace_changes_are_refused_without_a_majority() -> None:
     """Goal: a definite refusal, inside the deadline, that may be tried again; then a success.
 
@@ -221,7 +221,6 @@ async def test_namespace_changes_are_refused_without_a_majority() -> None:
             )
 
 
-@pytest.mark.slow
 async def test_unsynced_node_returns_unavailable_instead_of_not_found() -> None:
     """Goal: a client retries later or elsewhere instead of treating the namespace as missing."""
     file = local_file(3)
@@ -236,7 +235,6 @@ async def test_unsynced_node_returns_unavailable_instead_of_not_found() -> None:
                 await get(caller, "somewhere")
 
 
-@pytest.mark.slow
 async def test_invalidation_removes_earlier_blocks_on_every_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

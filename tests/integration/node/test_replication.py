@@ -35,6 +35,8 @@ from tests.integration.node.rig import (
 )
 from tests.integration.support.settling import eventually_async
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("kvorum-a-0", "kvorum-b-0", "kvorum-c-0")
 DATA = random.Random(12).randbytes(3 * MIB)
 STORED = cache_pb2.PUT_OUTCOME_STORED
@@ -70,6 +72,7 @@ async def holds(caller: Caller, parts: Sequence[Part]) -> bool:
     return not any(one.miss for one in got)
 
 
+@pytest.mark.smoke
 async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
     """Goal: blocks of every size are on all three members, with equal groups; so are deletes."""
     async with running(local_file(3), NAMES) as nodes, callers(nodes) as made:
@@ -112,7 +115,6 @@ async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
             assert 0 < shown["largest_free_bytes"] <= state.arena_bytes - state.used_bytes
 
 
-@pytest.mark.slow
 async def test_only_the_replicas_of_a_slot_get_its_blocks() -> None:
     """Goal: with two of three replicas each block is on exactly the two that the map names."""
     file = local_file(3)
@@ -133,7 +135,6 @@ async def test_only_the_replicas_of_a_slot_get_its_blocks() -> None:
             assert [not g.miss for g in got] == [name in home for home in homes]
 
 
-@pytest.mark.slow
 async def test_restarted_peer_receives_the_stores_and_deletes_it_missed() -> None:
     """Goal: what was stored and deleted without a member is there soon after it came back.
 
@@ -183,7 +184,6 @@ async def known(caller: Caller) -> bool:
     return bool((await caller.status()).namespaces)
 
 
-@pytest.mark.slow
 async def test_replication_queue_overflow_drops_the_oldest_entries_and_counts_them() -> None:
     """Method: the only peer never starts; its queue holds 2 MiB, and 4 MiB are stored."""
     settings = {"pipe_bytes_max": 2 * MIB, "window": MIB}
@@ -200,7 +200,6 @@ async def test_replication_queue_overflow_drops_the_oldest_entries_and_counts_th
         assert state.counters["replication_lost_entries"] == 2
 
 
-@pytest.mark.slow
 async def test_drain_hands_off_blocks_that_peers_lack() -> None:
     """Goal: after a drain of the only member that took stores, the other has them all."""
     file = local_file(2)
@@ -221,7 +220,6 @@ async def test_drain_hands_off_blocks_that_peers_lack() -> None:
         await eventually_async(seen_draining)
 
 
-@pytest.mark.slow
 async def test_members_of_another_map_refuse_one_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """Goal: two members whose files differ never exchange a block.
 
@@ -271,7 +269,6 @@ def hello(file: ClusterFile, **caller: object) -> replication_pb2.HelloRequest:
     )
 
 
-@pytest.mark.slow
 async def test_hello_requires_the_map_a_known_name_and_a_current_incarnation() -> None:
     """Goal: each invalid Hello gets a typed error that names the field."""
     file = local_file(2)
@@ -336,7 +333,6 @@ async def open_pipe(
         call.cancel()
 
 
-@pytest.mark.slow
 async def test_peer_disconnect_in_mid_block_leaves_no_partial_block() -> None:
     """Method: act as a member, send half a block, and disconnect."""
     file = with_namespace(local_file(2), 2)
@@ -383,7 +379,6 @@ async def test_peer_disconnect_in_mid_block_leaves_no_partial_block() -> None:
         assert (await tenant.status()).answerer.staleness_ms == 0
 
 
-@pytest.mark.slow
 async def test_unacknowledged_blocks_are_resent_to_a_restarted_peer(
     tmp_path: Path,
 ) -> None:
@@ -406,7 +401,6 @@ async def test_unacknowledged_blocks_are_resent_to_a_restarted_peer(
                 await eventually_async(partial(holds, other, [one]))
 
 
-@pytest.mark.slow
 async def test_replication_stream_is_fenced_by_incarnations() -> None:
     """Goal: a stream with a stale sender or receiver incarnation is refused."""
     file = local_file(2)

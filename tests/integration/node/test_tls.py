@@ -16,6 +16,8 @@ from kvorum.core import errors
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import CALL_S, Caller, local_file, part, running
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("kvorum-a-0", "kvorum-b-0")
 
 
@@ -49,6 +51,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(ca, paths)
 
 
+@pytest.mark.smoke
 async def test_a_client_with_a_certificate_is_served(authority: Authority) -> None:
     async with (
         running(local_file(), **authority.settings) as [node],
@@ -60,7 +63,6 @@ async def test_a_client_with_a_certificate_is_served(authority: Authority) -> No
         assert bytes((await caller.get_parts([one]))[0].data) == one.data
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("who", ["nobody", "of another authority", "without TLS"])
 async def test_client_without_a_valid_certificate_is_refused(
     authority: Authority, who: str
@@ -77,7 +79,6 @@ async def test_client_without_a_valid_certificate_is_refused(
             await welcome.create()
 
 
-@pytest.mark.slow
 async def test_a_client_that_does_not_know_the_authority_refuses_the_node(
     authority: Authority,
 ) -> None:
@@ -90,7 +91,6 @@ async def test_a_client_that_does_not_know_the_authority_refuses_the_node(
             await caller.create()
 
 
-@pytest.mark.slow
 async def test_members_replicate_over_tls(authority: Authority) -> None:
     """Goal: a block that one member took arrives at the other, over mutual TLS."""
     credentials = authority.credentials(authority.ca)
@@ -109,6 +109,7 @@ async def test_members_replicate_over_tls(authority: Authority) -> None:
         assert bytes(got.data) == one.data
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("setting", ["tls_ca", "tls_cert", "tls_key"])
 async def test_missing_tls_file_is_a_typed_error(authority: Authority, setting: str) -> None:
     with pytest.raises(errors.InvalidArgumentError) as caught:
@@ -117,6 +118,7 @@ async def test_missing_tls_file_is_a_typed_error(authority: Authority, setting: 
     assert caught.value.field == setting
 
 
+@pytest.mark.smoke
 async def test_listening_beyond_loopback_requires_tls() -> None:
     with pytest.raises(errors.InvalidArgumentError) as caught:
         async with running(local_file(), listen="0.0.0.0:7000"):

@@ -21,6 +21,8 @@ from tests.integration.support.prompts import NO_HEDGING, Prompt, load, same_kv,
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens, generator
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = Path(__file__).parents[3] / "examples" / "offload_plugin"
 USE = """
 from kvorum.offload import Algorithm, OffloadSettings, choose
@@ -59,7 +61,6 @@ def run(*arguments: str) -> str:
     return ended.stdout
 
 
-@pytest.mark.slow
 def test_example_plugin_passes_the_conformance_suite() -> None:
     value = json.loads(run("-m", "kvorum.offload.conformance", "example", "--json"))
     assert value["passed"]
@@ -70,7 +71,6 @@ def test_example_plugin_is_selected_by_name() -> None:
     assert run("-c", USE).split() == ["example", "300", "0"]
 
 
-@pytest.mark.slow
 @pytest.mark.smoke
 def test_nodes_and_client_offload_all_three_kinds_of_work_to_the_plugin() -> None:
     """Method: a block is stored in zone a, replicated with compression, and read in zone b."""

@@ -27,6 +27,8 @@ from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, loa
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
+pytestmark = pytest.mark.slow
+
 PROMPT = Prompt.draw(5, 1)
 ONE_NODE = LocalSettings(zones=1, memory_bytes=64 << 20, drain_s=0)
 TENANTS = {"red": "r" * 32, "blue": "b" * 32}
@@ -157,7 +159,6 @@ def test_a_faulty_plugin_is_replaced_by_get(node, tiny, monkeypatch, caplog, fau
         assert ("wrong bytes" in caplog.text) == (fault is flip)
 
 
-@pytest.mark.slow
 def test_a_hung_read_is_abandoned_and_its_late_write_reaches_no_caller(node, tiny, monkeypatch):
     resume, written = threading.Event(), threading.Event()
 
@@ -198,7 +199,6 @@ def test_bytes_read_under_an_expired_lease_are_fetched_again(node, tiny, monkeyp
         assert carriers(client) == {"tiny"}
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
 def test_a_second_tenant_ends_one_sided_reads(tmp_path):
     async def add_tenant(node):
@@ -213,7 +213,6 @@ def test_a_second_tenant_ends_one_sided_reads(tmp_path):
         assert carriers(client) == {"tcp"}
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize(
     ("transport", "shares", "carrier"),
@@ -231,7 +230,6 @@ def test_a_node_offers_only_a_working_and_permitted_transport(tmp_path, transpor
         assert ("one-sided reads are on" in log) == (carrier == "tiny")
 
 
-@pytest.mark.slow
 @pytest.mark.smoke
 @pytest.mark.skipif(not importlib.util.find_spec("nixl_cu12"), reason="needs the extra nixl")
 def test_nixl_carries_fetches_over_tcp_on_loopback(tmp_path, monkeypatch):

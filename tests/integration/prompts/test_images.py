@@ -12,6 +12,8 @@ from kvorum.client.prompts import FeatureLevel, ImageFeatures, image_key
 from kvorum.core.errors import InvalidArgumentError
 from tests.integration.support.settling import eventually
 
+pytestmark = pytest.mark.slow
+
 IMAGE = b"\xff\xd8\xff" + bytes(100)
 
 
@@ -64,7 +66,6 @@ def test_a_full_strong_level_still_returns_the_computed_value(store):
     assert features.get_or_compute(IMAGE, lambda _: bytes(2 << 20), "compliance") == bytes(2 << 20)
 
 
-@pytest.mark.slow
 @pytest.mark.engine
 @pytest.mark.release
 def test_the_example_reuses_features_across_the_forms_of_an_image(cluster):

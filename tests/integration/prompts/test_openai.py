@@ -18,6 +18,8 @@ from kvorum.core.errors import InvalidArgumentError
 from tests.integration.prompts.fake_vllm import CALL, FakeVllm
 from tests.integration.support.settling import eventually, eventually_async
 
+pytestmark = pytest.mark.slow
+
 SAME = Embedder(lambda _: [1.0, 0.0], "constant")
 MARK = {"cache_control": {"type": "ephemeral"}}
 HOUR = {"cache_control": {"type": "ephemeral", "ttl": "1h"}}
@@ -240,7 +242,6 @@ CACHE_CONTROLS = [
 ]
 
 
-@pytest.mark.slow
 class TestSemanticCache:
     @pytest.mark.parametrize("naming", NAMING_A_USER, ids=["one", "two", "dict", "safety", "text"])
     def test_users_are_separate_however_they_are_named(self, server, plain, cache, naming):

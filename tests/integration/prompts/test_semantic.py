@@ -13,6 +13,8 @@ from kvorum.client.prompts.semantic import log
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from tests.integration.support.settling import eventually
 
+pytestmark = pytest.mark.slow
+
 SAME = Embedder(lambda _: [1.0, 0.0], "constant")  # leaves every decision to the verifier
 HASHED = Embedder(lambda text: np.frombuffer(hashlib.sha512(text.encode()).digest(), "i1"), "hash")
 
@@ -107,7 +109,6 @@ def test_entries_leave_the_window_by_count_and_old_pages_are_deleted(store, monk
     assert len(store.table("semantic-index", quota_bytes=1).list()) == 3
 
 
-@pytest.mark.slow
 def test_concurrent_writers_lose_nothing(store, other_store, monkeypatch):
     monkeypatch.setattr(log, "PAGE_RECORDS", 5)
     caches = [SemanticCache(each, HASHED) for each in (store, other_store)]
@@ -179,7 +180,6 @@ def test_closing_the_cache_or_the_store_ends_the_thread(store, other_store):
     eventually(lambda: not any(thread.is_alive() for thread in threads), "the threads' end")
 
 
-@pytest.mark.slow
 def test_a_dead_cluster_is_a_miss_but_fails_a_delete():
     with LocalCluster() as cluster, PromptStore(cluster.endpoints) as store:
         cache, features = SemanticCache(store, SAME), ImageFeatures(store, "resnet")
@@ -197,7 +197,6 @@ def test_a_dead_cluster_is_a_miss_but_fails_a_delete():
                 delete()
 
 
-@pytest.mark.slow
 @pytest.mark.engine
 @pytest.mark.release
 def test_default_model_matches_in_english_and_chinese(store):

@@ -15,6 +15,8 @@ from kvorum.core.errors import (
 )
 from tests.integration.support.settling import eventually
 
+pytestmark = pytest.mark.slow
+
 QUOTA = {"quota_bytes": 1 << 20}
 
 
@@ -28,6 +30,7 @@ def test_values_expire_on_both_tiers(store, tier):
     assert (table.get("kept").value, table.get("later").value) == (b"1", b"2")
 
 
+@pytest.mark.smoke
 def test_concurrent_updates_all_apply(store, other_store):
     tables = [one.table("t", **QUOTA) for one in (store, other_store)] * 5
     with ThreadPoolExecutor(4) as pool:
@@ -54,7 +57,6 @@ def test_best_effort_does_not_hide_invalid_arguments(store):
         store.table("t", **QUOTA).get("")
 
 
-@pytest.mark.slow
 def test_calls_fail_without_waiting_during_an_outage_and_recover():
     with LocalCluster() as cluster, PromptStore(cluster.endpoints) as store:
         table = store.table("t", **QUOTA)
@@ -77,7 +79,6 @@ def test_calls_fail_without_waiting_during_an_outage_and_recover():
         eventually(is_readable, "the cluster is back")
 
 
-@pytest.mark.slow
 def test_tenants_with_equal_store_names_share_nothing():
     tokens = {"one": "1" * 32, "two": "2" * 32}
     with (

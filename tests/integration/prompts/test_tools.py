@@ -12,6 +12,8 @@ import pytest
 from kvorum.client.prompts import ToolCache
 from kvorum.core.errors import InvalidArgumentError
 
+pytestmark = pytest.mark.slow
+
 COUNT = {"$defs": {"count": {"type": "integer"}}, "$ref": "#/$defs/count"}
 
 
@@ -42,6 +44,7 @@ def for_user(user, function):
     return wraps(function)(lambda query: [user, function(query)])
 
 
+@pytest.mark.smoke
 def test_equal_calls_share_a_result_between_workers(workers):
     first, second = (one.cached(ttl_s=600, ignore=["session"])(search) for one in workers)
     result = first({"a": 1, "b": "中"}, session=object())

@@ -24,6 +24,8 @@ from tests.integration.resp.support import (
 )
 from tests.integration.support.settling import eventually
 
+pytestmark = pytest.mark.slow
+
 TOKENS = {
     name: f"token-of-the-tenant-{name}" for name in ("red", "blue", "small", "leaving", "slow")
 }
@@ -109,7 +111,6 @@ def test_a_large_read_never_returns_the_older_copy_of_a_replica(cluster, wire):
     assert metric(cluster, 'kvorum_resp_commands_total command="set"') >= 24
 
 
-@pytest.mark.slow
 def test_scan_pages_through_many_keys_on_changing_nodes(cluster, wire):
     keys = [b"key%d" % n for n in range(1_800)]
     assert wire.call("MSET", *(word for key in keys for word in (key, b""))) == "OK"
@@ -164,7 +165,6 @@ def test_a_revoked_token_stops_working_on_an_open_connection(cluster):
         assert wire.pipeline([("AUTH", change.token), ("GET", "k")]) == ["OK", b"v"]
 
 
-@pytest.mark.slow
 @pytest.mark.smoke
 def test_a_revoked_token_ends_a_pipeline_in_progress(cluster):
     value, count = bytes(8 * MIB), 40  # far more than the unsent replies of a connection

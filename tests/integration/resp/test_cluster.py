@@ -26,6 +26,8 @@ from tests.integration.resp.support import (
 )
 from tests.integration.support.settling import eventually
 
+pytestmark = pytest.mark.slow
+
 KEYS = [b"key%d" % number for number in range(60)]
 
 
@@ -65,7 +67,6 @@ def test_redis_cli_works(cluster):
 
 @needs_redis
 @pytest.mark.parametrize("flags", [("-c", 10), ("-c", 4, "-P", 16, "-3")])
-@pytest.mark.slow
 @pytest.mark.release
 def test_redis_benchmark_runs_without_errors(cluster, flags):
     arguments = ("-t", "ping,set,get,mset", "-n", 128, "-r", 50, "--csv", *flags)
@@ -81,7 +82,6 @@ def test_redis_benchmark_runs_without_errors(cluster, flags):
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.release
 def test_parallel_writers_of_more_than_fits_are_never_refused_or_misread(cluster):
@@ -135,7 +135,6 @@ def wait_replicated(cluster):
     eventually(backlog, "replication has caught up", holds=lambda entries: entries == 0)
 
 
-@pytest.mark.slow
 def test_a_graceful_restart_hides_no_write(cluster):
     with Wire(cluster.resp_endpoints[0]) as wire, ThreadPoolExecutor(1) as pool:
         write_and_check(wire, b"0")
@@ -149,7 +148,6 @@ def test_a_graceful_restart_hides_no_write(cluster):
         check_all(wire, b"%d" % number)
 
 
-@pytest.mark.slow
 def test_keys_are_served_while_their_slots_migrate(cluster):
     def is_moving():
         return not administer(cluster, lambda admin: admin.shards.moves()).is_over

@@ -77,6 +77,8 @@ def test_every_sequence_and_array_gives_the_same_keys(tokens: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["uint8", "int8", "int16", "int32", "int64", "uint32"])
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_every_integer_tensor_gives_the_same_keys(name: str) -> None:
     torch: Any = pytest.importorskip("torch")
     tokens = torch.tensor(IDS, dtype=getattr(torch, name))
@@ -169,6 +171,8 @@ def test_invalid_tokens_are_rejected_by_name(tokens: Any) -> None:
 
 
 @pytest.mark.parametrize("make", ["[0.5]", "[True]", "[[1]]", "[]", "1", "[-1]"])
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_invalid_token_tensors_are_rejected_by_name(make: str) -> None:
     torch: Any = pytest.importorskip("torch")
     with pytest.raises(InvalidArgumentError) as caught:
@@ -176,6 +180,8 @@ def test_invalid_token_tensors_are_rejected_by_name(make: str) -> None:
     assert caught.value.field == "tokens"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_tensor_that_numpy_cannot_read_is_refused_by_name() -> None:
     torch: Any = pytest.importorskip("torch")
     for tensor in (torch.zeros(3, dtype=torch.bfloat16), torch.zeros(3, device="meta")):

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from kvorum.cli.main import run
-from kvorum.cli.plan import assumptions, on_hosts
+from kvorum.cli.plan import assumptions, comparison, on_hosts
 from kvorum.cli.plan.rates import Cost, Route, RouteCosts, costs_of
 
 MODELS = Path(__file__).parents[4] / "examples/models"
@@ -51,6 +51,18 @@ def costs(monkeypatch):
 
 
 @pytest.fixture
+def all_variations():
+    """Request this to have a plan search all of its assumptions for the deciding one."""
+
+
+@pytest.fixture(autouse=True)
+def one_variation(request, monkeypatch):
+    """That search takes most of a plan's time, and changes none of its figures."""
+    if "all_variations" not in request.fixturenames:
+        monkeypatch.setattr(comparison, "_changes", lambda *_: [("gpu_price", 1.0)])
+
+
+@pytest.fixture
 def plan(capsys):
     def call(*flags, model=LLAMA):
         has_model = flags and not flags[0].startswith("-")
@@ -80,6 +92,7 @@ def close_to(expected):
     return pytest.approx(expected, rel=1e-3)
 
 
+@pytest.mark.usefixtures("all_variations")
 def test_llama_8b_on_an_h100_breaks_even_at_4_gb_per_s(plan):
     found = plan()
     assert found["kv_bytes_per_token"] == 128 << 10
@@ -241,6 +254,7 @@ def test_offload_gets_the_same_disks_at_the_same_price(plan):
 
 
 @pytest.mark.parametrize(("sticky", "pays"), [("94%", True), ("97%", False)])
+@pytest.mark.usefixtures("all_variations")
 def test_the_assumption_in_the_verdict_reverses_it(plan, sticky, pays):
     flags = (*HOSTS, "--same-zone", "1", "--sticky", sticky)
     found = plan(*flags)
@@ -271,6 +285,7 @@ def test_links_must_carry_the_stores(plan):
     assert "links" in found["obstacles"][-1]
 
 
+@pytest.mark.usefixtures("all_variations")
 def test_prices_of_zero_are_accepted(plan):
     found = plan(*ROUND, "--node-price", "0", "--cross-zone-price", "0")
     own = choice(found, "own_nodes")
@@ -287,6 +302,7 @@ def test_shards_flag_fixes_the_size(plan):
     assert [one["shards"] for one in found["choices"]] == [0, 2, 2]
 
 
+@pytest.mark.usefixtures("all_variations")
 def test_disks_keep_what_returns_late(plan):
     assert choice(plan(*LATE), "gpu_hosts")["hit_ratio"] < 0.01
     hosts = choice(plan(*LATE, "--host-disk", "1PiB", "--sticky", "1"), "gpu_hosts")
@@ -420,6 +436,7 @@ def test_no_helm_values_are_printed_if_kvorum_does_not_pay(capsys):
     assert "Helm values" not in capsys.readouterr().out
 
 
+@pytest.mark.usefixtures("all_variations")
 def test_log_replaces_the_rates(plan, tmp_path):
     log = tmp_path / "requests.jsonl"
     prompts = [json.dumps({"prompt": [n % 2] * 1_024}) for n in range(8)]
@@ -504,7 +521,7 @@ def test_weights_must_fit_in_the_gpus(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.slow
+@pytest.mark.usefixtures("all_variations")
 def test_extreme_flags_give_finite_figures(plan):
     extremes = {
         "reuse": ("0", "1"),

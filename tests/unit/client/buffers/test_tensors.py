@@ -19,6 +19,8 @@ from tests.unit.client.samples import build, noise
 
 torch = pytest.importorskip("torch")
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 
 def bits_of(kv_dtype: str) -> Any:
     """Return noise for two blocks, in the type that stores `kv_dtype`."""

@@ -18,7 +18,7 @@ from kvorum.client.engines import calibrate  # noqa: E402
 from kvorum.core.codecs import Calibration  # noqa: E402
 from kvorum.core.errors import InvalidArgumentError  # noqa: E402
 
-pytestmark = pytest.mark.engine
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.engine]
 
 
 def model(attention: str) -> Any:

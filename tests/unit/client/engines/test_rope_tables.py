@@ -38,6 +38,8 @@ KINDS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.engine
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("start", "end"), [(0, 1), (7, 7), (3, 900), (1_500, 2)])

@@ -7,6 +7,8 @@ import pytest
 from kvorum.client.prompts import Dynamic, PromptTemplate, Static
 from kvorum.core.errors import InvalidArgumentError
 
+pytestmark = pytest.mark.slow
+
 tokenizers = pytest.importorskip("tokenizers")
 
 PIECES = [
@@ -57,11 +59,11 @@ def check_random_texts(tokenizer, encode):
             assert shared + prompt.remainder == prompt.tokens
 
 
+@pytest.mark.smoke
 def test_tokens_equal_those_of_the_whole_text(tokenizer):
     check_random_texts(tokenizer, lambda text: tokenizer.encode(text).ids)
 
 
-@pytest.mark.slow
 @pytest.mark.engine
 @pytest.mark.parametrize("name", ["HuggingFaceTB/SmolLM2-135M-Instruct", "google-t5/t5-small"])
 def test_tokens_equal_those_of_the_whole_text_with_published_tokenizers(name):
@@ -74,6 +76,7 @@ def test_tokens_equal_those_of_the_whole_text_with_published_tokenizers(name):
         assert template.render(q="Why?").tokens == expected["input_ids"]
 
 
+@pytest.mark.smoke
 def test_static_parts_come_first_and_values_stay_text(tokenizer):
     parts = [Dynamic("[{n:03}] "), Static("A {b} "), Dynamic("{self}<|end|>"), Static("C ")]
     prompt = PromptTemplate(parts, tokenizer).render(n=7, self="{n}<|end|>")
@@ -81,11 +84,13 @@ def test_static_parts_come_first_and_values_stay_text(tokenizer):
     assert prompt.tokens.count(tokenizer.token_to_id("<|end|>")) == 1
 
 
+@pytest.mark.smoke
 def test_adjacent_values_do_not_form_a_special_token(tokenizer):
     template = PromptTemplate([Dynamic("{a}{b}<{c}>")], tokenizer)
     assert template.render(a="<|e", b="nd|>", c="s").text == "<\u200b|end|><\u200bs>"
 
 
+@pytest.mark.smoke
 def test_the_static_text_is_tokenized_once(tokenizer):
     class Counting:
         chars = 0
@@ -104,6 +109,7 @@ def test_the_static_text_is_tokenized_once(tokenizer):
     assert counting.chars < 500
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "part", ["text", *map(Dynamic, ["{", "{}", "{a.b}", '{"a": 1}', "{a:{b}}"])]
 )
@@ -112,12 +118,14 @@ def test_invalid_parts_are_rejected(tokenizer, part):
         PromptTemplate([part], tokenizer)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("values", [{"n": 1}, {"n": "x", "q": ""}, {"n": 1, "q": "\ud800"}])
 def test_invalid_values_are_rejected(tokenizer, values):
     with pytest.raises(InvalidArgumentError, match="values"):
         PromptTemplate([Dynamic("{n:d} {q}")], tokenizer).render(**values)
 
 
+@pytest.mark.smoke
 def test_unsupported_tokenizers_are_rejected(tokenizer):
     truncating = tokenizers.Tokenizer.from_str(tokenizer.to_str())
     truncating.enable_truncation(8)

@@ -13,7 +13,7 @@ from kvorum.client.engines.huggingface.generation import FirstLogits, generate_a
 from kvorum.client.engines.settings import GeneratorSettings  # noqa: E402
 from kvorum.core.errors import InvalidArgumentError  # noqa: E402
 
-pytestmark = pytest.mark.engine
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.engine]
 
 MODEL = SimpleNamespace(generation_config=SimpleNamespace(num_beams=1, num_return_sequences=None))
 

@@ -26,7 +26,7 @@ from kvorum.client.engines.identity import (  # noqa: E402
 )
 from kvorum.core.errors import FingerprintError  # noqa: E402
 
-pytestmark = pytest.mark.engine
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.engine]
 
 TOKENIZER: dict[str, Any] = {
     "version": "1.0",

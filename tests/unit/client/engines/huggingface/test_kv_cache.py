@@ -19,7 +19,7 @@ from kvorum.client.engines.huggingface.identity import fingerprint_of  # noqa: E
 from kvorum.client.engines.huggingface.kv_cache import CacheShape  # noqa: E402
 from kvorum.core.errors import FingerprintError, InvalidArgumentError  # noqa: E402
 
-pytestmark = pytest.mark.engine
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.engine]
 
 SIZES = {
     "vocab_size": 128,

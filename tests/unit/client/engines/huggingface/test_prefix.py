@@ -20,7 +20,7 @@ from kvorum.client.engines.huggingface.prefix import PrefixReader  # noqa: E402
 from kvorum.client.engines.settings import GeneratorSettings  # noqa: E402
 from kvorum.core.errors import InternalError, KvorumError, UnavailableError  # noqa: E402
 
-pytestmark = pytest.mark.engine
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.engine]
 
 TOKENS = np.arange(64, dtype=np.uint32)
 SHAPE = CacheShape(

@@ -290,6 +290,8 @@ def test_estimates_have_the_usual_characters_per_token(name, low, high):
     assert low < len(text) / run([{"prompt": text}]).tokens < high
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_tokenizer_gives_exact_counts_without_its_truncation(tmp_path):
     library = pytest.importorskip("tokenizers")
     tokenizer = library.Tokenizer(library.models.WordLevel({"a": 0, "b": 1, "?": 2}, "?"))
