@@ -4,17 +4,14 @@ They run after those of `stored_0_2.py`, with its tenant, and in namespaces of t
 """
 
 import contextlib
-import functools
-import importlib.util
-import sys
 import time
-from pathlib import Path
 
-from kvorum.client import Client, KeyExtras, NamespacePolicy, engines, prompts
+from kvorum.client import Client, KeyExtras, NamespacePolicy, prompts
 from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.connector.request_params import RequestParams
 from kvorum.client.engines.connector.request_pins import PinLimits, RequestPins
 from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
 from kvorum.client.prompts.chat.marks import team_salt
 from kvorum.client.prompts.chat.responses import CachedCall
 from tests.compat.stored_0_2 import (
@@ -187,32 +184,21 @@ def check_chat_response(cluster):
         assert eventually(look_up, "the response")["choices"] == CHOICES
 
 
-@functools.cache
-def rows_module():
-    """Load the module by its path, because its package imports vLLM."""
-    path = Path(engines.__file__).with_name("vllm") / "tier/rows.py"
-    spec = importlib.util.spec_from_file_location("tier_rows", path)
-    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
 @contextlib.contextmanager
 def _row_store(cluster, lookahead):
-    module = rows_module()
     settings = ConnectorSettings(
         endpoints=tuple(cluster.endpoints), token_file=cluster.directory / "token", zone="a"
     )
     groups = {
-        0: module.RowGroup(tokens=16, is_sparse=False, extra_rows=0),
-        1: module.RowGroup(tokens=16, is_sparse=True, extra_rows=0),
+        0: RowGroup(tokens=16, is_sparse=False, extra_rows=0),
+        1: RowGroup(tokens=16, is_sparse=True, extra_rows=0),
     }
     with contextlib.closing(KeyedStore(settings, keyed_fingerprint("hybrid", "rows"), 16)) as store:
-        yield module.RowStore(store, groups, ROW_BYTES, lookahead, {1: 1})
+        yield RowStore(store, groups, ROW_BYTES, lookahead, {1: 1})
 
 
 def _row_payloads():
-    return {rows_module().Row(*row): memoryview(byte * ROW_BYTES) for row, byte in ROWS.items()}
+    return {Row(*row): memoryview(byte * ROW_BYTES) for row, byte in ROWS.items()}
 
 
 def write_tier_rows(cluster):

@@ -13,10 +13,10 @@ import numpy as np
 from kvorum.client import Client, ClientSettings, KeyExtras, NamespacePolicy
 from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.audit.ledger import EngineState, FindingState
 from kvorum.core.audit.stamps import Stamp, stamps_of
-from tests.compat.stored_0_3 import rows_module
 from tests.compat.stored_state import FINGERPRINT, HOST_PORTS, TIMEOUT_S, prompt
 from tests.integration.support.audits import WRITER, auditor
 from tests.integration.support.settling import eventually
@@ -71,16 +71,16 @@ def _wait_for_pins(client, prompts):
 
 @contextlib.contextmanager
 def _row_store(cluster):
-    module = rows_module()
     settings = ConnectorSettings(endpoints=tuple(cluster.endpoints), zone="a", host=HOST)
-    groups = {0: module.RowGroup(tokens=16, is_sparse=False, extra_rows=0)}
+    groups = {0: RowGroup(tokens=16, is_sparse=False, extra_rows=0)}
     with contextlib.closing(KeyedStore(settings, keyed_fingerprint("dense", "rows"), 16)) as store:
-        yield module.RowStore(store, groups, ROW_BYTES, 0)
+        yield RowStore(store, groups, ROW_BYTES, 0)
 
 
 def _row_payloads():
-    rows = [rows_module().Row(0, number) for number in range(len(ROW_TOKENS) // 16)]
-    return {row: memoryview(hashlib.shake_256(bytes(row)).digest(ROW_BYTES)) for row in rows}
+    numbers = range(len(ROW_TOKENS) // 16)
+    payloads = {n: hashlib.shake_256(bytes([n])).digest(ROW_BYTES) for n in numbers}
+    return {Row(0, number): memoryview(payload) for number, payload in payloads.items()}
 
 
 def _write_namespaces(cluster):
