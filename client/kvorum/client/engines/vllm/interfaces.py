@@ -27,7 +27,6 @@ class Request(Protocol):
         mm_features: its media, each with an `identifier` and an `mm_position`.
         resumable: whether its input arrives as a stream.
         kv_transfer_params: from its caller, and so of any type.
-        skip_reading_prefix_cache: whether it must compute its prompt, as for its logprobs.
         shared_prefix_boundary: where it leaves a cached prefix, for recurrent state; or 0.
         block_hashes: vLLM's own, one for each complete page.
         _block_hasher: returns the hashes that a request lacks; None without prefix caching.
@@ -47,7 +46,6 @@ class Request(Protocol):
     resumable: bool
     kv_transfer_params: object
     trace_headers: Mapping[str, str] | None
-    skip_reading_prefix_cache: bool
     shared_prefix_boundary: int
     block_hashes: list[bytes]
     _block_hasher: Callable[[Request], list[bytes]] | None

@@ -214,9 +214,8 @@ def free_loaded_pages(scheduler: Any, request: Request) -> bool:
 
 def skips_loads(request: Request) -> bool:
     """Return whether a request must compute its prompt, for example for its logprobs."""
-    if hasattr(request, "skip_reading_external_kv"):  # since 0.34
-        return bool(request.skip_reading_external_kv)
-    return bool(request.skip_reading_prefix_cache)
+    name = "skip_reading_external_kv"  # since 0.34
+    return bool(getattr(request, name if hasattr(request, name) else "skip_reading_prefix_cache"))
 
 
 def lookahead_tokens(vllm_config: Any) -> int:
