@@ -1,0 +1,156 @@
+"""The direct route's part of vLLM's connector interface that needs no vLLM: the calls of a step.
+
+After `on_new_request`, each step has these, in order:
+
+1. In the scheduler: `get_num_new_matched_tokens` and `update_state_after_alloc` for each request
+   that it admits, and then `build_connector_meta`.
+2. In each worker: `bind_connector_metadata`, and after the forward pass `start_load_kv`,
+   `get_finished`, `get_block_ids_with_load_errors` and `build_connector_worker_meta`.
+3. In the scheduler, unless the step has failed: `after_step`, `request_finished` and
+   `update_connector_output`.
+
+With asynchronous scheduling or pipeline stages, later steps reach 1 before this one reaches 3.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any
+
+from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.messages import Results, Session, Transfers
+from kvorum.client.engines.vllm.scheduler import Scheduler
+from kvorum.client.engines.vllm.weight_updates import WeightMonitor
+from kvorum.client.engines.vllm.worker import Worker
+
+
+class StepCalls(ABC):
+    """Passes vLLM's calls to the `Scheduler` or the `Worker`, whichever this process has.
+
+    It precedes `RouteConnector`, which has the attributes below, among the connector's bases.
+    """
+
+    _scheduler: Scheduler | None
+    _monitor: WeightMonitor
+    _kv_transfer_config: Any
+    _get_connector_metadata: Callable[[], Transfers]
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._worker: Worker | None = None
+        self._results = Results()
+        self._failed_pages: set[int] = set()
+
+    @abstractmethod
+    def _open_worker(self, session: Session) -> Worker:
+        """Return this rank's worker, in the first step that has a session."""
+
+    def shutdown(self) -> None:
+        """Finish the saves and close the client."""
+        if side := self._worker or self._scheduler:
+            side.close()
+
+    # The scheduler's methods.
+
+    def release_pages(self, call_workers: Callable[..., list[Any]]) -> None:
+        """Internal: finish the saves. Few callers notice that a reset has failed."""
+        if self._scheduler:
+            self._scheduler.release_pages(call_workers)
+
+    def after_step(self, *, follows_failure: bool) -> None:
+        """Internal: see `WeightsListener`."""
+        if self._scheduler and follows_failure:
+            self._scheduler.recover_saves(self._monitor.run_in_workers)
+        self._send_last_saves()
+
+    def _send_last_saves(self) -> None:
+        """An in-process engine takes no step after its last request."""
+        if self._scheduler and self._monitor.is_in_process and not self._scheduler.has_requests:
+            self._scheduler.send_saves(self._monitor.run_in_workers)
+
+    def get_num_new_matched_tokens(
+        self, request: Request, num_computed_tokens: int
+    ) -> tuple[int | None, bool]:
+        """Return the tokens to load asynchronously; None while the lookup runs."""
+        if not self._scheduler:
+            return None, False
+        may_load = self._kv_transfer_config.is_kv_consumer
+        tokens = self._scheduler.match(request, num_computed_tokens, may_load=may_load)
+        return tokens, bool(tokens)
+
+    def update_state_after_alloc(
+        self, request: Request, blocks: Any, num_external_tokens: int
+    ) -> None:
+        """Plan the load into the allocated pages."""
+        pages = blocks.get_block_ids()[0] if num_external_tokens else []
+        if self._scheduler:
+            self._scheduler.allocated(request, pages, num_external_tokens)
+
+    def build_connector_meta(self, scheduler_output: Any) -> Transfers:
+        """Return this step's transfers."""
+        if not self._scheduler:
+            return Transfers(None, [], [])
+        return self._scheduler.plan(scheduler_output)
+
+    def request_finished(self, request: Request, block_ids: object) -> tuple[bool, Any]:
+        """Let vLLM free the request; its saves hold their own references to pages."""
+        report = self._scheduler.finished(request) if self._scheduler else None
+        self._send_last_saves()
+        return False, report
+
+    def request_finished_all_groups(self, request: Request, block_ids: Any) -> tuple[bool, Any]:
+        """See `request_finished`."""
+        return self.request_finished(request, block_ids[0])
+
+    def has_pending_push_work(self) -> bool:
+        """Keep an idle engine stepping until its transfers have ended."""
+        return not self._scheduler or self._scheduler.is_saving or self._scheduler.is_loading
+
+    def has_pending_block_frees(self) -> bool:
+        """Make vLLM wait for pages that saves will release, instead of preempting a request."""
+        return self._scheduler is not None and self._scheduler.holds_free_pages
+
+    # The workers' methods.
+
+    def _start_saves(self) -> None:
+        worker, transfers = self._step()
+        while worker and transfers.saves:
+            worker.start_save(transfers.saves.pop(0))
+
+    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+        """Start this step's loads."""
+        worker, transfers = self._step()
+        while worker and transfers.loads:
+            worker.start_load(transfers.loads.pop(0))
+        if worker:
+            worker.give_up_loads(transfers.given_up)
+            worker.drop_saves(transfers.dropped)
+            if transfers.is_idle:
+                worker.wait_for_result()
+
+    def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
+        """Collect the transfers that have ended; return the requests whose loads did."""
+        if self._worker is None:
+            return None, set()
+        results, self._failed_pages = self._worker.take_results()
+        # Between two steps, vLLM takes the results only if a load has ended.
+        self._results = self._results.aggregate(results)
+        return None, {load.request_id for load in results.loads}
+
+    def get_block_ids_with_load_errors(self) -> set[int]:
+        """Return the pages that those loads did not fill, for vLLM to recompute."""
+        return self._failed_pages
+
+    def _take_results(self) -> Results | None:
+        if not (self._results.loads or self._results.saves):
+            return None
+        results, self._results = self._results, Results()
+        return results
+
+    def _step(self) -> tuple[Worker | None, Transfers]:
+        transfers = self._get_connector_metadata()
+        if transfers.session is not None:
+            self._worker = self._worker or self._open_worker(transfers.session)
+            self._worker.use(transfers.session.fingerprint)
+        return self._worker, transfers
