@@ -274,7 +274,8 @@ class Worker:
     def _fill(self, running: _RunningLoad, first: int, number: int, pages: list[int]) -> int:
         """Load the window from block `first`; return how many of its pages are filled."""
         hit = part_of(running.load.hit, first, first + self._window)
-        tag = int.from_bytes(hit.blocks[0].key[:8], "little")
+        # A key covers all earlier blocks, and the length says where the window starts.
+        tag = int.from_bytes(hit.blocks[-1].key[:8], "little") ^ len(hit.blocks)
         skipped = 0 if first else running.load.skipped
         with self._shared.load(number, tag, functools.partial(self._fetch, running, hit)) as window:
             intact = window.size // self._kv.page_bytes - skipped
