@@ -2,12 +2,15 @@
 
 import importlib.util
 import os
-from unittest import mock
 
 import pytest
 
 from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import engine_environment
+from tests.integration.vllm.time_limits import (  # noqa: F401  # fixtures
+    long_load_limit,
+    long_time_limits,
+)
 
 if importlib.util.find_spec("vllm") is None:
     collect_ignore_glob = ["test_*.py"]  # `make test-engines` runs them
@@ -31,27 +34,11 @@ def configured_logging():
     importlib.import_module("vllm.logger").configure_logging_if_needed(config)
 
 
-@pytest.fixture(scope="package", autouse=True)
-def long_load_limit():
-    """Like `long_time_limits`, for the limit that an engine reads at its start."""
-    with mock.patch("kvorum.client.engines.vllm.planner._LOAD_BASE_S", 60.0):
-        yield
-
-
 @pytest.fixture(autouse=True)
-def long_time_limits(monkeypatch):
-    """A shared machine may stall any process, which must not cost a hit or a save."""
-    monkeypatch.setattr("kvorum.core.limits.LOOKUP_BUDGET_S_CAP", 30.0)
-    monkeypatch.setattr("kvorum.client.ops.planner.requests.default_budget_s", lambda *_: 30.0)
-    for limit in (
-        "connector.admission.BACKLOG_S_MAX",
-        "vllm.planner._LOOKUP_WAIT_S_MAX",
-        "vllm.scheduler._SAVE_BASE_S",
-        "vllm.scheduler._HELD_SHARE_MAX",
-        "vllm.tier.scheduler._HELD_SHARE_MAX",
-        "vllm.tier.scheduler._LONGER_HIT_WAIT_S",
-    ):
-        monkeypatch.setattr(f"kvorum.client.engines.{limit}", 60.0)
+def long_tier_limits(monkeypatch):
+    """Like `long_time_limits`, for the tier route."""
+    for limit in ("_HELD_SHARE_MAX", "_LONGER_HIT_WAIT_S"):
+        monkeypatch.setattr(f"kvorum.client.engines.vllm.tier.scheduler.{limit}", 60.0)
 
 
 @pytest.fixture(autouse=True)

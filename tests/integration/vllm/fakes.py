@@ -141,11 +141,13 @@ class FakeBlockPool:
             page.ref_cnt += 1
 
     def free_blocks(self, pages):
+        unhashed = []
         for page in pages:
             assert page.ref_cnt, "a page was freed twice"
             page.ref_cnt -= 1
             if not page.ref_cnt:
-                self._free.append(page)
+                (self._free if page.block_hash else unhashed).append(page)
+        self._free = unhashed + self._free
 
 
 @dataclass
@@ -166,6 +168,8 @@ class FakeCache:
         self._page_tokens = page_tokens
         self._tables = {}
         self._hashed_pages = {}
+        self._by_age = []
+        """The pages in the order in which they got a hash. Of equal ones, the first is hit."""
 
     @property
     def usage(self):
@@ -173,7 +177,7 @@ class FakeCache:
 
     def get_computed_blocks(self, request):
         """Return the pages and the tokens of a request's hit, which excludes its last token."""
-        cached = {page.block_hash: page for page in self.block_pool.blocks}
+        cached = {page.block_hash: page for page in reversed(self._by_age)}
         usable = request.block_hashes[: (request.num_tokens - 1) // self._page_tokens]
         hit = [cached[key] for key in itertools.takewhile(cached.__contains__, usable)]
         return FakeBlocks(hit), len(hit) * self._page_tokens
@@ -211,6 +215,7 @@ class FakeCache:
         table, end = self._tables[request.request_id], num_computed_tokens // self._page_tokens
         for at in range(self._hashed_pages[request.request_id], end):
             table[at].block_hash = request.block_hashes[at]
+            self._by_age = [page for page in self._by_age if page is not table[at]] + [table[at]]
             self._hashed_pages[request.request_id] = at + 1
 
     def get_blocks(self, request_id):

@@ -9,8 +9,6 @@ import pytest
 from kvorum.client.engines.vllm import shared_windows
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
 
-pytestmark = pytest.mark.smoke
-
 RANKS, SLOTS, WINDOW_BYTES = 3, 2, 4_099
 
 

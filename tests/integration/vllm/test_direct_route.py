@@ -1,0 +1,428 @@
+"""The direct route's scheduler and workers on host nodes, driven by an engine without vLLM.
+
+The engine checks all KV that a request uses, so a test that asserts a hit also asserts its bytes.
+"""
+
+import contextlib
+import secrets
+import socket
+import threading
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from kvorum.client import Client, KeyExtras
+from kvorum.client.engines.connector import audit_link
+from kvorum.client.engines.vllm import planner, scheduler, shared_windows, worker
+from kvorum.client.engines.vllm.messages import Load, part_of
+from kvorum.client.prompts.chains import ChainOps
+from kvorum.core.status.supply import Source
+from tests.integration.support.settling import eventually
+from tests.integration.vllm.direct_engine import (
+    BLOCK,
+    NAN_TOKEN,
+    PAGE_BYTES,
+    SAMPLED_TOKEN,
+    Engine,
+    model_kv,
+    tokens,
+)
+from tests.integration.vllm.fakes import PAGE_TOKENS, Status, lora
+
+BLOCK_PAGES = BLOCK // PAGE_TOKENS
+PROMPT = tokens(5 * BLOCK + 20, "prompt")
+STORED = 5 * BLOCK
+
+
+@pytest.fixture(autouse=True)
+def small_windows(monkeypatch, tmp_path):
+    """Give a window two blocks, so that a short prompt has several."""
+    monkeypatch.setattr(worker, "_WINDOW_BYTES_MAX", 2 * BLOCK_PAGES * PAGE_BYTES)
+    monkeypatch.setattr(worker, "SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr(shared_windows, "_FREE_BYTES_MIN", 0)
+    monkeypatch.setattr(shared_windows, "_WAIT_S_MAX", 60.0)
+
+
+@pytest.fixture
+def start(shared_cluster, monkeypatch):
+    """Return a function that starts an engine. Those of one test have the same weights."""
+    monkeypatch.setattr(audit_link, "_FIRST_LEDGER_WAIT_S", 60.0)
+    weights = secrets.token_hex(8)
+    with contextlib.ExitStack() as engines:
+
+        def start(host="host-0", **options):
+            options = {"endpoints": shared_cluster.endpoints, "host": host, **options}
+            engine = Engine(secrets.token_hex(8), weights_revision=weights, **options)
+            return engines.enter_context(contextlib.closing(engine))
+
+        yield start
+
+
+class Gate:
+    """Holds all calls of a method of `Client` until it is opened."""
+
+    def __init__(self, monkeypatch, name):
+        self.is_reached = threading.Event()
+        self._is_open = threading.Event()
+        method = getattr(Client, name)
+
+        def held(*args, **kwargs):
+            self.is_reached.set()
+            assert self._is_open.wait(60)
+            return method(*args, **kwargs)
+
+        monkeypatch.setattr(Client, name, held)
+
+    def open(self):
+        self._is_open.set()
+
+
+@pytest.fixture
+def hold(monkeypatch, start):  # noqa: ARG001  # the gates open before the engines close
+    with contextlib.ExitStack() as gates:
+
+        def hold(name):
+            gate = Gate(monkeypatch, name)
+            gates.callback(gate.open)
+            return gate
+
+        yield hold
+
+
+@pytest.fixture
+def fetches(monkeypatch):
+    """The position of each block that is fetched, and whether it went to a shared window."""
+    fetched, fetch = [], worker.Worker._fetch
+
+    def record(self, running, hit, area):
+        fetched.extend((block.index, area is not None) for block in hit.blocks)
+        return fetch(self, running, hit, area)
+
+    monkeypatch.setattr(worker.Worker, "_fetch", record)
+    return fetched
+
+
+def stored_blocks(engine, prompt):
+    """Return the positions of the blocks that the engine can find, also after a gap."""
+    chain = ChainOps(engine.side.client)
+    blocks = chain.stat(chain.keys(prompt, KeyExtras()))
+    return [at for at, block in enumerate(blocks) if block.reason is None]
+
+
+def serve_with_sources(engine, prompt):
+    """Run a request, and return its loaded tokens by their source."""
+    request = engine.add(prompt)
+    engine.step_until(lambda: request.status is not Status.WAITING)
+    sources = engine.side.hit_sources(request, request.num_computed_tokens)
+    engine.settle()
+    assert engine.starts[request.request_id] == [sources.total()]
+    return sources
+
+
+def adapter(directory, weights):
+    directory.mkdir()
+    (directory / "adapter_model.safetensors").write_bytes(weights)
+    (directory / "adapter_config.json").write_text("{}")
+    return lora(path=str(directory))
+
+
+class TestHits:
+    def test_a_save_goes_to_the_host_node_where_another_engine_hits(self, start):
+        writer, reader = start(step_tokens=200), start()
+        assert writer.serve(PROMPT) == 0
+        assert writer.ranks[0].kv.staged_pages == STORED // PAGE_TOKENS
+        assert {block.nodes for block in reader.side.client.lookup(PROMPT).blocks} == {("host-0",)}
+        assert serve_with_sources(reader, PROMPT) == {Source.MEMORY: STORED}
+        assert reader.ranks[0].kv.staged_pages == 0
+
+    def test_an_engine_on_another_host_hits(self, start):
+        writer, reader = start(), start("host-1")
+        writer.serve(PROMPT)
+        eventually(lambda: reader.side.client.lookup(PROMPT).tokens == STORED)
+        assert serve_with_sources(reader, PROMPT) == {Source.REMOTE: STORED}
+
+    def test_a_partial_hit_saves_only_the_blocks_after_it(self, start):
+        writer, reader = start(), start()
+        writer.serve(PROMPT)
+        branch = PROMPT[: 2 * BLOCK + 50] + tokens(2 * BLOCK, "branch")
+        assert reader.serve(branch) == 2 * BLOCK
+        assert reader.ranks[0].kv.staged_pages == 2 * BLOCK_PAGES
+        assert writer.serve(branch) == 4 * BLOCK
+
+    def test_a_load_continues_a_local_hit_that_ends_inside_a_block(self, start, fetches):
+        writer, reader = start(), start()
+        reader.serve(PROMPT[: BLOCK + 3 * PAGE_TOKENS + 1])
+        writer.serve(PROMPT)
+        fetches.clear()
+        assert reader.serve(PROMPT) == STORED
+        assert sorted(index for index, _ in fetches) == [1, 2, 3, 4]
+
+    def test_the_last_token_of_a_stored_prompt_is_computed(self, start):
+        start().serve(PROMPT)
+        assert start().serve(PROMPT[:STORED]) == STORED - 1
+
+    def test_a_block_that_output_tokens_complete_is_saved(self, start):
+        prompt = PROMPT[: 2 * BLOCK - 3]
+        start().serve(prompt, max_tokens=5)
+        assert start().serve(prompt + [SAMPLED_TOKEN] * 9) == 2 * BLOCK
+
+    def test_requests_with_one_prefix_share_its_load(self, start, fetches):
+        writer, reader = start(), start()
+        writer.serve(PROMPT)
+        requests = [reader.add(PROMPT[:STORED] + tokens(20, at)) for at in range(3)]
+        reader.settle()
+        assert [reader.starts[request.request_id] for request in requests] == [[STORED]] * 3
+        assert len(fetches) == 5
+
+    def test_salts_are_kept_apart(self, start):
+        writer, reader = start(), start()
+        writer.serve(PROMPT, cache_salt="ann")
+        hits = [reader.serve(PROMPT, cache_salt=salt) for salt in (None, "bob", "ann")]
+        assert hits == [0, 0, STORED]
+
+    def test_adapters_are_identified_by_their_files(self, start, tmp_path):
+        writer, reader = start(), start()
+        writer.serve(PROMPT, lora_request=adapter(tmp_path / "first", b"weights"))
+        other, copy = adapter(tmp_path / "other", b"other"), adapter(tmp_path / "copy", b"weights")
+        copy.lora_int_id = 2
+        hits = [reader.serve(PROMPT, lora_request=used) for used in (None, other, copy)]
+        assert hits == [0, 0, STORED]
+
+    @pytest.mark.parametrize("field", ["skip_reading_prefix_cache", "prompt_embeds", "resumable"])
+    def test_a_request_that_must_compute_its_prompt_loads_nothing(self, start, field):
+        start().serve(PROMPT)
+        assert start().serve(PROMPT, **{field: True}) == 0
+
+
+class TestWrongKv:
+    def test_a_failed_step_is_not_saved_and_its_pages_are_not_hit(self, start):
+        engine = start()
+        request = engine.add(PROMPT)
+        engine.fail_next_prefill()
+        engine.abort(request)
+        engine.settle()
+        assert stored_blocks(engine, PROMPT) == []
+        assert engine.serve(PROMPT) == 0
+        assert start().serve(PROMPT) == STORED
+
+    @pytest.mark.parametrize("step_tokens", [2048, BLOCK])
+    def test_no_block_is_stored_from_a_non_finite_one_on(self, start, step_tokens):
+        prompt = [*PROMPT[: 2 * BLOCK + 40], NAN_TOKEN, *PROMPT[2 * BLOCK + 41 :]]
+        engine = start(step_tokens=step_tokens)
+        engine.serve(prompt)
+        assert stored_blocks(engine, prompt) == [0, 1]
+
+    def test_a_request_that_hits_non_finite_pages_in_the_engine_saves_nothing(self, start):
+        prompt = [*PROMPT[: BLOCK - 1], NAN_TOKEN, *PROMPT[BLOCK:]]
+        engine = start()
+        engine.serve(prompt[: BLOCK + 1])
+        assert engine.serve(prompt) == BLOCK
+        assert stored_blocks(engine, prompt) == []
+
+    @pytest.mark.parametrize("differs", [False, True])
+    def test_an_audit_compares_the_last_block_of_a_hit(self, start, monkeypatch, differs):
+        writer, reader, results = start(), start(), []
+        writer.serve(PROMPT)
+        policy = reader.side.auditor.policy
+        monkeypatch.setattr(policy, "admit", lambda *_, **__: True)
+        monkeypatch.setattr(policy, "observe_result", lambda *, differs: results.append(differs))
+        if differs:
+            reader.ranks[0].weights = "damaged"
+        assert reader.serve(PROMPT) == STORED - BLOCK
+        assert results == [differs]
+
+    def test_a_load_for_invalidated_hashes_is_repeated(self, start, fetches):
+        writer, reader = start(), start()
+        writer.serve(PROMPT)
+        request = reader.add(PROMPT)
+        reader.step_until(lambda: request.status is Status.WAITING_FOR_REMOTE_KVS)
+        reader.side.provenance.origins.invalidate_all()
+        reader.settle()
+        assert reader.starts[request.request_id] == [STORED]
+        assert len(fetches) == 2 * 5
+
+
+class TestFailedLoads:
+    def test_a_load_that_raises_is_recomputed(self, start, monkeypatch):
+        start().serve(PROMPT)
+        calls = []
+        monkeypatch.setattr(Client, "fetch", lambda *_, **__: calls.append(1) or 1 / 0)
+        assert start().serve(PROMPT) == 0
+        assert calls
+
+    def test_an_incomplete_load_keeps_its_prefix_and_the_rest_is_saved_again(self, start, hold):
+        writer, reader = start(), start()
+        writer.serve(PROMPT)
+        gate, request = hold("fetch"), reader.add(PROMPT)
+        reader.step_until(gate.is_reached.is_set)
+        chain = ChainOps(writer.side.client)
+        chain.delete(chain.keys(PROMPT, KeyExtras()), 3, set())
+        gate.open()
+        reader.settle()
+        assert reader.starts[request.request_id] == [3 * BLOCK]
+        assert reader.ranks[0].kv.staged_pages == 2 * BLOCK_PAGES
+
+    def test_a_load_that_is_given_up_in_the_queue_is_recomputed_and_never_starts(
+        self, start, hold, fetches, monkeypatch
+    ):
+        writer, reader, other = start(), start(transfer_threads=1), tokens(BLOCK + 1, "other")
+        writer.serve(PROMPT)
+        writer.serve(other)
+        gate = hold("fetch")
+        reader.add(other)
+        reader.step_until(gate.is_reached.is_set)
+        queued = reader.add(PROMPT)
+        reader.step_until(lambda: queued.status is Status.WAITING_FOR_REMOTE_KVS)
+        monkeypatch.setattr(reader.side._load_queue, "step", lambda *_: [queued.request_id])
+        reader.step_until(queued.is_finished)
+        gate.open()
+        reader.settle()
+        assert reader.starts[queued.request_id] == [0]
+        assert len(fetches) == 1
+
+    def test_a_load_ends_where_that_of_one_rank_has_failed(self, start, monkeypatch):
+        start(ranks=2).serve(PROMPT)
+        reader, fetch = start(ranks=2), worker.Worker._fetch
+
+        def fail_in_last_window(self, running, hit, area):
+            if self is reader.ranks[1].worker and hit.blocks[0].index == 4:
+                raise OSError("a failed fetch")
+            return fetch(self, running, hit, area)
+
+        monkeypatch.setattr(worker.Worker, "_fetch", fail_in_last_window)
+        assert reader.serve(PROMPT) == 4 * BLOCK
+
+
+class TestPages:
+    def test_a_save_keeps_the_pages_of_an_aborted_request_until_it_ends(self, start, hold):
+        engine, gate = start(pages=60), hold("store")
+        request = engine.add(PROMPT, max_tokens=10_000)
+        engine.step_until(gate.is_reached.is_set)
+        engine.abort(request)
+        assert engine.used_pages == STORED // PAGE_TOKENS
+        for other in [engine.add(tokens(100, at)) for at in range(9)]:  # they reuse all other pages
+            engine.step_until(other.is_finished)
+        gate.open()
+        engine.settle()
+        assert start().serve(PROMPT) == STORED
+
+    def test_a_request_that_is_aborted_during_its_load_releases_its_pages(self, start, hold):
+        writer, reader = start(), start()
+        writer.serve(PROMPT)
+        gate, request = hold("fetch"), reader.add(PROMPT)
+        reader.step_until(gate.is_reached.is_set)
+        reader.abort(request)
+        for _ in range(5):
+            reader.step()
+        assert reader.used_pages == STORED // PAGE_TOKENS
+        gate.open()
+        reader.settle()
+        assert reader.serve(PROMPT) == STORED
+
+    def test_a_preempted_request_releases_its_pages_and_loads_what_it_had_saved(self, start):
+        engine = start()
+        request = engine.add(PROMPT, max_tokens=10_000)
+        engine.step_until(lambda: request.num_output_tokens > 1)
+        engine.preempt(request)
+        assert engine.scheduler.reset_prefix_cache()
+        request.max_tokens = request.num_output_tokens + 3
+        engine.settle()
+        assert engine.starts[request.request_id] == [0, STORED]
+
+    def test_queued_saves_are_dropped_for_a_request_that_needs_their_pages(
+        self, start, hold, monkeypatch
+    ):
+        monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.0)
+        monkeypatch.setattr("kvorum.client.engines.connector.admission.BACKLOG_S_MAX", 0.0)
+        engine = start(pages=2 + 4 * BLOCK_PAGES, transfer_threads=1)
+        engine.serve(tokens(BLOCK + 1, "measures the speed of saves"))
+        gate, prompts = hold("store"), [tokens(2 * BLOCK + 1, at) for at in range(3)]
+        for prompt in prompts:
+            engine.step_until(engine.add(prompt).is_finished)
+        gate.open()
+        engine.settle()
+        assert [stored_blocks(engine, prompt) for prompt in prompts[:2]] == [[0, 1], []]
+
+    def test_a_reset_of_the_prefix_cache_finishes_the_saves_without_a_step(self, start):
+        engine = start()
+        engine.step_until(engine.add(PROMPT).is_finished)
+        assert engine.used_pages
+        assert engine.scheduler.reset_prefix_cache()
+        assert stored_blocks(engine, PROMPT) == [0, 1, 2, 3, 4]
+
+
+class TestRanks:
+    def test_each_rank_loads_its_own_part(self, start, fetches):
+        start(ranks=2).serve(PROMPT)
+        assert start(ranks=2).serve(PROMPT) == STORED
+        assert Counter(fetches) == {(index, False): 2 for index in range(5)}
+
+    def test_ranks_with_equal_kv_store_and_fetch_it_once(self, start, fetches):
+        writer, reader = start(ranks=2, replicas=2), start(ranks=2, replicas=2)
+        writer.serve(PROMPT)
+        assert [rank.kv.staged_pages for rank in writer.ranks] == [STORED // PAGE_TOKENS, 0]
+        assert reader.serve(PROMPT) == STORED
+        assert sorted(fetches) == [(index, True) for index in range(5)]
+
+    @pytest.mark.parametrize(
+        ("other_prompt", "first_block"),
+        [(PROMPT[:BLOCK] + tokens(BLOCK + 1, "other"), 0), (PROMPT, 1)],
+        ids=["same first block", "same last block"],
+    )
+    def test_ranks_that_number_their_windows_differently_share_no_wrong_one(
+        self, start, fetches, other_prompt, first_block
+    ):
+        """Each rank gets another load as its first. No engine is known to do that."""
+        writer, reader = start(), start(ranks=2, replicas=2)
+        writer.serve(PROMPT)
+        writer.serve(other_prompt)
+        reader.step()
+        for rank, prompt, first in zip(
+            reader.ranks, (PROMPT, other_prompt), (0, first_block), strict=True
+        ):
+            hit = part_of(reader.side.client.lookup(prompt), first, 2)
+            pages = list(range(1, 1 + hit.tokens // PAGE_TOKENS))
+            rank.worker.start_load(Load("request", hit, 0, pages, 60.0))
+            eventually(lambda rank=rank: rank.get_finished(set())[1])
+            expected = model_kv(prompt[: 2 * BLOCK], rank.weights, 0, None, None)[
+                :, first * BLOCK :
+            ]
+            np.testing.assert_array_equal(rank.kv.array[:, pages].reshape(expected.shape), expected)
+        assert fetches[:2] == [(0, True), (1, True)]
+
+
+class TestOutages:
+    """Each fault stays until the requests have ended, so no step can have waited for it."""
+
+    def test_a_hung_lookup_delays_its_request_only_until_a_limit(self, start, hold, monkeypatch):
+        engine, gate = start(), hold("lookup")
+        request = engine.add(PROMPT)
+        engine.step_until(gate.is_reached.is_set)
+        engine.step()
+        assert request.status is Status.WAITING
+        monkeypatch.setattr(planner, "_LOOKUP_WAIT_S_MAX", 0.0)
+        engine.settle()
+        assert engine.starts[request.request_id] == [0]
+
+    @pytest.mark.parametrize("method", ["fetch", "store"])
+    def test_a_hung_transfer_delays_no_other_request(self, start, hold, method):
+        start().serve(PROMPT)
+        engine, gate = start(), hold(method)
+        engine.add(PROMPT + tokens(BLOCK, "more"))
+        engine.step_until(gate.is_reached.is_set)
+        engine.step_until(engine.add(tokens(2 * BLOCK, "other")).is_finished)
+        gate.open()
+        engine.settle()
+
+    def test_an_engine_serves_without_its_cluster(self, monkeypatch, caplog):
+        monkeypatch.setattr(Client.connect, "__defaults__", (0.05,))
+        monkeypatch.setattr("kvorum.client.ops.planner.requests.default_budget_s", lambda *_: 0.05)
+        monkeypatch.setattr(scheduler, "_SAVE_BASE_S", 0.05)
+        with socket.socket() as refusing:
+            refusing.bind(("127.0.0.1", 0))
+            endpoint = f"127.0.0.1:{refusing.getsockname()[1]}"
+            engine = Engine("writer", endpoints=endpoint, weights_revision="weights")
+            with contextlib.closing(engine):
+                assert engine.serve(PROMPT) == 0
+        assert "Kvorum is unreachable" in caplog.text
