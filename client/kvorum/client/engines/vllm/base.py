@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar
 
 import vllm.envs
+from vllm.distributed import kv_events
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
@@ -238,10 +239,10 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         if not cache.block_pool.enable_kv_cache_events:
             return
         if (spans := side.spans()) and self._kv_transfer_config.is_kv_consumer:
-            self._host_pages = HostPages(side, cache, spans, page_tokens[spans.group])
+            self._host_pages = HostPages(side, cache, spans, page_tokens[spans.group], kv_events)
             side.announcer = self._host_pages
         # Only now, because `HostPages` copies the block pool, whose methods this replaces.
-        OwnPages(cache, side.origin_of, side.provenance.origins.is_current).start()
+        OwnPages(cache, side.origin_of, side.provenance.origins.is_current, kv_events).start()
 
     def _start_actions(self, side: SchedulerSide) -> None:
         options = self._options

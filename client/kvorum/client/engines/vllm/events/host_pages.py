@@ -13,6 +13,7 @@ Only the node knows what it has evicted for the host's other engines, or lost wi
 from __future__ import annotations
 
 import copy
+import logging
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,11 +21,11 @@ from concurrent import futures
 from typing import Any, Final, NamedTuple
 
 import msgspec
-from vllm.distributed.kv_events import MEDIUM_CPU, BlockRemoved
-from vllm.logger import init_logger
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.vllm.events.host_index import Chain, Check, HostIndex, PageHash
+from kvorum.client.engines.vllm.events.vllm_events import VllmEvents
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planner import Planner
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.request_state import RequestState
@@ -34,7 +35,7 @@ from kvorum.client.prompts.chains import ChainOps
 from kvorum.core.errors import KvorumError
 from kvorum.core.lookups.miss_reason import MissReason
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _QUEUED_MAX: Final = 1_024
 """Finished requests that wait. The oldest are then not announced."""
@@ -45,7 +46,7 @@ _FIELDS_BY_PAGE: Final = ("block_hashes", "extra_keys", "lookahead_token_ids")
 class _Prompt(NamedTuple):
     """A finished request, of which the host may have the first `tokens`."""
 
-    request: Any
+    request: Request
     origin: Origin
     extras: KeyExtras
     tokens: int
@@ -68,16 +69,22 @@ class HostPages:
     """
 
     def __init__(
-        self, planner: Planner[Any], kv_cache_manager: Any, spans: Spans, page_tokens: int
+        self,
+        planner: Planner[Any],
+        kv_cache_manager: Any,
+        spans: Spans,
+        page_tokens: int,
+        kv_events: VllmEvents,
     ) -> None:
         self.has_host = False
+        self._kv_events = kv_events
         self._planner = planner
         self._spans = spans
         self._page_tokens = page_tokens
         self._kind = kv_cache_manager.kv_cache_event_metadata[spans.group][0]
         # vLLM's own code then builds the events, with the hashes and extra keys of its release.
         self._builder = copy.copy(kv_cache_manager.block_pool)
-        self._builder.medium = MEDIUM_CPU
+        self._builder.medium = kv_events.MEDIUM_CPU
         self._index = HostIndex()
         self._origins: set[Origin] = set()
         self._queued: deque[RequestState[Any]] = deque(maxlen=_QUEUED_MAX)
@@ -165,7 +172,8 @@ class HostPages:
 
     def _remove(self, pages: list[PageHash]) -> None:
         if pages:
-            self._events.append(BlockRemoved(pages, MEDIUM_CPU, self._spans.group))
+            medium = self._kv_events.MEDIUM_CPU
+            self._events.append(self._kv_events.BlockRemoved(pages, medium, self._spans.group))
 
     def _part_of(self, event: Any, spans: range) -> Any:
         start, end = spans.start * self._spans.tokens, spans.stop * self._spans.tokens

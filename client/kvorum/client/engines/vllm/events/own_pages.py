@@ -12,9 +12,9 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored
-
 from kvorum.client.engines.vllm.events.host_index import PageHash
+from kvorum.client.engines.vllm.events.vllm_events import VllmEvents
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.weight_updates import intercept
 
@@ -31,14 +31,17 @@ class OwnPages:
         kv_cache_manager: whose events to filter.
         origin_of: returns the origin of a request; None if it has none.
         is_current: returns whether new requests get an origin.
+        kv_events: the classes of the events.
     """
 
     def __init__(
         self,
         kv_cache_manager: Any,
-        origin_of: Callable[[Any], Origin | None],
+        origin_of: Callable[[Request], Origin | None],
         is_current: Callable[[Origin], bool],
+        kv_events: VllmEvents,
     ) -> None:
+        self._kv_events = kv_events
         self._cache = kv_cache_manager
         self._pool = kv_cache_manager.block_pool
         self._origin_of = origin_of
@@ -56,7 +59,7 @@ class OwnPages:
             intercept(self._pool, method, self._store)
         intercept(self._cache, "take_events", self._take_events)
 
-    def _store(self, store: Callable[..., Any], request: Any, *args: Any, **named: Any) -> Any:
+    def _store(self, store: Callable[..., Any], request: Request, *args: Any, **named: Any) -> Any:
         first = len(self._pool.kv_event_queue)
         result = store(request, *args, **named)
         if (origin := self._origin_of(request)) is not None:
@@ -68,11 +71,11 @@ class OwnPages:
         events = self._hide_retired()
         for event in take_events():
             is_published = True
-            if isinstance(event, BlockStored):
+            if isinstance(event, self._kv_events.BlockStored):
                 is_published = self._observe_store(event)
-            elif isinstance(event, BlockRemoved):
+            elif isinstance(event, self._kv_events.BlockRemoved):
                 is_published = self._observe_removal(event)
-            elif isinstance(event, AllBlocksCleared):
+            elif isinstance(event, self._kv_events.AllBlocksCleared):
                 self._announced.clear()
                 self._pages.clear()
                 self._hidden.clear()
@@ -88,8 +91,8 @@ class OwnPages:
                 del self._announced[page]
                 self._hidden.add(page)
                 by_group[page[0]].append(page[1])
-        medium = self._pool.medium
-        return [BlockRemoved(hashes, medium, group) for group, hashes in by_group.items()]
+        removal, medium = self._kv_events.BlockRemoved, self._pool.medium
+        return [removal(hashes, medium, group) for group, hashes in by_group.items()]
 
     def _observe_store(self, event: Any) -> bool:
         origin = self._event_origins.get(id(event))

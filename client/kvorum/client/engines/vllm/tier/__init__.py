@@ -1,1 +1,4 @@
-"""The tier route: Kvorum as a secondary tier of vLLM's `OffloadingConnector`."""
+"""The tier route: Kvorum as a secondary tier of vLLM's `OffloadingConnector`.
+
+Only `connector`, `secondary`, `messages`, `specs`, `cpu` and `worker_pages` need vLLM or torch.
+"""

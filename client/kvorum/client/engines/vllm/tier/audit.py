@@ -7,18 +7,14 @@ at its first token, and is that much rarer.
 
 from __future__ import annotations
 
-import itertools
 import zlib
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Final
 
 from kvorum.client.engines.connector.audit_evidence import Part
 from kvorum.client.engines.connector.kv_distance import Span
-from kvorum.client.engines.vllm import releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.precision import audited_layers
 from kvorum.client.engines.vllm.request_state import Audit, LoadPhase, Lookup, RequestState
-from kvorum.client.engines.vllm.tier.cpu import host_page_sizes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 
@@ -96,48 +92,3 @@ def merge_spans(ranks: Iterable[Mapping[int, list[Span]]]) -> dict[int, list[Spa
         for group, spans in by_group.items():
             merged[group] = sorted({*merged.get(group, ()), *spans})
     return merged
-
-
-def row_spans(
-    vllm_config: Any, kv_cache_config: Any, tensors: Mapping[str, Any], spec: Any, caches: Any
-) -> dict[int, list[Span]]:
-    """Return where each group's rows have this worker's KV. Their other bytes may be stale.
-
-    A row has an area for each rank. An area has the pages of each of `caches.tensors` in turn.
-    """
-    formats, row_pages = audited_layers(vllm_config, tensors), spec.blocks_per_chunk
-    is_canonical = spec.config.canonical_layout
-    area = 0 if is_canonical else releases.host_cache_rank(spec)
-    sizes = host_page_sizes(spec, caches)
-    area_offset = area * spec.cpu_page_size_per_worker
-    offsets = list(itertools.accumulate((size * row_pages for size in sizes), initial=area_offset))
-    groups = releases.groups_of(vllm_config, kv_cache_config)
-    spans: dict[int, list[Span]] = {}
-    for group, references in zip(spec.config.groups, caches.group_data_refs, strict=True):
-        # The windows of latent attention include compressor states, which are not KV of tokens.
-        is_full = groups[group.group_id].kinds <= routes.FULL_KINDS
-        if vllm_config.model_config.use_mla and not is_full:
-            continue
-        names = [name for name in group.layer_names if name in formats]
-        for name, reference in itertools.product(names, references):
-            index = reference.tensor_idx
-            page = tensors[name].unflatten(0, (kv_cache_config.num_blocks, -1))[0]
-            begin = page.data_ptr() - caches.tensors[index].tensor.data_ptr()
-            if not (0 <= begin <= reference.page_size_bytes - page.nbytes and _is_dense(page)):
-                continue
-            size = reference.mapping.canonical_page_size_bytes if is_canonical else page.nbytes
-            spans.setdefault(group.group_id, []).extend(
-                Span(
-                    f"{area} {name}",
-                    offsets[index] + at * sizes[index] + begin,
-                    size,
-                    formats[name],
-                )
-                for at in range(row_pages)
-            )
-    return spans
-
-
-def _is_dense(page: Any) -> bool:
-    order = sorted(range(page.dim()), key=page.stride, reverse=True)
-    return bool(page.permute(order).is_contiguous())

@@ -1,8 +1,8 @@
 """Keeps unconfirmed and non-finite KV out of the host cache, from where any request may save it.
 
 1. `PendingCopies.plan` records the copies of a step.
-2. In each worker, `CopyChecks` queues a check of a copy's pages just before the copy itself, and
-   reports a failure together with the copy's end.
+2. In each worker, `worker_pages.CopyChecks` queues a check of a copy's pages just before the copy
+   itself, and reports a failure together with the copy's end.
 3. `PendingCopies.confirm` passes that end on to vLLM once the step has ended too.
 4. `PendingCopies.complete_store` makes vLLM discard the rows of a request that failed a check.
 """
@@ -10,55 +10,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from kvorum.client.engines.vllm import releases, routes
-from kvorum.client.engines.vllm.finite import FiniteCheck, Verdict, float_views
+from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.provenance.steps import Steps
-
-
-class CopyChecks:
-    """The checks of one worker. The arguments are those of `row_spans`."""
-
-    def __init__(
-        self,
-        vllm_config: Any,
-        kv_cache_config: Any,
-        tensors: Mapping[str, Any],
-        spec: Any,
-        caches: Any,
-    ) -> None:
-        views = float_views(vllm_config, tensors)
-        groups = releases.groups_of(vllm_config, kv_cache_config)
-        self._caches = caches
-        self._checks = []
-        for group in spec.config.groups:
-            layers = [views[name] for name in group.layer_names if name in views]
-            kinds = groups[group.group_id].kinds
-            # The windows of latent attention include compressor states, which are not KV of tokens.
-            if vllm_config.model_config.use_mla and not kinds <= routes.FULL_KINDS | {"Mamba"}:
-                layers = []
-            self._checks.append(FiniteCheck(layers, kv_cache_config.num_blocks))
-        self._verdicts: dict[int, list[Verdict]] = {}
-
-    def submit_store(
-        self, submit: Callable[..., Any], job_id: int, pages: Any, *args: Any, **named: Any
-    ) -> Any:
-        """Wrap `OffloadingWorker.submit_store`, whose copy follows the current stream."""
-        groups = zip(self._checks, releases.pages_by_group(pages, self._caches), strict=True)
-        self._verdicts[job_id] = [check.launch(page_ids) for check, page_ids in groups]
-        return submit(job_id, pages, *args, **named)
-
-    def take_failed(self, ended: Iterable[int]) -> set[int]:
-        """Return the copies with non-finite KV among those that have ended, after their checks."""
-        return {
-            job_id
-            for job_id in ended
-            for verdict in self._verdicts.pop(job_id, ())
-            if verdict.first_non_finite() is not None
-        }
 
 
 @dataclass(slots=True)

@@ -2,7 +2,7 @@
 
 vLLM copies between the KV cache and a host cache in shared memory, and decides which rows each
 request needs. The scheduler's process moves those rows to and from the cluster. If it cannot map
-the rows of all ranks, the workers do that; see `shares`.
+the rows of all ranks, the workers do that; see `shares`. `hooks` has the scheduler's decisions.
 
 `base` has the calls at the start. For one request, vLLM then calls in this order:
 
@@ -18,9 +18,8 @@ the rows of all ranks, the workers do that; see `shares`.
 from __future__ import annotations
 
 import copy
-import functools
-from collections import Counter
-from collections.abc import Callable, Iterable
+import logging
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -31,40 +30,33 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import Offlo
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.distributed.parallel_state import get_pp_group
-from vllm.logger import init_logger
 from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
-from vllm.v1.kv_offload.base import (
-    get_offload_group_idx,
-)
 from vllm.v1.outputs import KVConnectorOutput
 
 from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.connector.shared_files import SharedFiles
 from kvorum.client.engines.vllm import identity, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import Formats
 from kvorum.client.engines.vllm.planner import Checks
-from kvorum.client.engines.vllm.tier import cpu, shares
-from kvorum.client.engines.vllm.tier.audit import TierAudit, merge_spans, row_spans
-from kvorum.client.engines.vllm.tier.checked_copies import CopyChecks, PendingCopies
-from kvorum.client.engines.vllm.tier.host_cache import HostCache, cache_bytes
-from kvorum.client.engines.vllm.tier.host_keys import HostKeys
+from kvorum.client.engines.vllm.tier import cpu, specs
+from kvorum.client.engines.vllm.tier.audit import merge_spans
+from kvorum.client.engines.vllm.tier.hooks import Hit, SchedulerHooks
+from kvorum.client.engines.vllm.tier.host_cache import cache_bytes
+from kvorum.client.engines.vllm.tier.messages import StepOrders, StepReport
 from kvorum.client.engines.vllm.tier.mover import Assignment, Mover, Movers
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
-from kvorum.client.engines.vllm.tier.secondary import KvorumTier
+from kvorum.client.engines.vllm.tier.secondary import KvorumTier, VllmPrimaryTier
 from kvorum.client.engines.vllm.tier.shares import Share
-from kvorum.client.engines.vllm.tier.worker_movers import (
-    ShareWorker,
-    StepOrders,
-    StepReport,
-    WorkerMovers,
-)
+from kvorum.client.engines.vllm.tier.worker_movers import ShareWorker, WorkerMovers
+from kvorum.client.engines.vllm.tier.worker_pages import CopyChecks, row_spans
 from kvorum.client.engines.vllm.weight_updates import WeightsId, caller_with, intercept
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 
 class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type: ignore[misc]  # vLLM is untyped here
@@ -94,16 +86,14 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         name = f"vllm_offload_{config.kv_transfer_config.engine_id}.mmap"
         self._files = SharedFiles(Path(routes.SHARED_MEMORY, name))
         super().__init__(config, role, kv_cache_config)
-        self._copying: Counter[int] = Counter()
-        """For each copy from or to the host cache, the workers that have not reported its end."""
-        self._copies_before_reset: set[int] = set()
+        self._hooks: SchedulerHooks | None = None
         self._queued_copies: Any = None
         self._is_reset = False
 
     def shutdown(self) -> None:
         """Finish the saves and release the host cache."""
-        if self._copying:
-            _LOG.warning("Kvorum saves dropped at shutdown: copies=%d", len(self._copying))
+        if self._hooks and (copies := self._hooks.running_copies):
+            _LOG.warning("Kvorum saves dropped at shutdown: copies=%d", copies)
         if self._share_worker:
             self._share_worker.close()
         self._files.path.touch()  # or vLLM logs an error when it removes the file
@@ -118,7 +108,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         self._files.remove()
         config, settings = self._vllm_config, self._process_settings(0)
         offloading = self.connector_scheduler
-        primary, (tier,) = offloading.manager.primary_tier, offloading.manager.secondary_tiers
+        (tier,) = offloading.manager.secondary_tiers
         rows = self._open_rows(formats, tier)
         spans = merge_spans(page.spans for page in formats.values())
         movers: Movers
@@ -128,18 +118,20 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         else:
             movers = Mover(rows, tier.memory(), Assignment(spans), settings.transfer_threads)
             size = tier.spec.config.extra_config["cpu_bytes_to_use"]
-        host = HostCache(tier.spec.num_chunks, functools.partial(releases.available_rows, primary))
-        checks.provenance.on_rehash = functools.partial(releases.forget_row_keys, offloading)
-        host_keys = HostKeys(primary, rows, offloading.config.tokens_per_hash)
-        audit = TierAudit(checks.auditor, rows, host_keys, set(spans))
-        scheduler = TierScheduler(
-            settings, rows, checks, host, keys=host_keys, audit=audit, movers=movers
+        primary = VllmPrimaryTier(
+            offloading.manager, tier.spec.num_chunks, offloading.config.tokens_per_hash
         )
-        tier.scheduler = scheduler
-        scheduler.needs_last_boundary = _needs_last_boundary(offloading.config)
-        self._select_copies(scheduler)
-        self._pending = PendingCopies(checks.provenance.steps, config.parallel_config.world_size)
-        intercept(offloading.manager, "complete_store", self._pending.complete_store)
+        scheduler = tier.scheduler = TierScheduler(
+            settings, rows, checks, primary=primary, movers=movers, audited_groups=set(spans)
+        )
+        self._hooks = SchedulerHooks(
+            scheduler,
+            offloading,
+            primary,
+            workers=config.parallel_config.world_size,
+            chunked_groups=self._chunked_groups(),
+            may_load=self._kv_transfer_config.is_kv_consumer,
+        )
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
         if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
             message = "Kvorum restores at most %d tokens of a prompt; raise cpu_bytes_to_use"
@@ -185,46 +177,19 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         store = KeyedStore(self._process_settings(0), fingerprint, row_tokens)
         return RowStore(store, groups, part_bytes, releases.lookahead_tokens(config), windows)
 
-    def _select_copies(self, scheduler: TierScheduler) -> None:
-        """Choose the rows that vLLM copies to the host cache.
-
-        KV of unknown origin stays out, because later requests would use and save it.
-
-        Chunked attention is copied only where a sliding window would be. All rows of a long prompt
-        of Llama 4 are up to four times the bytes, and keep its last window out of a full cache.
-        """
-        groups = enumerate(releases.groups_of(self._vllm_config, self._kv_cache_config))
-        chunked = {at for at, group in groups if "ChunkedLocalAttention" in group.kinds}
+    def _chunked_groups(self) -> set[int]:
         if self._vllm_config.cache_config.prefix_cache_retention_interval != 0:
-            chunked.clear()
-
-        def prepare_store(
-            prepare: Callable[..., Any], keys: Iterable[bytes], req_context: Any, **options: Any
-        ) -> Any:
-            if not scheduler.may_use_host_cache(req_context.req_id):
-                return prepare([], req_context, **options)
-            # vLLM also offers pages that a preempted, aborted or failed request has not written.
-            end = scheduler.written_tokens(req_context.req_id)
-            settled, wanted = scheduler.settled_ends(req_context.req_id), []
-            for key in keys:
-                group = get_offload_group_idx(key)
-                position = req_context.get_offload_key_position(key) or 0
-                if position > end or not end or position in settled.get(group, ()):
-                    continue
-                if group not in chunked or scheduler.ends_a_hit(key, req_context):
-                    wanted.append(key)
-            if (result := prepare(wanted, req_context, **options)) is not None:
-                scheduler.observe_copy(req_context.req_id, result.keys_to_store)
-            return result
-
-        intercept(self.connector_scheduler.manager, "prepare_store", prepare_store)
+            return set()
+        groups = enumerate(releases.groups_of(self._vllm_config, self._kv_cache_config))
+        return {at for at, group in groups if "ChunkedLocalAttention" in group.kinds}
 
     def after_step(self, *, follows_failure: bool) -> None:
         """Pass on the reports that have waited for this step."""
-        if follows_failure:  # its output may have had the end of any copy
-            self._copying.clear()
-        if self._pending.has_early_reports:  # vLLM makes this call only if there is a new one
-            self.update_connector_output(KVConnectorOutput())
+        if self._hooks:
+            self._hooks.after_step(
+                lambda: self.update_connector_output(KVConnectorOutput()),
+                follows_failure=follows_failure,
+            )
 
     def use_weights(self, weights: WeightsId) -> None:
         """Also empty the host cache, which a plain reset of the prefix cache keeps."""
@@ -235,31 +200,20 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         """Empty the host cache. vLLM allows that only once between two steps."""
         if not self._is_reset:
             self._is_reset = True
-            self._copies_before_reset = set(self._copying)
+            if self._hooks:
+                self._hooks.before_reset()
             super().reset_cache()
         return True
 
-    def get_num_new_matched_tokens(
-        self, request: Any, num_computed_tokens: int
-    ) -> tuple[int | None, bool]:
+    def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> Hit:
         """Return the tokens to load from the host cache; None until they are there."""
-        if not self._copying.keys().isdisjoint(self._copies_before_reset):
-            return None, False  # vLLM has freed their rows, so they could overwrite a load
-        scheduler, may_load = self._scheduler, self._kv_transfer_config.is_kv_consumer
-        if not scheduler or not scheduler.match(request, num_computed_tokens, may_load=may_load):
+        if self._hooks is None:
             return None, False
-        match = super().get_num_new_matched_tokens
-        if not scheduler.may_use_host_cache(request.request_id):
-            match = lambda *arguments: self.connector_scheduler.get_num_new_matched_tokens(  # noqa: E731
-                *arguments, max_num_new_tokens=0
-            )
-        tokens, is_async = match(request, num_computed_tokens)
-        if tokens is None or not scheduler.accepts(request, num_computed_tokens + tokens):
-            return None, False
-        scheduler.plan_boundaries(request, num_computed_tokens + tokens)
-        return tokens, is_async
+        return self._hooks.match(super().get_num_new_matched_tokens, request, num_computed_tokens)
 
-    def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
+    def update_state_after_alloc(
+        self, request: Request, blocks: Any, num_external_tokens: int
+    ) -> None:
         """Plan the copy into the allocated pages."""
         super().update_state_after_alloc(request, blocks, num_external_tokens)
         if self._scheduler:
@@ -267,53 +221,32 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
 
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         """Return this step's copies."""
-        if self._scheduler:
-            self._scheduler.observe_step(scheduler_output)
-            self._offer_first_states(self._scheduler, scheduler_output)
-        copies = super().build_connector_meta(scheduler_output)
-        if self._scheduler:
-            self._scheduler.end_step(scheduler_output)
-            self._pending.plan(copies.store_jobs)
+        plan = super().build_connector_meta
+        copies = (
+            self._hooks.plan_step(plan, scheduler_output) if self._hooks else plan(scheduler_output)
+        )
         self._is_reset = False
-        workers = self._vllm_config.parallel_config.world_size
-        self._copying.update(dict.fromkeys([*copies.store_jobs, *copies.load_jobs], workers))
         if self._worker_movers:
             return StepOrders(**vars(copies), orders=self._worker_movers.take_orders())
         return copies
 
-    def _offer_first_states(self, scheduler: TierScheduler, output: Any) -> None:
-        """Have vLLM copy the recurrent states of its own hits. It offers only those it computes."""
-        configs = self.connector_scheduler.config.kv_group_configs
-        recurrent = [group for group in configs if group.requires_cow_source]
-        blocks = output.kv_connector_block_state
-        for request_id in output.num_scheduled_tokens if recurrent else ():
-            if start := scheduler.lacks_first_state(request_id):
-                tables = blocks.get_block_ids(request_id)
-                blocks.boundary_state_offloads.setdefault(request_id, []).extend(
-                    (at.group_idx, tables[at.group_idx][start // at.tokens_per_block - 1], start)
-                    for at in recurrent
-                )
-
     def update_connector_output(self, connector_output: Any) -> None:
         """Start the saves of the rows that have reached the host cache."""
         self._monitor.provenance.adapters.confirm()
-        if self._scheduler:
+        if self._hooks:
             report = connector_output.kv_connector_worker_meta or StepReport(None, [])
             if self._worker_movers:
                 self._worker_movers.receive(report.results)
-            for job_id in report.non_finite:
-                self._scheduler.refuse(self._pending.refuse(job_id))
             copies = report.copies or OffloadingWorkerMetadata()
-            self._copying -= Counter(copies.completed_jobs)
-            copies = self._pending.confirm(copies)
+            copies = self._hooks.confirm(copies, report.non_finite)
             connector_output = replace(connector_output, kv_connector_worker_meta=copies)
         super().update_connector_output(connector_output)
 
-    def request_finished(self, request: Any, block_ids: Any) -> Any:
+    def request_finished(self, request: Request, block_ids: Any) -> Any:
         """See `request_finished_all_groups`."""
         return self.request_finished_all_groups(request, (block_ids,))
 
-    def request_finished_all_groups(self, request: Any, block_ids: Any) -> Any:
+    def request_finished_all_groups(self, request: Request, block_ids: Any) -> Any:
         """Record the request's metrics, and report its invalid parameters."""
         report = self._scheduler.finished(request) if self._scheduler else None
         is_delayed, params = super().request_finished_all_groups(request, block_ids)
@@ -343,7 +276,9 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         self._describe(kv_caches, spans=spans, is_auditable=bool(spans))
         if self._share:
             settings = self._worker_settings()
-            self._share_worker = ShareWorker(self._share, spec, self._files, spans, settings)
+            self._share_worker = ShareWorker(
+                self._share, spec, self._files, spans, settings, map_file=releases.map_host_cache
+            )
 
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Start the moves of a step, which do not depend on its forward pass."""
@@ -379,18 +314,6 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         return StepReport(copies, results, non_finite) if copies or results else None
 
 
-def _needs_last_boundary(config: Any) -> bool:
-    """Return whether vLLM may keep a prompt's last window or state where no hit can end."""
-    groups = config.kv_group_configs
-    if config.supports_partial_tail:  # such rows stay in the host cache
-        return True
-    if any(getattr(group, "is_eagle_group", False) for group in groups):
-        return True  # the prompt may end before the draft model's extra row does
-    # With decode context parallelism, a row of attention spans several rows of state.
-    longest = max(group.tokens_per_chunk for group in groups)
-    return any(group.requires_cow_source and group.tokens_per_chunk < longest for group in groups)
-
-
 def _offloading_config(
     vllm_config: Any,
     kv_cache_config: Any,
@@ -417,8 +340,8 @@ def _offloading_config(
     }
     is_cpu = vllm_config.device_config.device_type == "cpu"
     if share or movers:
-        name = (shares.CpuShareSpec if is_cpu else shares.ShareSpec).__name__
-        extra |= {"spec_name": name, "spec_module_path": shares.__name__, shares.OPTION: share}
+        name = (specs.CpuShareSpec if is_cpu else specs.ShareSpec).__name__
+        extra |= {"spec_name": name, "spec_module_path": specs.__name__, specs.OPTION: share}
     elif is_cpu:
         extra |= {"spec_name": cpu.CpuTieringSpec.__name__, "spec_module_path": cpu.__name__}
     config = copy.copy(vllm_config)
@@ -433,7 +356,7 @@ def _offloading_config(
             limit="attention layers only, without pipeline parallelism",
         )
     if movers:
-        extra["cpu_bytes_to_use"] = movers.slots * shares.PLACEHOLDER_ROW_BYTES
+        extra["cpu_bytes_to_use"] = movers.slots * specs.PLACEHOLDER_ROW_BYTES
         return config
     if share:
         transfer.engine_id += f"_{share.first_rank}"

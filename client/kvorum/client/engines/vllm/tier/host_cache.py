@@ -61,8 +61,8 @@ class HostCache:
         self._promises[request_id] = rows
         return True
 
-    def wait(self, request_id: str, rows: int, now_s: float) -> bool:
-        """Record that a request has no room; return False once it should stop waiting."""
+    def should_wait(self, request_id: str, rows: int, now_s: float) -> bool:
+        """Record that a request has no room, and return whether it should go on waiting."""
         since_s = self._waiting_since_s.setdefault(request_id, now_s)
         if now_s > max(since_s, self.progress_s) + _WAIT_S_MAX:
             return False

@@ -5,6 +5,7 @@ That is the scheduler's process, or one worker for each share; see `shares`.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -13,14 +14,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
-from vllm.logger import init_logger
-
 from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.kv_distance import Sample, Span
 from kvorum.client.engines.vllm.tier.rows import Names, Row, RowStore
 from kvorum.client.ops.calls import writing_as
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _WINDOW_BYTES: Final = 32 << 20
 """The part of a load that one thread fetches."""

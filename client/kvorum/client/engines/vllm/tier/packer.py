@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.request_state import Lookup, RequestState
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, Run, StoredRows
@@ -93,7 +94,7 @@ class Packer:
             if row in stored_singly and (row in shared or self._rows.pack_of(row) in packs)
         ]
         if unfinished:
-            self._keys.hold([key for key, _ in unfinished.values()], context)
+            self._keys.primary.hold([key for key, _ in unfinished.values()], context)
             self._held[request.request_id] = _Held(unfinished, context)
         return selection
 
@@ -122,7 +123,7 @@ class Packer:
         self._saved.clear()
 
     def _missing_packs(
-        self, request: Any, found: StoredRows, places: Places
+        self, request: Request, found: StoredRows, places: Places
     ) -> tuple[list[Run], Places]:
         """Return the whole packs that the cluster lacks, and the rows of those to be completed.
 
@@ -141,8 +142,8 @@ class Packer:
                 unfinished.update(rows)
         return whole, unfinished
 
-    def _is_in_prompt(self, request: Any, pack: Run) -> bool:
-        end: int = request.num_prompt_tokens - self._rows.lookahead
+    def _is_in_prompt(self, request: Request, pack: Run) -> bool:
+        end = request.num_prompt_tokens - self._rows.lookahead
         return self._rows.end_of(pack.last) <= end
 
     def _tails(self, state: RequestState[StoredRows]) -> tuple[set[Row], set[Row]]:
@@ -169,4 +170,4 @@ class Packer:
 
     def _release(self, held: _Held | None) -> None:
         if held:
-            self._keys.release([key for key, _ in held.rows.values()], held.context)
+            self._keys.primary.release([key for key, _ in held.rows.values()], held.context)

@@ -3,8 +3,8 @@
 A job moves rows between vLLM's host cache and the cluster. vLLM neither reuses nor reads a job's
 rows until it has the result, so every job must have one. The calls of one step are, in order:
 
-1. For each waiting request: `match`; `has` for each row that the host cache lacks; `accepts` and
-   `plan_boundaries` once all rows are there; and `allocated` if it gets pages.
+1. For each waiting request: `match`; `has` for each row that the host cache lacks; `check_hit`
+   and `plan_boundaries` once all rows are there; and `allocated` if it gets pages.
 2. `observe_step`; `load` for the rows that `has` found; `observe_copy`; `save` for rows that the
    host cache already had; and `end_step`.
 3. After the forward pass: `save` for the rows that the workers have copied; `finished`; `forget`.
@@ -16,13 +16,12 @@ from __future__ import annotations
 
 import functools
 import itertools
+import logging
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
-
-from vllm.logger import init_logger
-from vllm.v1.kv_offload.tiering.base import JobResult
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple
 
 from kvorum.client import Fingerprint, KeyExtras
 from kvorum.client.engines.connector.audit_evidence import Part
@@ -31,6 +30,7 @@ from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Checks, Planner
 from kvorum.client.engines.vllm.request_state import (
     Audit,
@@ -43,20 +43,37 @@ from kvorum.client.engines.vllm.request_state import (
 from kvorum.client.engines.vllm.requests import BlockKeys, Spans
 from kvorum.client.engines.vllm.tier.audit import TierAudit
 from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
-from kvorum.client.engines.vllm.tier.host_keys import HostKeys
+from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
 from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 from kvorum.client.metrics import Unloaded
 from kvorum.core.status.supply import Source
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _HELD_SHARE_MAX: Final = 0.5
 """Share of the host cache that saves keep even if loads wait for room."""
 _LONGER_HIT_WAIT_S: Final = 0.025
 """Least wait for a longer hit than the host cache's. A healthy cluster responds within it."""
 _NOT_MOVED: Final = MoveResult(move_id=-1)
+
+
+class Match(Enum):
+    """Whether vLLM can go on with a waiting request."""
+
+    READY = auto()
+    """Its hit is decided, and may be empty."""
+    RETRY = auto()
+    """vLLM must repeat its call in a later step."""
+
+
+class JobEnd(NamedTuple):
+    """The fields of vLLM's `JobResult`. `loaded_keys` are those that a failed load has filled."""
+
+    job_id: int
+    is_complete: bool
+    loaded_keys: list[bytes] | None = None
 
 
 @dataclass(slots=True)
@@ -96,24 +113,23 @@ class TierScheduler(Planner[StoredRows]):
         needs_last_boundary: whether vLLM must be told where a prompt's longest hit ends.
     """
 
-    def __init__(  # noqa: PLR0913  # keyword-only
+    def __init__(
         self,
         settings: ConnectorSettings,
         rows: RowStore,
         checks: Checks,
-        host: HostCache,
         *,
-        keys: HostKeys,
-        audit: TierAudit,
+        primary: PrimaryTier,
         movers: Movers,
+        audited_groups: set[int],
     ) -> None:
         super().__init__(settings, rows.store.client, checks)
         self.needs_last_boundary = False
-        self.capacity_tokens = rows.longest_hit(int(HIT_SHARE * host.slots))
+        self.capacity_tokens = rows.longest_hit(int(HIT_SHARE * primary.slots))
         self._rows = rows
-        self._host = host
-        self._host_keys = keys
-        self._audit = audit
+        self._host = HostCache(primary.slots, primary.available)
+        self._host_keys = HostKeys(primary, rows)
+        self._audit = TierAudit(checks.auditor, rows, self._host_keys, audited_groups)
         self._movers = movers
         self._move_ids = itertools.count()
         self._moves: dict[int, _Job] = {}
@@ -128,26 +144,23 @@ class TierScheduler(Planner[StoredRows]):
         self._ended: list[RequestState[StoredRows]] = []
         """Finished requests whose saves wait for their lookup."""
         self._held_rows = 0
-        self._packer = Packer(rows, keys)
+        self._packer = Packer(rows, self._host_keys)
 
-    def match(self, request: Any, local_tokens: int, *, may_load: bool) -> bool:
-        """Decide up to which token `has` finds rows; return False to be asked again."""
+    def match(self, request: Request, local_tokens: int, *, may_load: bool) -> Match:
+        """Decide up to which token `has` finds rows."""
         if (state := self._prepare_match(request, local_tokens)) is None:
-            return False
+            return Match.RETRY
         state.hit_tokens = 0
         if not self._needs_lookup(state, request.num_tokens - 1):
-            return True
+            return Match.READY
         if self._prefers_host_cache(state):
             state.unloaded = Unloaded.LOOKUP_LATE
         elif self._is_waiting(state):
-            return False
+            return Match.RETRY
         if may_load and self._starts_whole_audit(state, self._rows.round_up(state.loadable_tokens)):
-            return False
+            return Match.RETRY
         end = self._choose_hit(state) if may_load else 0
-        if end <= local_tokens:
-            return True
-        # vLLM would look up every row again in each step, only to find that they are on their way.
-        return self._reserve_rows(state, end) and not self._is_loading(state)
+        return self._offer_hit(state, end) if end > local_tokens else Match.READY
 
     def _is_loading(self, state: RequestState[StoredRows]) -> bool:
         self._end_moves()
@@ -192,16 +205,17 @@ class TierScheduler(Planner[StoredRows]):
         ):
             state.audit.copied.update(keys)
 
-    def accepts(self, request: Any, computed_tokens: int) -> bool:
-        """Return False to be asked again, if vLLM has shortened a hit for lack of room."""
+    def check_hit(self, request: Request, computed_tokens: int) -> Match:
+        """Make a request wait if vLLM has shortened its hit for lack of room."""
         state = self.state(request)
         if computed_tokens >= state.hit_tokens:
-            return True
+            return Match.READY
         rows = self._rows.count(state.local_tokens, state.hit_tokens)
         if self._host.available() >= rows:
-            return True
+            return Match.READY
         state.unloaded = Unloaded.HOST_CACHE
-        return not self._host.wait(request.request_id, rows, time.monotonic())
+        should_wait = self._host.should_wait(request.request_id, rows, time.monotonic())
+        return Match.RETRY if should_wait else Match.READY
 
     def has(self, key: bytes, context: Any) -> bool:
         """Return whether vLLM should load a row from the cluster."""
@@ -212,7 +226,7 @@ class TierScheduler(Planner[StoredRows]):
         is_needed = (row.number - group.extra_rows) * group.tokens < state.hit_tokens
         return is_needed and row in state.lookup.found
 
-    def plan_boundaries(self, request: Any, computed_tokens: int) -> None:
+    def plan_boundaries(self, request: Request, computed_tokens: int) -> None:
         """Choose where else vLLM keeps a window or state, which a later hit needs at its end."""
         state = self.state(request)
         if state.lookup is None:
@@ -290,7 +304,7 @@ class TierScheduler(Planner[StoredRows]):
         if self._host.wanted_rows or self.is_paused():
             self._drop_saves()
 
-    def allocated(self, request: Any, external_tokens: int) -> None:
+    def allocated(self, request: Request, external_tokens: int) -> None:
         """Record which of a request's `external_tokens` came from the cluster."""
         state = self._allocated(request, external_tokens)
         self._host.release(request.request_id, time.monotonic())
@@ -311,7 +325,7 @@ class TierScheduler(Planner[StoredRows]):
     def load(self, job: Any) -> None:
         """Start fetching a job's rows, or else retry in each step until there is room."""
         request_id, needed = job.req_context.req_id, releases.unallocated_rows(job)
-        if needed > self._host.available() and self._host.wait(
+        if needed > self._host.available() and self._host.should_wait(
             request_id, needed, time.monotonic()
         ):
             self._unallocated.append(job)
@@ -379,7 +393,7 @@ class TierScheduler(Planner[StoredRows]):
         self._packer.start(running.selection)
         running.move_id = self._move(running, MoveKind.SAVE, rows, lookup, SAVE_QUEUE_S_MAX)
 
-    def take_results(self) -> Iterator[Any]:
+    def take_results(self) -> Iterator[JobEnd]:
         """Yield the results of the jobs that have ended."""
         self._start_saves()
         ended, self._ended = self._ended, []
@@ -497,15 +511,16 @@ class TierScheduler(Planner[StoredRows]):
             return 0
         return self._audit.shorten(state, state.lookup.found, end)
 
-    def _reserve_rows(self, state: RequestState[StoredRows], end: int) -> bool:
-        """Offer a hit up to `end`; return False to wait for room in the host cache."""
+    def _offer_hit(self, state: RequestState[StoredRows], end: int) -> Match:
+        """Offer a hit up to `end`, once the host cache has room for it."""
         request, rows = state.request, self._rows.count(state.local_tokens, end)
         if not self._host.promise(request.request_id, rows):
-            if self._host.wait(request.request_id, rows, time.monotonic()):
-                return False
+            if self._host.should_wait(request.request_id, rows, time.monotonic()):
+                return Match.RETRY
             state.unloaded = Unloaded.HOST_CACHE
         state.hit_tokens = end
-        return True
+        # vLLM would look up every row again in each step, only to find that they are on their way.
+        return Match.RETRY if self._is_loading(state) else Match.READY
 
     def _start_audit(self, running: _Job, state: RequestState[StoredRows]) -> None:
         audit, lookup = state.audit, state.lookup
@@ -653,7 +668,7 @@ class TierScheduler(Planner[StoredRows]):
             values = {"bytes": moved * self._rows.row_bytes, "ok": moved == len(running.rows)}
             self._trace(name, state.request, ended_s - result.running_s, ended_s, **values)
 
-    def _end_load(self, running: _Job) -> Any:
+    def _end_load(self, running: _Job) -> JobEnd:
         job, state, result = running.job, running.state, running.result or _NOT_MOVED
         moved = result.rows
         self._host.loading_rows -= len(running.rows)
@@ -671,12 +686,12 @@ class TierScheduler(Planner[StoredRows]):
                 sources = {row: running.sources.get(row, Source.REMOTE) for row in moved}
                 self._loaded.setdefault(job.req_context.req_id, {}).update(sources)
         if len(moved) == running.key_count:
-            return JobResult(job.job_id, True)
+            return JobEnd(job.job_id, True)
         if not result.is_given_up:
             _LOG.warning("Kvorum load incomplete, recomputing: request=%s", job.req_context.req_id)
-        return JobResult(job.job_id, False, [running.rows[row][0] for row in moved] or None)
+        return JobEnd(job.job_id, False, [running.rows[row][0] for row in moved] or None)
 
-    def _end_save(self, running: _Job) -> Any:
+    def _end_save(self, running: _Job) -> JobEnd:
         result = running.result or _NOT_MOVED
         is_stored = len(result.rows) == len(running.rows)
         stored_s = None
@@ -689,7 +704,7 @@ class TierScheduler(Planner[StoredRows]):
         if not is_stored and running.state is not None:
             running.state.stop_saving()
             self._count_unsaved(self._tokens_in(running.rows))
-        return JobResult(running.job.job_id, is_stored)
+        return JobEnd(running.job.job_id, is_stored)
 
     def _tokens_in(self, rows: Mapping[Row, object]) -> int:
         """Count the tokens of the group with the most."""

@@ -1,15 +1,51 @@
-"""Adapts vLLM's interface of a secondary tier to `TierScheduler`."""
+"""Adapts vLLM's tiers to `TierScheduler`: it is their secondary tier, and uses the primary one."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
-from vllm.v1.kv_offload.base import Locality, LookupResult, Medium, OffloadPolicy
-from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
+from vllm.v1.kv_offload.base import (
+    Locality,
+    LookupResult,
+    Medium,
+    OffloadPolicy,
+    ReqContext,
+    get_offload_group_idx,
+    make_offload_key,
+)
+from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
+
+
+class VllmPrimaryTier:
+    """The `PrimaryTier` of a `TieringOffloadingManager`."""
+
+    key = staticmethod(make_offload_key)
+    group_of = staticmethod(get_offload_group_idx)
+
+    def __init__(self, manager: Any, slots: int, hash_tokens: int) -> None:
+        self.slots = slots
+        self.hash_tokens = hash_tokens
+        self._tier = manager.primary_tier
+
+    def has(self, key: bytes, request_id: str) -> bool:
+        """Return whether it has or is receiving a row."""
+        return self._tier.lookup(key, ReqContext(request_id)) is not LookupResult.MISS
+
+    def available(self) -> int:
+        """Return the number of rows that are free or can be evicted."""
+        return releases.available_rows(self._tier)
+
+    def hold(self, keys: Collection[bytes], context: Any) -> None:
+        """Keep readable rows until `release`."""
+        self._tier.prepare_read(keys, context)
+
+    def release(self, keys: Collection[bytes], context: Any) -> None:
+        """Undo one `hold`."""
+        self._tier.complete_read(keys, context)
 
 
 class KvorumTier(SecondaryTierManager):  # type: ignore[misc]  # vLLM is untyped here
@@ -49,7 +85,7 @@ class KvorumTier(SecondaryTierManager):  # type: ignore[misc]  # vLLM is untyped
 
     def get_finished_jobs(self) -> Iterable[Any]:
         """Return the results of the jobs that have ended."""
-        return list(self.scheduler.take_results()) if self.scheduler else ()
+        return [JobResult(*end) for end in self.scheduler.take_results()] if self.scheduler else ()
 
     def on_request_finished(self, req_context: Any) -> None:
         """Forget a request."""

@@ -7,24 +7,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerMetadata
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
-    OffloadingConnectorMetadata,
-)
-from vllm.logger import init_logger
-
 from kvorum.client import Fingerprint
 from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.connector.kv_distance import Span, merge_ranks
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.shared_files import SharedFiles
-from kvorum.client.engines.vllm import releases, routes
+from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.tier.audit import merge_spans
 from kvorum.client.engines.vllm.tier.mover import Assignment, Move, Mover, MoveResult
 from kvorum.client.engines.vllm.tier.rows import Names, RowGroup, RowStore
@@ -32,7 +27,7 @@ from kvorum.client.engines.vllm.tier.shares import Share
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 
-_LOG: Final = init_logger("vllm.kvorum")
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _RECENT_RESULTS: Final = 1024
 
@@ -67,30 +62,6 @@ class Orders:
 
     moves: list[Move] = field(default_factory=list)
     cancelled: set[int] = field(default_factory=set)
-
-
-@dataclass
-class StepOrders(OffloadingConnectorMetadata):  # type: ignore[misc]  # vLLM is untyped here
-    """vLLM's copies of one step, and the orders."""
-
-    orders: Orders = field(default_factory=Orders)
-
-
-@dataclass
-class StepReport(KVConnectorWorkerMetadata):  # type: ignore[misc]  # vLLM is untyped here
-    """vLLM's report of its copies, if any have ended, and the results of moves."""
-
-    copies: Any
-    results: ShareResults
-    non_finite: set[int] = field(default_factory=set)
-    """The ids of those copies that have a NaN or an infinity."""
-
-    def aggregate(self, other: StepReport) -> StepReport:
-        """Combine the reports of two workers."""
-        copies = self.copies or other.copies
-        if self.copies and other.copies:
-            copies = self.copies.aggregate(other.copies)
-        return StepReport(copies, self.results + other.results, self.non_finite | other.non_finite)
 
 
 class WorkerMovers:
@@ -203,7 +174,10 @@ class WorkerMovers:
 
 
 class ShareWorker:
-    """One worker's end of `WorkerMovers`. Create it once vLLM has mapped the share's file."""
+    """One worker's end of `WorkerMovers`. Create it once vLLM has mapped the share's file.
+
+    `map_file` returns a `SharedOffloadRegion` of the file that `spec` describes.
+    """
 
     current: ClassVar[ShareWorker | None] = None
     """The one of this process. vLLM passes no connector to a function that it runs in a worker."""
@@ -215,6 +189,8 @@ class ShareWorker:
         files: SharedFiles,
         spans: Mapping[int, list[Span]],
         settings: ConnectorSettings,
+        *,
+        map_file: Callable[[Any], Any],
     ) -> None:
         self._rank = share.first_rank + spec.config.parallel.rank
         self._files = files
@@ -222,7 +198,7 @@ class ShareWorker:
         self._file = ShareFile(
             share, _file_id(files.path), spec.num_chunks, spec.kv_bytes_per_chunk, spans
         )
-        self._region = releases.map_host_cache(spec) if self._rank == share.first_rank else None
+        self._region = map_file(spec) if self._rank == share.first_rank else None
         self._mover: Mover | None = None
         self._last_move_id = -1
         self._failed: list[MoveResult] = []
