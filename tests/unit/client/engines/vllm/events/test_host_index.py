@@ -1,21 +1,13 @@
-"""The index of what an engine has announced of its host node, without vLLM."""
+"""The index of what an engine has announced of its host node."""
 
 import random
 
 import pytest
 
-from tests.unit.client.engines.test_vllm_provenance import (  # noqa: F401  # a fixture
-    module,
-    package_without_vllm,
-)
+from kvorum.client.engines.vllm.events import host_index
 
 
-@pytest.fixture
-def host_index():
-    return module("events.host_index")
-
-
-def chain(host_index, names, origin=None):
+def chain(names, origin=None):
     """Return a prompt whose spans have two pages each, and their names as keys."""
     pages = [(-name, name) for name in names]
     return host_index.Chain(origin, pages, [str(name).encode() for name in names])
@@ -30,60 +22,60 @@ def check(index, present, now_s):
     return count, {page for page in removed if page > 0}
 
 
-def test_only_the_spans_after_a_shared_prefix_are_new(host_index):
+def test_only_the_spans_after_a_shared_prefix_are_new():
     index = host_index.HostIndex()
-    assert index.add(chain(host_index, [1, 2, 3])) == (range(3), [])
-    assert index.add(chain(host_index, [1, 2, 4, 5])) == (range(2, 4), [])
-    assert index.add(chain(host_index, [1, 2])) == (range(2, 2), [])
+    assert index.add(chain([1, 2, 3])) == (range(3), [])
+    assert index.add(chain([1, 2, 4, 5])) == (range(2, 4), [])
+    assert index.add(chain([1, 2])) == (range(2, 2), [])
 
 
-def test_the_spans_after_a_gap_are_removed_and_announced_again(host_index):
+def test_the_spans_after_a_gap_are_removed_and_announced_again():
     index = host_index.HostIndex()
-    index.add(chain(host_index, [1, 2]))
-    index.add(chain(host_index, [1, 2, 3]))
+    index.add(chain([1, 2]))
+    index.add(chain([1, 2, 3]))
     assert check(index, {1, 3}, 0)[1] == {2}
-    assert index.add(chain(host_index, [1, 2, 3])) == (range(1, 3), [-3, 3])
+    assert index.add(chain([1, 2, 3])) == (range(1, 3), [-3, 3])
 
 
-def test_a_full_index_drops_the_tail_of_its_oldest_prompt(host_index):
+def test_a_full_index_drops_the_tail_of_its_oldest_prompt():
     index = host_index.HostIndex(spans_max=5)
-    index.add(chain(host_index, [1, 2, 3]))
-    index.add(chain(host_index, [4]))
-    assert index.add(chain(host_index, [5, 6])) == (range(2), [-3, 3])
-    assert index.add(chain(host_index, range(10, 20)))[0] == range(5)
+    index.add(chain([1, 2, 3]))
+    index.add(chain([4]))
+    assert index.add(chain([5, 6])) == (range(2), [-3, 3])
+    assert index.add(chain(range(10, 20)))[0] == range(5)
     assert len(index) == 5
 
 
-def test_a_present_prompt_costs_one_check_per_segment_and_second(host_index):
+def test_a_present_prompt_costs_one_check_per_segment_and_second():
     index, names = host_index.HostIndex(), range(1, 251)
-    index.add(chain(host_index, names))
+    index.add(chain(names))
     assert [check(index, names, now_s)[0] for now_s in (0, 0.5, 1)] == [16, 0, 16]
 
 
-def test_an_evicted_tail_is_found_to_the_span(host_index):
+def test_an_evicted_tail_is_found_to_the_span():
     index = host_index.HostIndex()
-    index.add(chain(host_index, range(1, 101)))
+    index.add(chain(range(1, 101)))
     assert check(index, range(1, 38), 0)[1] == set(range(38, 101))
     assert check(index, range(1, 37), 1)[1] == {37}
 
 
-def test_an_emptied_node_is_found_without_waiting_between_batches(host_index):
+def test_an_emptied_node_is_found_without_waiting_between_batches():
     index, names = host_index.HostIndex(), range(1, 4 * host_index.CHECKS_MAX)
     for name in names:
-        index.add(chain(host_index, [name]))
+        index.add(chain([name]))
     assert check(index, (), 0) == (len(names), set(names))
 
 
-def test_only_the_spans_of_a_retired_origin_are_removed(host_index):
+def test_only_the_spans_of_a_retired_origin_are_removed():
     index = host_index.HostIndex()
-    index.add(chain(host_index, [1], "old"))
-    index.add(chain(host_index, [2], "new"))
+    index.add(chain([1], "old"))
+    index.add(chain([2], "new"))
     assert index.remove_if("old".__eq__) == [-1, 1]
     assert len(index) == 1
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_router_ends_with_what_the_node_has(host_index, seed):
+def test_a_router_ends_with_what_the_node_has(seed):
     """Prompts branch from earlier ones, and the node evicts tails."""
     draw, index = random.Random(seed), host_index.HostIndex()
     prompts, node, router, names = [[]], set(), set(), iter(range(1, 1 << 30))
@@ -93,7 +85,7 @@ def test_a_router_ends_with_what_the_node_has(host_index, seed):
         prompt += [next(names) for _ in range(draw.randint(1, 40))]
         prompts.append(prompt)
         node.update(prompt)
-        new, removed = index.add(chain(host_index, prompt))
+        new, removed = index.add(chain(prompt))
         router.difference_update(removed)
         assert router.isdisjoint(prompt[new.start :])
         router.update(prompt[new.start :])

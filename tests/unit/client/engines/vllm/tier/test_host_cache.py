@@ -1,4 +1,4 @@
-"""The tier route's host cache and lookups, at the sizes of real models."""
+"""The tier route's host cache, at the sizes of real models."""
 
 from types import SimpleNamespace
 
@@ -6,9 +6,7 @@ import pytest
 
 from kvorum.client.engines.vllm import releases, routes
 from kvorum.client.engines.vllm.tier import host_cache
-from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.keys import KeyExtras
 
 GIB = 1 << 30
 GEMMA4_ROW_BYTES = 10 << 20
@@ -66,45 +64,9 @@ def test_requests_get_room_in_order_and_wait_while_loads_advance():
     host = host_cache.HostCache(100, lambda: 100)
     assert host.promise("first", 50)
     assert not host.promise("large", 50)
-    assert host.wait("large", 50, now_s=0.0)
+    assert host.should_wait("large", 50, now_s=0.0)
     assert not host.promise("small", 1)
     host.end_step()
-    assert not host.wait("large", 50, now_s=11.0)
+    assert not host.should_wait("large", 50, now_s=11.0)
     host.release("first", now_s=11.0)
     assert host.promise("large", 50)
-
-
-@pytest.mark.parametrize(
-    ("name", "base", "kind"),
-    [
-        ("NVFP4AttentionSpec", "AttentionSpec", "AttentionSpec"),
-        ("HiddenStateCacheSpec", "AttentionSpec", "HiddenStateCacheSpec"),
-        ("MambaSpec", "KVCacheSpec", "MambaSpec"),
-    ],
-)
-def test_a_subclass_of_attention_counts_as_attention(name, base, kind):
-    assert releases._spec_name(type(name, (type(base, (), {}),), {})()) == kind
-
-
-def test_a_lookup_probes_few_rows_of_small_windows():
-    """DeepSeek V4 has rows of 4 tokens."""
-    groups = {
-        0: RowGroup(256, is_sparse=False, extra_rows=0),
-        1: RowGroup(64, is_sparse=True, extra_rows=0),
-        2: RowGroup(4, is_sparse=True, extra_rows=0),
-    }
-    stored, probes = set(), []
-
-    def locate(names):
-        probes.append(len(names))
-        return [[name] if name in stored else [] for name in names]
-
-    store = SimpleNamespace(locate_prefix=lambda names, *_: names, locate=locate)
-    rows, prompt = RowStore(store, groups, 1, 0, {1: 2, 2: 2}), [7] * 100_000
-    names = rows.names(prompt, KeyExtras())
-    for end in (25_600, 99_840):
-        stored.update(names[at][end // groups[at].tokens - n] for at in (1, 2) for n in (1, 2))
-    found = rows.find(prompt, KeyExtras())
-    assert (found.restorable(99_999), probes) == (99_840, [390, 6])
-    found.discard(Row(2, 99_840 // 4 - 2))
-    assert found.restorable(99_999) == 25_600

@@ -1,0 +1,145 @@
+"""A router that follows an engine's KV events credits what its host node has, and nothing else."""
+
+import threading
+
+import pytest
+
+from kvorum.client import KeyExtras
+from kvorum.client.engines.vllm.events import host_index
+from kvorum.client.prompts.chains import ChainOps
+from tests.integration.vllm.fake_events import BlockStored
+from tests.integration.vllm.fakes import lora
+from tests.integration.vllm.tier_engine import engines, tokens
+
+PROMPT = tokens(700)
+STORED = 640
+"""Only whole packs are announced."""
+
+
+@pytest.fixture
+def start(shared_cluster, monkeypatch):
+    monkeypatch.setattr(host_index, "_CHECK_INTERVAL_S", 0.01)
+    with engines(shared_cluster.endpoints, has_events=True) as start:
+        yield start
+
+
+@pytest.fixture
+def engine(start):
+    return start()
+
+
+@pytest.fixture
+def survey(engine, monkeypatch):
+    """Keep the surveys of prompts from returning their result until `may_end` is set."""
+    ask = engine.host_pages._ask
+
+    class Survey:
+        has_result = threading.Event()
+        may_end = threading.Event()
+
+    def ask_and_wait(client, prompts, checks):
+        result = ask(client, prompts, checks)
+        if result.chains:
+            Survey.has_result.set()
+            Survey.may_end.wait()
+        return result
+
+    monkeypatch.setattr(engine.host_pages, "_ask", ask_and_wait)
+    yield Survey
+    Survey.may_end.set()
+
+
+def wait_for_credit(engine, prompt, expected, adapter=None):
+    engine.step_until(lambda: engine.router.credit(prompt, adapter) == expected)
+
+
+def announce(engine, prompt, **fields):
+    """Surveys run in order, so those of earlier requests have then been published too."""
+    engine.generate(prompt, **fields)
+    adapter = fields.get("lora_request")
+    wait_for_credit(engine, prompt, len(prompt) // 128 * 128, adapter and adapter.lora_name)
+
+
+def announced_tokens(engine):
+    return [event.token_ids for event in engine.router.events if isinstance(event, BlockStored)]
+
+
+def test_each_turn_announces_its_new_packs_once(engine):
+    for length in (300, 300, 700):
+        announce(engine, PROMPT[:length])
+    assert announced_tokens(engine) == [PROMPT[:256], PROMPT[256:STORED]]
+
+
+def test_a_hit_from_another_host_is_announced(start):
+    start("host-0").generate(PROMPT)
+    reader = start("host-1")
+    assert reader.generate(PROMPT) == 688
+    wait_for_credit(reader, PROMPT, STORED)
+
+
+def test_what_the_host_has_lost_is_withdrawn(engine):
+    announce(engine, PROMPT)
+    keys = engine.scheduler.spans().keys(PROMPT, KeyExtras())
+    ChainOps(engine.scheduler.client).delete(keys, 3, set())
+    wait_for_credit(engine, PROMPT, 384)
+
+
+def test_a_prompt_that_was_not_saved_is_not_announced(engine):
+    engine.scheduler.may_save = False
+    engine.generate(PROMPT)
+    engine.scheduler.may_save = True
+    announce(engine, other := tokens(256, "other"))
+    assert announced_tokens(engine) == [other]
+
+
+def test_a_reset_clears_the_credit_until_the_next_hit(engine):
+    announce(engine, PROMPT)
+    engine.cache.reset_prefix_cache()
+    engine.step()
+    assert engine.router.credit(PROMPT) == 0
+    announce(engine, PROMPT)
+
+
+def test_a_swapped_adapter_loses_its_credit_and_the_base_model_does_not(engine):
+    announce(engine, PROMPT)
+    announce(engine, PROMPT, lora_request=lora("a"))
+    engine.swap_adapter("second")
+    announce(engine, tokens(256, "other"), lora_request=lora("a"))
+    assert (engine.router.credit(PROMPT, "a"), engine.router.credit(PROMPT)) == (0, STORED)
+
+
+@pytest.mark.parametrize("cause", ["swap", "failed step", "reset", "new weights"])
+def test_kv_that_is_retired_during_its_survey_is_never_announced(engine, survey, cause):
+    engine.generate(PROMPT, lora_request=lora())
+    engine.step_until(survey.has_result.is_set)
+    if cause == "swap":
+        engine.swap_adapter("second")
+        engine.generate([1, 2], lora_request=lora())
+    elif cause == "failed step":
+        engine.provenance.origins.invalidate_all()
+    elif cause == "reset":
+        engine.cache.reset_prefix_cache()
+    else:
+        engine.scheduler.suspend("the weights have changed")
+        engine.scheduler.resume("variant")
+    survey.may_end.set()
+    announce(engine, other := tokens(256, "other"))
+    assert announced_tokens(engine) == [other]
+
+
+def test_requests_run_while_a_survey_hangs(engine, survey):
+    engine.generate(PROMPT)
+    engine.step_until(survey.has_result.is_set)
+    assert engine.generate(PROMPT) == 688
+    assert not engine.router.events
+    survey.may_end.set()
+    wait_for_credit(engine, PROMPT, STORED)
+
+
+def test_an_engine_without_a_host_node_announces_nothing(start):
+    engine = start(locality="spread")
+    engine.generate(PROMPT)
+    engine.step()
+    assert engine.stored(PROMPT).tokens == 688
+    assert not engine.host_pages.has_host
+    assert not engine.router.events
