@@ -1,50 +1,22 @@
 """What the vLLM connector may save, with fake workers and without vLLM or torch."""
 
-import importlib
-import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from kvorum.client import engines
+from kvorum.client.engines.vllm.provenance import adapter_files
+from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
+from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
+from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
+from kvorum.client.engines.vllm.provenance.steps import WithdrawnPages
+from kvorum.client.engines.vllm.provenance.tracker import Provenance
+from kvorum.client.engines.vllm.request_state import RequestState
+from tests.integration.vllm import fakes
+from tests.integration.vllm.fakes import PAGE_TOKENS, FakeRequest, FakeStep, fake_config
 
-PACKAGE = "kvorum.client.engines.vllm"
-LORA = SimpleNamespace(lora_name="a", lora_path="/a", lora_int_id=1, load_inplace=False)
-
-
-def module(name):
-    return importlib.import_module(f"{PACKAGE}.{name}")
-
-
-def take_modules():
-    return {name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(PACKAGE)}
-
-
-@pytest.fixture(scope="module", autouse=True)
-def package_without_vllm():
-    """Replace the package's `__init__`, and the three modules that import vLLM."""
-    earlier, package = take_modules(), ModuleType(PACKAGE)
-    package.__path__ = [str(Path(engines.__file__).with_name("vllm"))]
-    package.releases = SimpleNamespace(applies_adapters_to_all=lambda _: False)
-    package.weights = None
-    sys.modules[PACKAGE] = package
-    sys.modules[f"{PACKAGE}.provenance.held_adapters"] = SimpleNamespace(held_adapters=None)
-    yield
-    take_modules()
-    sys.modules.update(earlier)
-
-
-class FakeRequest:
-    def __init__(self, request_id, lora):
-        self.request_id, self.lora_request, self.cache_salt = request_id, lora, None
-        self._block_hasher = lambda request: [request.cache_salt]
-        self.block_hashes = [None]
-
-    def update_block_hashes(self):
-        self.block_hashes += self._block_hasher(self)
+LORA = fakes.lora()
 
 
 class FakeEngine:
@@ -52,28 +24,26 @@ class FakeEngine:
 
     def __init__(self, *ranks):
         self.ranks, self.on_disk, self.calls, self.tables = ranks, "v1", 0, {}
-        self.adapter = module("provenance.adapter_files").Adapter
-        config = SimpleNamespace(lora_config=object())
-        self.adapters = module("provenance.adapters").AdapterMonitor(config, self.call_workers)
-        self.foreign = module("provenance.foreign_pages").ForeignPages(self)
-        self.provenance = module("provenance.tracker").Provenance(self.adapters, self.foreign)
+        self.adapters = AdapterMonitor(fake_config(has_adapters=True), self.call_workers)
+        self.foreign = ForeignPages(self)
+        self.provenance = Provenance(self.adapters, self.foreign)
         self.is_known = self.provenance.is_known
 
     def call_workers(self, **_):
         self.calls += 1
-        return [rank and {at: self.adapter(rank[at]) for at in rank} for rank in self.ranks]
+        return [rank and {at: Adapter(rank[at]) for at in rank} for rank in self.ranks]
 
     def get_block_ids(self, request_id):
         return (self.tables[request_id],)
 
     def admit(self, lora=None, *, hit=(), new=(), loads=False):
-        request, files = FakeRequest(str(len(self.tables)), lora), self.adapter(self.on_disk)
+        request, files = FakeRequest(range(PAGE_TOKENS), lora_request=lora), Adapter(self.on_disk)
         with (
-            mock.patch.object(module("provenance.adapter_files"), "identify", return_value=files),
+            mock.patch.object(adapter_files, "identify", return_value=files),
             ThreadPoolExecutor(1) as threads,
         ):
             adapter = self.provenance.expect(request, 0, threads)
-        state = module("request_state").RequestState(request, 0, 0, 0, adapter, 0.0)
+        state = RequestState(request, 0, 0, 0, adapter, 0.0)
         self.provenance.assign(state)
         self.tables[request.request_id] = [*hit, *new]
         self.foreign.allocate(
@@ -85,7 +55,7 @@ class FakeEngine:
         return state
 
     def plan(self, *states):
-        step = SimpleNamespace(total_num_scheduled_tokens=len(states))
+        step = FakeStep({state.request.request_id: 1 for state in states})
         self.provenance.steps.plan(step)
         self.provenance.observe_step(states)
         return step
@@ -179,6 +149,6 @@ def test_a_failed_step_without_tokens_keeps_the_kv():
 def test_a_preemption_first_evicts_the_unwritten_pages_of_each_group():
     evicted, tables = set(), ([1, 2, 3, 4, 5], [6, 7, 8])
     cache = SimpleNamespace(get_block_ids=lambda _: tables, evict_blocks=evicted.update)
-    withdrawn = module("provenance.steps").WithdrawnPages(cache, [16, 32])
-    request = SimpleNamespace(request_id="0", num_computed_tokens=48)
+    withdrawn = WithdrawnPages(cache, [16, 32])
+    request = FakeRequest(range(80), num_computed_tokens=48)
     assert withdrawn.preempt(lambda _: set(evicted), request) == {4, 5, 7, 8}
