@@ -35,13 +35,6 @@ def configured_logging():
 
 
 @pytest.fixture(autouse=True)
-def long_tier_limits(monkeypatch):
-    """Like `long_time_limits`, for the tier route."""
-    for limit in ("_HELD_SHARE_MAX", "_LONGER_HIT_WAIT_S"):
-        monkeypatch.setattr(f"kvorum.client.engines.vllm.tier.scheduler.{limit}", 60.0)
-
-
-@pytest.fixture(autouse=True)
 def new_audit_budget(request):
     """Keep the hits of earlier tests on a shared engine from paying for an audit in this one."""
     if "engine" in request.fixturenames:

@@ -83,9 +83,12 @@ class Originals:
     def output(self, step, output):
         """Convert a `StepOutput`."""
         names = list(step.num_scheduled_tokens)
+        fields = {}
+        if "req_id_to_index" in outputs.ModelRunnerOutput.__dataclass_fields__:  # not in 0.36
+            fields["req_id_to_index"] = {name: at for at, name in enumerate(names)}
         return outputs.ModelRunnerOutput(
+            **fields,
             req_ids=names,
-            req_id_to_index={name: at for at, name in enumerate(names)},
             sampled_token_ids=[output.sampled.get(name, []) for name in names],
             kv_connector_output=outputs.KVConnectorOutput(
                 finished_recving=output.finished_recving,

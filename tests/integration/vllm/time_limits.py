@@ -22,5 +22,7 @@ def long_time_limits(monkeypatch):
         "vllm.planner._LOOKUP_WAIT_S_MAX",
         "vllm.scheduler._SAVE_BASE_S",
         "vllm.scheduler._HELD_SHARE_MAX",
+        "vllm.tier.scheduler._HELD_SHARE_MAX",
+        "vllm.tier.scheduler._LONGER_HIT_WAIT_S",
     ):
         monkeypatch.setattr(f"kvorum.client.engines.{limit}", 60.0)
