@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from xdist.scheduler import LoadFileScheduling
 
 from kvorum.node.member.timers import SCALE_VARIABLE
 from tests import failure_report, machine_lock
-from tests.fork_server import ForkServers
+from tests.fork_server import CLI_COMMAND, ForkServers
 from tests.leaks import LeakCheck
 from tests.shared_fixtures import SharedFixtures
 
@@ -34,6 +35,7 @@ SERIAL_GROUPS = {
     ),
 }
 
+NODE_COMMANDS = [[*CLI_COMMAND, name] for name in ("node", "host", "edge", "up")]
 SLOW_MODULE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 
 # Property tests are seeded and have no time limits, so the machine's load cannot fail them.
@@ -107,13 +109,16 @@ def lock_machine(config: pytest.Config, *, is_slow: bool) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item):
     """The quick tests have one cluster, because each takes seconds to start and CPU while idle."""
+    start = subprocess.Popen.__init__
 
-    def refuse(*_):
-        pytest.fail("a quick test cannot start a cluster: use `shared_cluster`, or mark it `slow`")
+    def start_unless_node(process, args, *others, **options):
+        if isinstance(args, list) and args[:4] in NODE_COMMANDS:
+            pytest.fail("a quick test cannot start a node: use `shared_cluster`, or mark it `slow`")
+        start(process, args, *others, **options)
 
     with pytest.MonkeyPatch.context() as patch:
         if not (item.get_closest_marker("slow") or "shared_nodes" in item.fixturenames):
-            patch.setattr("kvorum.cli.LocalCluster.start", refuse)
+            patch.setattr(subprocess.Popen, "__init__", start_unless_node)
         return (yield)
 
 

@@ -105,6 +105,8 @@ async def test_a_store_that_is_down_returns_a_retryable_error(
     await store.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_redis_expires_values_and_keeps_its_seed_name(tmp_path: Path) -> None:
     with redis_cluster(tmp_path) as url:
         named = url.replace("127.0.0.1", "127.1")  # redis-py itself resolves "localhost"
@@ -116,6 +118,8 @@ async def test_redis_expires_values_and_keeps_its_seed_name(tmp_path: Path) -> N
         await store.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_large_object_is_not_a_multipart_upload(monkeypatch: pytest.MonkeyPatch) -> None:
     with s3_bucket(monkeypatch) as url:
         backend = open_store(url, RemoteSettings(call_s_max=30.0))._backend

@@ -7,6 +7,8 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from tests.integration.support.settling import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def last_election(log, group="shard-0"):
     found = re.findall(rf"leader elected: group={group} leader=(\S+) term=(\d+)", log.read_text())
@@ -14,11 +16,11 @@ def last_election(log, group="shard-0"):
 
 
 @pytest.mark.parametrize("group", ["shard-0", "control"])
+@pytest.mark.smoke
 def test_a_sole_voter_logs_its_election(process, group):
     eventually(lambda: last_election(process.log, group)[1] == "kvorum-a-0")
 
 
-@pytest.mark.slow
 def test_a_paused_leader_logs_its_loss_and_all_nodes_log_a_later_term():
     with LocalCluster(LocalSettings(memory_bytes=16 << 20)) as cluster:
         logs = {member.name: cluster.process(member.name).log for member in cluster.members}
