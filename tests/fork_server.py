@@ -122,7 +122,10 @@ class ForkServers:
 
     def pytest_runtest_protocol(self, item):
         markers = {marker.name for marker in item.iter_markers()}
-        self._is_enabled = sys.platform == "linux" and not markers & {"fresh_processes", "release"}
+        # The other tests run too few commands to pay for the servers' imports.
+        may_start_nodes = "slow" in markers or "shared_nodes" in item.fixturenames
+        needs_fresh = markers & {"fresh_processes", "release"}
+        self._is_enabled = sys.platform == "linux" and may_start_nodes and not needs_fresh
 
     def _can_fork(self, environment):
         is_same = _startup_variables(environment) == _startup_variables(self._environment)

@@ -16,24 +16,22 @@ import pytest
 THREAD_EXIT_S = 5.0
 """Time for a thread that was told to stop to do so."""
 LASTING_PROCESSES = ("multiprocessing.resource_tracker", "fork_server.py")
-_PEEK = os.WEXITED | os.WNOHANG | os.WNOWAIT
 
 
 def running():
     """Return the threads and child processes of this process."""
     found = set(threading.enumerate())
-    for pid in psutil.pids() if has_children() else ():
-        # Fails unless it is a child, and is much cheaper than reading each process's parent.
-        with contextlib.suppress(OSError, psutil.NoSuchProcess):
-            os.waitid(os.P_PID, pid, _PEEK)
+    for pid in filter(is_child, psutil.pids()):
+        with contextlib.suppress(psutil.NoSuchProcess):
             found.add(psutil.Process(pid))
     return found
 
 
-def has_children():
+def is_child(pid):
+    """This is much cheaper than reading a process's parent."""
     try:
-        os.waitid(os.P_ALL, 0, _PEEK)
-    except ChildProcessError:
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except OSError:
         return False
     return True
 
@@ -81,9 +79,14 @@ class LeakCheck:
     def __init__(self):
         self._shared = set()
         self._before_shared = self._before = set()
+        self._after = None  # the previous test's last listing, which saves the next one's first
         self._collections = 0
 
+    def pytest_collection(self):
+        gc.disable()  # imports create little garbage, and many objects to scan again and again
+
     def pytest_collection_finish(self):
+        gc.enable()
         # Pauses for garbage collection trigger timeouts, so exempt the collected tests. Objects
         # then reach the oldest generation only at the end of a test, unless it allocates millions.
         gc.collect()
@@ -99,7 +102,8 @@ class LeakCheck:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self):
-        self._before, self._collections = running(), old_collections()
+        self._before, self._collections = self._after or running(), old_collections()
+        self._after = None
         if not self._shared:
             self._before_shared = self._before
 
@@ -112,6 +116,7 @@ class LeakCheck:
         leaks = collect_garbage(1 if is_young else 2)  # a full collection takes up to a second
         if not any(fixture.argname in item.fixturenames for fixture in self._shared):
             before = self._before if self._shared else self._before_shared
-            leaks += filter(None, map(describe, running() - before))
+            self._after = running()
+            leaks += filter(None, map(describe, self._after - before))
         if leaks:
             pytest.fail("\n".join(["leaked:", *leaks]), pytrace=False)

@@ -32,6 +32,7 @@ DOCUMENTS = sorted(
 SOURCES = [
     path for folder in FOLDERS for path in folder.rglob("*.p*") if path.suffix in {".py", ".proto"}
 ]
+SHORT_PATHS = "\n".join(re.sub(r"/kvorum/\w+/", "/", f"/{p.relative_to(ROOT)}") for p in SOURCES)
 REPOSITORY_FILE = re.compile(r"\bdocs/\w+/|\bREADME\.md|\bcheckout\b|\bexamples/")
 LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)\s>]+)>?[^)]*\)|^\[[^\]]+\]:\s*(\S+)", re.MULTILINE)
 
@@ -116,7 +117,15 @@ def rows(path: str, columns: int) -> list[list[str]]:
     return found
 
 
-@pytest.mark.parametrize("page", generate.PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page",
+    [
+        # The sizing guide's tables take many plans.
+        pytest.param(page, marks=[pytest.mark.slow, pytest.mark.smoke] * (page.stem == "sizing"))
+        for page in generate.PAGES
+    ],
+    ids=lambda page: page.name,
+)
 def test_generated_reference_is_current(page):
     assert page.read_text(encoding="utf-8") == generate.render(page), "run `make docs`"
 
@@ -141,13 +150,10 @@ def test_the_example_cluster_file_parses():
 @pytest.mark.parametrize("path", DOCUMENTS, ids=str)
 def test_source_files_named_in_documents_exist(path):
     """Documents write `node/kvorum/node/engine/core.py` as `node/engine/core.py` or shorter."""
-    known = "\n".join(re.sub(r"/kvorum/\w+/", "/", f"/{p.relative_to(ROOT)}") for p in SOURCES)
     text = (ROOT / path).read_text(encoding="utf-8")
     named = re.findall(r"`((?:\w+/)*\w+\.py|(?:\w+/){2,})`", text)
-    assert {name for name in named if f"/{name}" not in known and not (ROOT / name).exists()} <= {
-        "syncobj.py",
-        "journal.py",
-    }
+    unknown = {name for name in named if f"/{name}" not in SHORT_PATHS}
+    assert {name for name in unknown if not (ROOT / name).exists()} <= {"syncobj.py", "journal.py"}
 
 
 def test_documents_named_in_the_code_exist():

@@ -103,6 +103,8 @@ def run_time_imports(statements: Iterable[ast.AST]) -> Iterator[str]:
                 yield from run_time_imports(getattr(node, block, ()))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_modules_have_no_run_time_import_cycle() -> None:
     paths = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts[1:]).removesuffix(".__init__"): path

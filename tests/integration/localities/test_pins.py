@@ -40,6 +40,7 @@ def test_a_missing_prefix_does_not_replace_a_pinned_one(pins, client, caplog):
     assert (pins.names(), pinned(client, SYSTEM)) == ({"a": len(SYSTEM)}, 20)
 
 
+@pytest.mark.slow
 def test_concurrent_versions_under_one_name_leave_one_pinned(pins, client):
     versions = [compute(client, text(seed, 2)) for seed in range(2, 6)]
     with ThreadPoolExecutor(4) as pool:
@@ -48,6 +49,7 @@ def test_concurrent_versions_under_one_name_leave_one_pinned(pins, client):
     assert pins.names() == {"a": 2 * BLOCK}
 
 
+@pytest.mark.slow
 def test_an_entry_that_a_failed_worker_staged_is_released(pins, client):
     pins.pin("a", compute(client, SYSTEM))
     pins.update(lambda old: {"staged/1": msgspec.structs.replace(old["a"], staged_at=1.0)})
@@ -93,6 +95,7 @@ def test_pins_made_through_the_client_are_kept(pins, client):
     assert pinned(client, second) == 5
 
 
+@pytest.mark.slow
 def test_concurrent_workers_leave_exactly_the_registered_blocks_pinned(pins, client):
     prompts = {f"p{seed}": compute(client, SYSTEM + text(seed, 1)) for seed in range(2, 6)}
     with ThreadPoolExecutor(4) as pool:
@@ -101,6 +104,7 @@ def test_concurrent_workers_leave_exactly_the_registered_blocks_pinned(pins, cli
     assert [pinned(client, tokens) for tokens in prompts.values()] == [0] * 4
 
 
+@pytest.mark.slow
 def test_a_concurrent_pin_is_not_mistaken_for_an_external_one(pins, client, store, monkeypatch):
     other, stat = PinnedPrefixes(store, client), pins.chains.stat
     compute(client, SYSTEM)
@@ -139,6 +143,7 @@ def test_the_tenth_consecutive_similar_request_pins_the_prefix(pins, client):
 
 
 @pytest.mark.parametrize(("shared", "expected"), [(34, 0), (35, 32)])
+@pytest.mark.slow
 def test_the_jaccard_index_must_exceed_the_threshold(pins, client, shared, expected):
     """Requests with 34 shared and 3 own tokens each have an index of exactly 34 / 40 = 0.85."""
     compute(client, SYSTEM)
@@ -147,6 +152,7 @@ def test_the_jaccard_index_must_exceed_the_threshold(pins, client, shared, expec
     assert pinned(client, SYSTEM) * BLOCK == expected
 
 
+@pytest.mark.slow
 def test_other_workers_assign_requests_to_the_nearest_context(pins, client, other_store):
     legal = SYSTEM[:100] + text(2, 20)
     with (
@@ -166,6 +172,7 @@ def test_other_workers_assign_requests_to_the_nearest_context(pins, client, othe
         assert other.observe(text(3, 20)) is None
 
 
+@pytest.mark.slow
 def test_contexts_share_one_quota(pins, client):
     prefixes = [compute(client, x) for x in (SYSTEM, text(2, 20), SYSTEM + text(3, 5))]
     with SharedContexts(pins, ContextSettings(quota_tokens=30 * BLOCK)) as contexts:
@@ -174,6 +181,7 @@ def test_contexts_share_one_quota(pins, client):
     assert [pinned(client, prefix) for prefix in prefixes] == [20, 0, 25]
 
 
+@pytest.mark.slow
 def test_idle_contexts_are_released_and_used_ones_are_kept(pins, client, monkeypatch):
     used, idle = compute(client, text(2, 20)), compute(client, SYSTEM)
     pins.pin("template", SYSTEM[: 5 * BLOCK])
@@ -216,6 +224,7 @@ def test_a_pin_expires_unless_it_is_renewed(pins, client):
     assert (pinned(client, first), pinned(client, second)) == (20, 22)
 
 
+@pytest.mark.slow
 def test_expired_pins_of_a_namespace_without_workers_are_released(site, pins, client, store):
     pins.pin("a", compute(client, SYSTEM), ttl_s=0.001)
     with site.client(namespace="upgraded") as other:

@@ -5,7 +5,11 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_control_process_does_not_import_numpy_the_engine_or_the_client() -> None:
     """Goal: no import brings in the engine, `Client` or NumPy, which takes 20 MB alone."""
     code = (

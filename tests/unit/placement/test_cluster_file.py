@@ -83,6 +83,8 @@ def cluster_files(draw: st.DrawFn) -> ClusterFile:
     )
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=60)
 @given(cluster_files())
 def test_render_and_parse_round_trip(file: ClusterFile) -> None:

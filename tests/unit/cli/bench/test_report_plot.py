@@ -26,6 +26,8 @@ def test_unknown_file_extension_is_rejected(tmp_path: Path) -> None:
     assert (caught.value.field, caught.value.limit) == ("--plot", ".png, .svg")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_file_that_cannot_be_written_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(FileError):
         report.draw(ROWS, ["redis tcp"], tmp_path / "none" / "a.svg")

@@ -6,6 +6,8 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
+import pytest
+
 from kvorum.cli.chaos import report
 from kvorum.cli.chaos.report import ALWAYS, CHECKED, ChaosReport
 from kvorum.cli.chaos.timeline import ReadSample, StrongResponse, Timeline
@@ -55,6 +57,8 @@ def test_any_failed_criterion_fails_the_report() -> None:
     assert rows["faults"] == (">= 1", "1", "holds")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_plot_is_written_as_svg(tmp_path: Path) -> None:
     report.draw(outcome(), tmp_path / "run.svg")
     text = (tmp_path / "run.svg").read_text(encoding="utf-8")

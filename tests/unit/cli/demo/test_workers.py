@@ -68,12 +68,16 @@ def test_a_model_that_cannot_be_loaded_is_reported_with_its_trace(
     assert "Traceback" in caplog.text
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_worker_that_dies_is_reported_with_its_status(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workers, "worker_main", die)
     with Worker(spec("worker-x")) as worker, pytest.raises(CommandError, match="status -9"):
         worker.started(WAIT_S)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_request_to_a_dead_worker_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workers, "worker_main", die)
     with Worker(spec("worker-x")) as worker:

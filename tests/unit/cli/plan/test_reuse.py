@@ -49,8 +49,9 @@ def traffic_of(tmp_path):
 
 @pytest.mark.parametrize(
     ("percents", "lru_error_min"),
-    [([5], 0.1), pytest.param([2, 10, 30], 0, marks=pytest.mark.slow)],
+    [pytest.param([5], 0.1, marks=pytest.mark.smoke), ([2, 10, 30], 0)],
 )
+@pytest.mark.slow
 def test_the_plan_follows_the_real_engines_where_lru_does_not(traffic_of, percents, lru_error_min):
     trace = conversations(600, system_prompts=600)
     for row in compare(trace, traffic_of(trace), percents):

@@ -193,6 +193,8 @@ def test_delete_is_replicated_only_if_the_node_has_peers(tmp_path: Path, has_pee
     assert len(port.pushed) == has_peers
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_data_process_loads_neither_grpc_nor_protobuf():
     code = "import sys, kvorum.node.data.process\n"
     code += "sys.exit('grpc' in sys.modules or 'google.protobuf' in sys.modules)"

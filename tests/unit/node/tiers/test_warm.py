@@ -187,6 +187,8 @@ async def test_corrupt_block_is_dropped_instead_of_encoded() -> None:
     await tier.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_data_process_does_not_import_the_codecs() -> None:
     code = (
         "import sys, kvorum.node.data.process\n"

@@ -13,6 +13,8 @@ from tests.unit.offload import engines
 GOOD: list[Factory] = [SoftwareEngine, IsalEngine, lambda: FallbackEngine(OffloadSettings())]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("factory", GOOD, ids=["software", "isal", "fallback"])
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_built_in_engines_pass_the_conformance_suite(case: Case, factory: Factory) -> None:

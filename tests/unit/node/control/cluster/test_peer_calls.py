@@ -112,6 +112,8 @@ async def test_a_node_without_a_bulk_plane_uses_only_grpc(serves_bulk):
     await channels.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_bulk_transport_does_not_load_numpy_into_the_control_process():
     code = "import sys, kvorum.node.member.server; sys.exit('numpy' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

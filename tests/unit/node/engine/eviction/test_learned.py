@@ -90,6 +90,8 @@ def test_leased_blocks_are_kept_until_the_lease_ends_and_then_evicted() -> None:
     assert arena.count_present("abcd") == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("pause_ms", [0, 5_000, 3_600_000])
 def test_the_newest_prompt_is_not_the_first_victim_after_a_pause(pause_ms: int) -> None:
     """Goal: while nothing is reused, the order is LRU, however long ago the victims were ranked."""

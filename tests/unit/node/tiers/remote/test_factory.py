@@ -25,6 +25,8 @@ def test_error_for_a_bad_url_does_not_leak_its_password() -> None:
     assert "password" not in str(caught.value)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_tiers_do_not_import_remote_backends_eagerly() -> None:
     code = (
         "import sys, kvorum.node.tiers.tiers, kvorum.node.tiers.stores\n"
