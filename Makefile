@@ -203,11 +203,13 @@ $(VENV)/dev.stamp: requirements.lock $(VENV)/run.stamp
 	@$(PIP) --requirement requirements.lock
 	@touch $@
 
-# A first collection compiles every module, which the test processes would otherwise all do at once.
-# They report its errors themselves.
+# A first collection compiles every module, which each test process would otherwise do. It runs in
+# two halves, for two cores. The test processes report its errors themselves.
+$(VENV)/collected.stamp: COLLECT = $(BIN)/pytest --collect-only -m "not slow" >/dev/null 2>&1
+$(VENV)/collected.stamp: HALF = tests/unit/node tests/unit/consensus tests/unit/core
 $(VENV)/collected.stamp: $(VENV)/dev.stamp
 	@echo "Compiling the tests." >&2
-	@$(BIN)/pytest --collect-only -m "not slow" >/dev/null 2>&1 || true
+	@$(COLLECT) $(HALF) & $(COLLECT) $(addprefix --ignore=,$(HALF)); wait
 	@touch $@
 
 # torch first and pinned, so that nothing else picks a build of it.

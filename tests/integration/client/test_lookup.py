@@ -23,6 +23,8 @@ from tests.integration.client.conftest import EVERYWHERE, LONG_TIMEOUTS, Case, C
 from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluster, stop
 from tests.integration.support.values import OPAQUE, TENSORS, draw_tokens
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 HEDGED = ClientSettings(
     lookup_budget_s=20.0, hedge_min_s=0.001, hedge_lookup_s=0.01, hedge_max_s=0.02
 )

@@ -21,6 +21,8 @@ from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluste
 from tests.integration.client.faulty_node import CHUNK_BYTES, HANG, Message
 from tests.integration.support.values import draw_bytes
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 QUICK = ClientSettings(
     lookup_budget_s=20.0,
     fetch_deadline_s=10.0,

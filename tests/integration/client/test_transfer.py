@@ -18,9 +18,12 @@ from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluste
 from tests.integration.client.faulty_node import SALT
 from tests.integration.support.values import OPAQUE, TENSORS, draw_bytes, draw_tokens
 
+pytestmark = pytest.mark.slow
+
 LAYOUT = BlockLayout.of(TENSORS)
 
 
+@pytest.mark.smoke
 async def test_store_announces_the_key_slot_parent_and_frames_of_each_block(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -46,6 +49,7 @@ async def test_store_announces_the_key_slot_parent_and_frames_of_each_block(
     assert stored == [block.tobytes() for block in LAYOUT.split(kv, 3)]
 
 
+@pytest.mark.smoke
 async def test_store_can_start_after_a_hit(cluster: FaultyCluster, connect: Connect) -> None:
     client = await connect(cluster, TENSORS)
     tokens, kv = draw_tokens(16 * 4, 1), draw_tensor(4, 1)
@@ -58,6 +62,7 @@ async def test_store_can_start_after_a_hit(cluster: FaultyCluster, connect: Conn
     assert fetched.kv.tobytes() == kv.tobytes()
 
 
+@pytest.mark.smoke
 async def test_a_store_of_no_block_is_empty(cluster: FaultyCluster, connect: Connect) -> None:
     client = await connect(cluster, TENSORS)
     result = await client.store(range(20), draw_tensor(0, 1), first_block=1)
@@ -66,12 +71,14 @@ async def test_a_store_of_no_block_is_empty(cluster: FaultyCluster, connect: Con
     assert cluster.calls("Put") == 0
 
 
+@pytest.mark.smoke
 async def test_overwrite_sets_the_put_condition(cluster: FaultyCluster, connect: Connect) -> None:
     client, case = await connect(cluster), Case(1)
     await client.store(case.tokens, case.data, overwrite=True)
     assert cluster.node("a").openings[0].condition == cache_pb2.PUT_CONDITION_OVERWRITE
 
 
+@pytest.mark.smoke
 async def test_already_stored_blocks_count_as_success(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -83,6 +90,7 @@ async def test_already_stored_blocks_count_as_success(
     assert client.stats.stored_blocks == {"STORED": 2, "ALREADY_STORED": 2}
 
 
+@pytest.mark.smoke
 async def test_large_stores_are_sent_in_batches(cluster: FaultyCluster, connect: Connect) -> None:
     settings = replace(LONG_TIMEOUTS, put_batch_bytes=1 << 20)
     client, case = await connect(cluster, settings=settings), Case(7)
@@ -98,7 +106,6 @@ async def test_large_stores_are_sent_in_batches(cluster: FaultyCluster, connect:
     assert case.is_prefix(await client.fetch(await case.find(client)), 7)
 
 
-@pytest.mark.slow
 async def test_calls_above_the_request_block_limit_succeed(connect: Connect) -> None:
     async with faulty_cluster(zones="a") as cluster:
         client, case = await connect(cluster), Case(2_600)
@@ -112,6 +119,7 @@ async def test_calls_above_the_request_block_limit_succeed(connect: Connect) -> 
         assert (await client.lookup(case.tokens)).tokens == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["none", "array", "window", "scattered", "flat"])
 async def test_tensor_is_fetched_into_any_kind_of_destination(
     cluster: FaultyCluster, connect: Connect, kind: str
@@ -139,6 +147,7 @@ async def test_tensor_is_fetched_into_any_kind_of_destination(
     assert fetched.bytes_by_zone == {"a": kv.nbytes}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("layers", [(0, 1), (1, 2), (0, 2)])
 async def test_fetch_can_read_a_range_of_layers(
     cluster: FaultyCluster, connect: Connect, layers: tuple[int, int]
@@ -160,6 +169,7 @@ async def test_fetch_can_read_a_range_of_layers(
     assert alone.kv.tobytes() == kv[begin:end].tobytes()
 
 
+@pytest.mark.smoke
 async def test_a_fetch_reads_the_group_that_the_lookup_found(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -175,6 +185,7 @@ async def test_a_fetch_reads_the_group_that_the_lookup_found(
     assert client.stats.corrupt_blocks == 0
 
 
+@pytest.mark.smoke
 async def test_partial_store_requires_a_writer_and_announces_its_part(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -192,6 +203,7 @@ async def test_partial_store_requires_a_writer_and_announces_its_part(
     assert (opening.items[0].part, opening.items[0].parts) == (1, 2)
 
 
+@pytest.mark.smoke
 async def test_calls_without_payload_go_to_every_replica(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -214,6 +226,7 @@ async def test_calls_without_payload_go_to_every_replica(
         assert [node.calls[method] for node in cluster.nodes.values()] == [1, 1, 1]
 
 
+@pytest.mark.smoke
 async def test_a_delete_that_reaches_one_replica_succeeds(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -230,6 +243,7 @@ async def test_a_delete_that_reaches_one_replica_succeeds(
         await client.pin(case.tokens)
 
 
+@pytest.mark.smoke
 async def test_touch_and_stat_do_not_raise_when_all_nodes_fail(
     cluster: FaultyCluster, connect: Connect
 ) -> None:
@@ -242,6 +256,7 @@ async def test_touch_and_stat_do_not_raise_when_all_nodes_fail(
     assert [stat.reason is not None for stat in await client.stat(case.tokens)] == [True, True]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "call",
     ["shape", "dtype", "count", "layers", "small", "first_block", "deadline", "lease", "hit"],

@@ -28,6 +28,8 @@ from kvorum.v1.backup_pb2 import (
 )
 from tests.integration.strong.zones import KEY, NAMESPACE, Zones, get, item, put
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 ALL = slot_bits(range(SLOTS))
 
 

@@ -27,6 +27,8 @@ from tests.integration.strong.test_real_nodes import block, client_of, holds, re
 from tests.integration.strong.zones import Zones
 from tests.unit.node.member.strong.payloads import octets, payload_of
 
+pytestmark = pytest.mark.slow
+
 DATA = octets(1_000)
 
 
@@ -86,6 +88,7 @@ BAD: list[tuple[str, Callable[[], list[Frame[Any]]], type[KvorumError]]] = [
 ]  # fmt: skip
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("frames", "kind"), [row[1:] for row in BAD], ids=[r[0] for r in BAD])
 def test_invalid_staging_request_is_refused(
     tmp_path: Path, frames: Callable[[], list[Frame[Any]]], kind: type[KvorumError]
@@ -99,6 +102,7 @@ def test_invalid_staging_request_is_refused(
     asyncio.run(asyncio.wait_for(scenario(), 60.0))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("frames", "kind"),
     [
@@ -130,7 +134,6 @@ def test_failed_payload_is_reported_in_its_result_and_not_kept(
     asyncio.run(asyncio.wait_for(scenario(), 60.0))
 
 
-@pytest.mark.slow
 def test_staging_requires_the_peer_token_and_one_zone_is_its_own_quorum(tmp_path: Path) -> None:
     settings = LocalSettings(zones=1, memory_bytes=64 << 20, directory=tmp_path, drain_s=0.0)
     with LocalCluster(settings) as cluster:

@@ -10,6 +10,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from kvorum.consensus.machines import Kind, Result
 from kvorum.consensus.machines.shard.commands import Condition
 from kvorum.core import limits
@@ -24,6 +26,8 @@ from kvorum.placement.move_driver import Order
 from kvorum.placement.moves import Fence
 from kvorum.v1 import strong_pb2
 from tests.integration.strong.zones import NAMESPACE, Zones, get, item, put
+
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 SLOT = 5
 OTHER_KEY = bytes(64)

@@ -17,6 +17,8 @@ from kvorum.node.member.strong.put import STAGE_MS
 from tests.integration.strong.zones import Zones
 from tests.integration.support.settling import eventually_async
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 VALUE = random.Random(3).randbytes((2 << 20) + 3)
 
 

@@ -49,6 +49,8 @@ def least(slots: SlotMap, shards: set[int], weights: dict[int, int]) -> int:
 
 @settings(max_examples=40)
 @given(problems())
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_plan_is_minimal_and_ends_balanced(
     problem: tuple[SlotMap, set[int], dict[int, int]],
 ) -> None:

@@ -46,6 +46,8 @@ def test_replicas_lie_in_distinct_zones_of_the_owning_shard(
 
 @settings(max_examples=15)
 @given(st.integers(1, 5), st.integers(1, 5), st.integers(1, 4))
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_homes_are_balanced_over_zones_and_stay_so_after_a_plan(
     zones: int, shards: int, added: int
 ) -> None:

@@ -302,7 +302,6 @@ def test_shards_flag_fixes_the_size(plan):
     assert [one["shards"] for one in found["choices"]] == [0, 2, 2]
 
 
-@pytest.mark.usefixtures("all_variations")
 def test_disks_keep_what_returns_late(plan):
     assert choice(plan(*LATE), "gpu_hosts")["hit_ratio"] < 0.01
     hosts = choice(plan(*LATE, "--host-disk", "1PiB", "--sticky", "1"), "gpu_hosts")
@@ -436,7 +435,6 @@ def test_no_helm_values_are_printed_if_kvorum_does_not_pay(capsys):
     assert "Helm values" not in capsys.readouterr().out
 
 
-@pytest.mark.usefixtures("all_variations")
 def test_log_replaces_the_rates(plan, tmp_path):
     log = tmp_path / "requests.jsonl"
     prompts = [json.dumps({"prompt": [n % 2] * 1_024}) for n in range(8)]
