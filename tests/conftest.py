@@ -112,12 +112,16 @@ def pytest_runtest_protocol(item: pytest.Item):
     start = subprocess.Popen.__init__
 
     def start_unless_node(process, args, *others, **options):
-        if isinstance(args, list) and args[:4] in NODE_COMMANDS:
-            pytest.fail("a quick test cannot start a node: use `shared_cluster`, or mark it `slow`")
+        is_shared = "shared_nodes" in item.fixturenames and "shared_nodes" not in item.funcargs
+        if isinstance(args, list) and args[:4] in NODE_COMMANDS and not is_shared:
+            pytest.fail(
+                "a quick test cannot start a node: mark it `slow`, or use `shared_cluster` in "
+                "tests/integration/localities or tests/integration/vllm"
+            )
         start(process, args, *others, **options)
 
     with pytest.MonkeyPatch.context() as patch:
-        if not (item.get_closest_marker("slow") or "shared_nodes" in item.fixturenames):
+        if not item.get_closest_marker("slow"):
             patch.setattr(subprocess.Popen, "__init__", start_unless_node)
         return (yield)
 

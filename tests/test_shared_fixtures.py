@@ -37,6 +37,14 @@ def test_last_user(connection):
 def test_after_the_last_user():
     assert events == ["start", "disconnect", "stop"]
 
+@pytest.fixture(scope="session")
+def shared_nodes():
+    with LocalCluster(LocalSettings(zones=1, memory_bytes=16 << 20)):
+        yield
+
+def test_second_cluster(shared_nodes):
+    test_own_cluster()
+
 def test_own_cluster():
     with pytest.raises(pytest.fail.Exception, match="mark it `slow`"):
         with LocalCluster(LocalSettings(zones=1)):
@@ -50,4 +58,4 @@ def test_the_sample_tests_pass(tmp_path):
     done = subprocess.run(
         [*command, tmp_path], cwd=Path(__file__).parents[1], capture_output=True, check=False
     )
-    assert (done.returncode, b"5 passed" in done.stdout) == (0, True), done.stdout.decode()
+    assert (done.returncode, b"6 passed" in done.stdout) == (0, True), done.stdout.decode()
