@@ -48,9 +48,11 @@ class Hosts:
             assert self._request(f"store {number} gpu-0") == "gpu-0"
         self._request("pin 20 gpu-0")
 
-    def check_pins(self):
-        """Those of old hosts reach the members before any host is upgraded."""
+    def pin_on_old_host(self):
         self._request("pin 21 gpu-1")
+
+    def check_pins(self):
+        """Those of hosts of 0.5.0 reach the members before any host is upgraded."""
         status = "kvorum status --json"
 
         def pinned_prompts():
@@ -193,6 +195,7 @@ def test_rolling_upgrade_loses_nothing_and_keeps_the_old_client(tmp_path, releas
             if adds_shards:
                 shell.section("Add shards")
             if release in WITH_HOSTS:
+                hosts.pin_on_old_host()
                 if release == "0.5.0":
                     hosts.check_pins()
                 hosts.upgrade_one()

@@ -143,8 +143,6 @@ def test_synonyms_can_be_added():
 
 @settings(max_examples=50)
 @given(st.text() | st.text("aAI n't5,.-\"不一十的é"), st.text("aAI n't5,.-\"不一十的"))
-@pytest.mark.slow
-@pytest.mark.smoke
 def test_any_text_is_accepted_for_itself_and_verdicts_are_symmetric(first, second):
     for verifier in VERIFIERS:
         assert verifier.difference(first, first) is None
