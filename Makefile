@@ -74,13 +74,13 @@ help: ## List the targets
 demo: $(VENV)/demo.stamp ## Serve a real model's KV from a three-zone cluster; ARGS="--json"
 	@$(BIN)/kvorum demo $(ARGS)
 
-test: $(VENV)/collected.stamp ## Run the unit tests, the simulations and one cluster with host nodes; narrow with ARGS="-k arena"
+test: $(VENV)/compiled.stamp ## Run the unit tests, the simulations and one cluster with host nodes; narrow with ARGS="-k arena"
 	@$(PYTEST) -m "not slow" $(ARGS)
 
 test-smoke: $(VENV)/engines.stamp ## Run the short tests that need their own cluster or torch, and the compatibility tests; installs torch
 	@$(call TWO_PASSES,smoke and )
 
-test-all: $(VENV)/engines.stamp $(VENV)/collected.stamp helm ## Run the quick tests and, if they pass, the slow ones; installs torch and helm
+test-all: $(VENV)/engines.stamp $(VENV)/compiled.stamp helm ## Run the quick tests and, if they pass, the slow ones; installs torch and helm
 	@$(LOCKED) $(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and not release and )
 
 test-release: $(VENV)/engines.stamp ## Run what test-all leaves out: soaks, fresh environments, benchmarks and real models
@@ -203,13 +203,9 @@ $(VENV)/dev.stamp: requirements.lock $(VENV)/run.stamp
 	@$(PIP) --requirement requirements.lock
 	@touch $@
 
-# A first collection compiles every module, which each test process would otherwise do. It runs in
-# two halves, for two cores. The test processes report its errors themselves.
-$(VENV)/collected.stamp: COLLECT = $(BIN)/pytest --collect-only -m "not slow" >/dev/null 2>&1
-$(VENV)/collected.stamp: HALF = tests/unit/node tests/unit/consensus tests/unit/core
-$(VENV)/collected.stamp: $(VENV)/dev.stamp
-	@echo "Compiling the tests." >&2
-	@$(COLLECT) $(HALF) & $(COLLECT) $(addprefix --ignore=,$(HALF)); wait
+# Only an optimization: the tests report a module that does not compile.
+$(VENV)/compiled.stamp: $(VENV)/dev.stamp
+	@$(BIN)/python -m tests.precompile || true
 	@touch $@
 
 # torch first and pinned, so that nothing else picks a build of it.

@@ -52,6 +52,8 @@ def test_unsupported_imports_are_found() -> None:
     assert unsupported_imports(text) == ["kvorum.node", "kvorum.client.forks"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_reference_has_every_supported_name() -> None:
     _table, *sections = generate.api_reference().split("\n## ")
     for module, section in zip(generate.SUPPORTED, sections, strict=True):

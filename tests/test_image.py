@@ -102,6 +102,8 @@ def make_image(directory, *variables, **environment):
     )
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_make_image_skips_a_docker_without_an_engine(tmp_path):
     add_builder(tmp_path, "docker", info_code=1)
     add_builder(tmp_path, "buildah")
@@ -118,6 +120,8 @@ def test_make_image_says_why_each_builder_is_unusable(tmp_path):
     assert "docker: no engine\n  podman: not on PATH\n  buildah: not on PATH" in done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_make_image_fails_with_the_chosen_builder(tmp_path):
     add_builder(tmp_path, "docker")
     add_builder(tmp_path, "podman", build_code=1)
@@ -127,6 +131,8 @@ def test_make_image_fails_with_the_chosen_builder(tmp_path):
     assert "BASE" not in done.stdout
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_make_image_passes_the_index_of_pip_as_a_secret(tmp_path):
     add_builder(tmp_path, "docker")
     (tmp_path / "pip.conf").write_text(

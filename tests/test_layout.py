@@ -120,6 +120,8 @@ def test_modules_have_no_run_time_import_cycle() -> None:
     graphlib.TopologicalSorter(graph).prepare()  # its `CycleError` lists the modules
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_no_unfinished_work_markers_remain() -> None:
     marks = re.compile(r"\b(T[O]DO|F[I]XME|X[X]X)\b")  # brackets, so as not to find itself
     assert [

@@ -72,6 +72,8 @@ def hold(start, code=HOLD):
     return holder
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_second_run_waits_until_the_holder_is_killed_although_an_orphan_remains(start):
     holder = hold(start, f"os.fork(); {HOLD}")
     second = start("lock.acquire()", wait_s=600)

@@ -135,7 +135,7 @@ def test_the_slow_tests_get_helm(checkout):
     (checkout / "bin").mkdir()
     for name in ("make", "sh", "mkdir", "touch", "cp", "install", "true", "sed"):
         (checkout / "bin" / name).symlink_to(shutil.which(name))
-    for stamp in ("engines", "collected"):
+    for stamp in ("engines", "compiled"):
         assert make(checkout, stamp).returncode == 0
     for path, text in {
         "bin/conda": 'install -D "$0" "$5/bin/helm"',

@@ -62,6 +62,8 @@ def test_a_required_module_fails_the_build(tmp_path):
     assert "false exited with status 1" in done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_variable_selects_python():
     assert version(KVORUM_NATIVE="Off")["data_path"] == "python"
 

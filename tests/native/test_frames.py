@@ -17,6 +17,8 @@ from tests.fuzz.frames import ITEM_FUNCTIONS, Fuzzer, run
 pytestmark = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_every_function_accepts_and_rejects_what_python_does():
     outcomes = run(seed=1, frames=25_000)
     names = {
@@ -39,6 +41,8 @@ def test_the_sanitizers_find_nothing():
     assert sanitized.run(["-m", "tests.fuzz", "--frames", "100000", "--seed", "2"]) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_no_object_is_leaked():
     """Method: the same rounds twice; the first fills the caches."""
 

@@ -200,6 +200,8 @@ def test_closing_during_a_transfer_releases_the_buffers(make_rig):
     assert (rig.reactor.poll(), rig.reactor.offloaded) == ([], 0)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_random_connections_get_the_right_responses():
     """`make fuzz` is the long form."""
     outcomes = connections.run(seed=1, connections=24)

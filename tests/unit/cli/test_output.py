@@ -42,6 +42,8 @@ def test_json_goes_to_stdout(capsys: pytest.CaptureFixture[str]) -> None:
     }
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("args", [["version"], ["no-such-command"]])
 def test_a_full_stdout_is_one_line_on_stderr(args: list[str]) -> None:
     """Goal: failing to write a result or an error prints no traceback."""

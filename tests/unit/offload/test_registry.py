@@ -125,6 +125,8 @@ def test_faulty_engine_fails_its_self_test(
     assert "offload engine rejected: engine=vendor reason=self_test_failed" in caplog.text
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_engine_that_starts_too_slowly_is_rejected(install: Install) -> None:
     install("vendor", lambda: time.sleep(1.0))
     assert refused("vendor", start_s=0.05).reason is RefusalReason.TOO_SLOW

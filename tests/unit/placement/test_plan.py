@@ -99,6 +99,8 @@ def test_adding_and_removing_shards_returns_balanced_and_moves_only_what_it_must
     assert max(counts.values()) - min(counts.values()) <= 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=30)
 @given(st.integers(1, 170), st.sampled_from([-2, -1, 1, 2]), st.data())
 def test_slots_stay_proportional_to_weights_at_any_cluster_size(

@@ -117,6 +117,8 @@ def test_parts_response_round_trips(parts: list[bulk.Part], first: int) -> None:
     assert bulk.parse_parts(header, body) == answer
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @given(st.lists(put_items(), min_size=1, max_size=20, unique_by=lambda one: one.key))
 def test_put_request_round_trips(items: list[bulk.PutItem]) -> None:
     header, body = framed(bulk.pack_put(items, "wörker", bulk.OVERWRITE), len(items))
@@ -317,6 +319,8 @@ def damaged(draw: st.DrawFn) -> bytes:
     return bytes(body)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=500)
 @given(
     st.one_of(st.binary(max_size=400), damaged()),

@@ -155,6 +155,8 @@ def test_payload_before_the_other_fields_is_decoded(message: Whole) -> None:
 # ---------------------------------------------------------------- garbage
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=300)
 @given(st.sampled_from(list(DECODE)), st.binary(max_size=60))
 def test_random_bytes_decode_like_protobuf_or_raise(kind: type[Whole], data: bytes) -> None:
@@ -166,6 +168,8 @@ FIELDS = st.tuples(
 ).map(lambda f: bytes([f[0] << 3 & 0xFF | f[1], f[3]]) + f[2])
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=300)
 @given(st.sampled_from(list(DECODE)), st.lists(FIELDS, max_size=4).map(b"".join))
 def test_nearly_valid_bytes_decode_like_protobuf_or_raise(kind: type[Whole], data: bytes) -> None:

@@ -1,12 +1,15 @@
 """The comparison is at equal cost, without look-ahead, and the defaults beat HPA on bursts."""
 
 import numpy as np
+import pytest
 
 from kvorum.autoscaler.control import ControlSettings
 from kvorum.autoscaler.forecast import ForecastSettings
 from kvorum.autoscaler.simulation import compare
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_defaults_meet_their_target_on_recurring_bursts():
     rng = np.random.default_rng(0)
     wave = 2 + np.sin(np.arange(720) * 2 * np.pi / 720)

@@ -50,6 +50,8 @@ def test_the_parts_of_a_block_stay_together() -> None:
     assert list(decode_page(encode_page(BLOCK + VALUE + BLOCK))) == [BLOCK, VALUE, BLOCK]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", [MANIFEST, CATALOG, "page-0.pb"])
 def test_a_changed_cut_or_missing_file_is_refused(backup: Path, name: str) -> None:
     path = backup / name

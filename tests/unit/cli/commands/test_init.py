@@ -32,6 +32,8 @@ def contents() -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in Path("c").rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_files_fit_together_and_secrets_stay_private(capsys) -> None:
     assert kvorum("init c --zones x,y --shards 2 --address {name}.svc:7411 --tenant alpha") == 0
     cluster = ClusterFile.parse(Path("c/cluster.toml").read_text())

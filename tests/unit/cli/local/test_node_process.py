@@ -131,6 +131,8 @@ def test_wait_times_out_if_sigterm_is_ignored(spawn: Spawn) -> None:
     assert process.running
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_pause_and_kill_wait_for_the_children_of_the_process(spawn: Spawn) -> None:
     slow_to_exit = "pages = b'x' * (512 << 20);" + READY + SLEEP
     child = f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', {slow_to_exit!r}]);"

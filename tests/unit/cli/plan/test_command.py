@@ -253,6 +253,8 @@ def test_offload_gets_the_same_disks_at_the_same_price(plan):
         assert free[key] == close_to(hosts[key]) != 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("sticky", "pays"), [("94%", True), ("97%", False)])
 @pytest.mark.usefixtures("all_variations")
 def test_the_assumption_in_the_verdict_reverses_it(plan, sticky, pays):
@@ -320,6 +322,8 @@ def test_endurance_limits_the_share_that_reaches_the_disks(plan):
     assert hosts["hit_ratio"] == pytest.approx(0.25 * 0.5, abs=0.01)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_disks_that_cost_more_than_they_save_are_left_out(plan):
     flags = (*LATE, "--host-disk", "256TiB", "--node-disk", "256TiB")
     priced = plan(*flags, "--disk-price", "1e-7")

@@ -131,6 +131,8 @@ VALUES = st.recursive(
 KEYS = sorted({key for shape in SHAPES for key in shape} | {"block_configs", "per_layer_config"})
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=30, deadline=None)
 @given(st.sampled_from(SHAPES), st.dictionaries(st.sampled_from(KEYS), VALUES, max_size=3))
 def test_any_configuration_gives_sizes_or_a_usage_error(shape, changes):

@@ -170,6 +170,8 @@ def test_undecided_key_fails_the_check() -> None:
 SMALL = st.tuples(st.integers(0, 2**32), st.integers(1, 6), st.integers(1, 4), st.booleans())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=300, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 60), st.integers(1, 6), st.booleans())
 def test_history_of_an_atomic_register_always_passes(

@@ -122,6 +122,8 @@ async def site(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
         yield site
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_three_replicas_agree_over_streams_and_files(site: LocalGroup) -> None:
     leader = await site.leader()
     applied = await asyncio.gather(
@@ -134,6 +136,8 @@ async def test_three_replicas_agree_over_streams_and_files(site: LocalGroup) -> 
     )
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_restarted_replica_recovers_and_catches_up(site: LocalGroup) -> None:
     leader = await site.leader()
     await leader.propose(b"a=1", 10.0)
@@ -146,6 +150,8 @@ async def test_restarted_replica_recovers_and_catches_up(site: LocalGroup) -> No
     await eventually_async(lambda: site.machines[name].values == {"a": "1", "b": "2"})
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_transfer_moves_leadership_to_the_target(site: LocalGroup) -> None:
     leader = await site.leader()
     await leader.propose(b"a=1", 10.0)
@@ -163,6 +169,8 @@ async def test_directory_in_use_by_another_replica_is_refused(site: LocalGroup) 
         await site.boot("n0")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("who", ["no certificate", "another authority", "another node's"])
 async def test_connection_without_the_peers_certificate_is_rejected(
     tmp_path: Path, who: str

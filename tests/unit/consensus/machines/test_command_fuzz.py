@@ -72,6 +72,8 @@ def test_a_damaged_body_never_raises(kind: type[Machine], data: st.DataObject) -
     assert one.digest() == other.digest() == restored(one).digest()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=200, deadline=None)
 @given(st.sampled_from(MACHINES), st.binary(max_size=200))
 def test_arbitrary_bytes_return_a_result_or_halt(kind: type[Machine], command: bytes) -> None:

@@ -34,6 +34,8 @@ def unaligned(data: bytes) -> memoryview:
     return memoryview(bytearray(b"?" + data))[1:]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @given(shapes, st.integers(0, 1 << 32), st.sampled_from((0, 0.002, 0.05)))
 @example(FrameShape(8, 128, 128, "bfloat16"), 1, 0.002)
 @example(FrameShape(8, 128, 128, "float16"), 1, 0.002)

@@ -42,6 +42,8 @@ def decode(codec: Codec, data: memoryview, shape: FrameShape) -> bytes:
     return bytes(into)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @given(shapes, st.sampled_from(EXACT), st.booleans(), st.integers(0, 2**32), st.booleans())
 @example(FrameShape(3, 128, 9, "bfloat16"), Codec.LOSSLESS, True, 1, True)
 @example(FrameShape(1, 1, 1, "bfloat16"), Codec.LOSSLESS, False, 1, False)
@@ -140,6 +142,8 @@ def test_damaged_frame_never_decodes_to_wrong_bytes(
     assert decoded == whole  # only padding was changed
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @given(st.sampled_from(CODED), st.binary(max_size=300))
 @settings(max_examples=200, deadline=None)
 def test_arbitrary_bytes_are_typed_errors(codec: Codec, content: bytes) -> None:

@@ -27,6 +27,8 @@ def test_filter_has_no_false_negatives(numbers: list[int]) -> None:
     assert all(one in bloom for one in keys)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("keys", [32, 20_000])
 def test_false_positive_rate_is_below_one_in_a_thousand_at_the_design_load(keys: int) -> None:
     bloom = Bloom.for_keys(keys)

@@ -39,6 +39,8 @@ def test_difference_is_exact_regardless_of_shared_elements(
             assert sorted(found.there) == sorted(theirs.tolist())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_differences_up_to_two_thirds_of_the_cells_are_recovered() -> None:
     """Goal: a width chosen from the expected difference rarely needs a second request."""
     for seed in range(40):

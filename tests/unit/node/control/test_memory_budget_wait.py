@@ -47,6 +47,8 @@ def write(root, files):
         (root / name).write_text(text)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("before", "after", "scope"),
     [

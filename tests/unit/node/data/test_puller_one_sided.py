@@ -68,6 +68,8 @@ async def test_a_block_that_is_deleted_before_the_pull_is_skipped():
         assert link.served_bytes() - before < MIB
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("fault", [fail, flip, truncate])
 async def test_a_faulty_transport_is_replaced_by_the_socket_for_a_while(tiny, monkeypatch, fault):
     reads = []

@@ -24,6 +24,8 @@ def flip_in_arena(tiered: TieredDriver, number: int) -> None:
     arena[at] ^= 4
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_scrub_pass_verifies_every_block(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path)
     for number in range(70):  # more than the arena holds

@@ -81,6 +81,8 @@ def test_the_curve_matches_an_exact_lru_below_and_above_the_arena_size():
         assert estimate == pytest.approx(exact_miss_ratio(numbers, blocks), abs=0.03), blocks
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("blocks", [50, 600])
 def test_the_working_set_of_a_loop_is_found_whether_or_not_it_fits(blocks):
     engine = engine_of(200)
@@ -101,6 +103,8 @@ def test_a_miss_at_two_replicas_enters_the_curve_once():
     assert histogram(first, second).curve(zones=2).miss_ratio[-1] == pytest.approx(1 / 3)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_scan_has_no_working_set_and_takes_bounded_memory():
     engine = engine_of(64)
     serve(engine, [*range(1_200), *range(900, 905)])
@@ -133,6 +137,8 @@ def test_adding_a_shard_does_not_change_the_working_set():
     assert working_set_blocks(old, new) == pytest.approx(300, rel=0.2)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_working_set_follows_the_traffic():
     engine = engine_of(200)
     engine.handle(Tick(), 10_000)

@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
+
 from kvorum.consensus.machines import Kind
 from kvorum.consensus.machines.control.migrations import cancel_moves
 from kvorum.node.migration.coordinator import EVENTUAL, STRONG, TTL_S
@@ -38,6 +40,8 @@ async def driving(
         await asyncio.gather(task, return_exceptions=True)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_plan_is_carried_out_action_by_action_in_both_tiers() -> None:
     control, eventual, strong = Control(), FakeMigrator(), FakeMigrator()
     async with driving(control, eventual, strong):
@@ -50,6 +54,8 @@ async def test_a_plan_is_carried_out_action_by_action_in_both_tiers() -> None:
         await eventually_async(lambda: control.machine.leases.table.get(b"moves") is None)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_failed_action_is_retried_and_blocks_the_switch() -> None:
     control, eventual, strong = Control(), FakeMigrator(), FakeMigrator()
     strong.fails = {Action.COMPLETE}
@@ -63,6 +69,8 @@ async def test_failed_action_is_retried_and_blocks_the_switch() -> None:
         assert control.log.owner(3) == 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_cancelled_batch_stops_its_action_and_rolls_back() -> None:
     control, eventual, strong = Control(), FakeMigrator(), FakeMigrator()
     eventual.blocks = {Action.COPY_BLOCKS}

@@ -172,6 +172,8 @@ async def test_disk_errors_cause_misses_and_failed_demotions_only(
     await tiered.tiers.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_the_quota_turns_old_blocks_into_misses(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path, cold_bytes_max=8 * MIB)
     copying = tiered.tiers.demoter.counters

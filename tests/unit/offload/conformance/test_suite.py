@@ -31,10 +31,14 @@ def test_engine_with_wrong_results_fails_the_comparison_cases() -> None:
     assert "limits_are_enforced" not in found
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_engine_that_accepts_malformed_data_fails() -> None:
     assert "malformed_data_is_refused" in failures(engines.AcceptingMalformedData)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_engine_that_ignores_close_fails() -> None:
     class IgnoresClose(engines.Stub):
         def close(self) -> None:

@@ -57,6 +57,8 @@ def lru_hits(prompts, block_tokens, capacity):
     return [count * block_tokens for count in hits]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=60)
 @given(
     st.lists(

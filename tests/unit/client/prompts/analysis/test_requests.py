@@ -72,6 +72,8 @@ def test_cache_marks_are_not_content():
     assert 2 * found.current.tokens == found.tokens
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("record", "reason"),
     [

@@ -19,6 +19,8 @@ def search(index, since_s=0.0, **fields):
     return [int.from_bytes(found) for found in index.search(record(999, **fields), 0, since_s)]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("cosine", [0.8, 0.95, 0.99])
 def test_vectors_at_the_threshold_are_within_the_distance_limit_and_unrelated_ones_are_not(cosine):
     random = np.random.default_rng(0)

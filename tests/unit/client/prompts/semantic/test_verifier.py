@@ -141,6 +141,8 @@ def test_synonyms_can_be_added():
         Verifier(synonyms=["basket", "cart"])
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=50)
 @given(st.text() | st.text("aAI n't5,.-\"不一十的é"), st.text("aAI n't5,.-\"不一十的"))
 def test_any_text_is_accepted_for_itself_and_verdicts_are_symmetric(first, second):

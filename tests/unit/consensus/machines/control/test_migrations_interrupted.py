@@ -147,6 +147,8 @@ def test_fault_free_move_blocks_writes_for_only_a_few_messages() -> None:
     assert UNDISTURBED.world.waited == 5
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("dead", Dead)
 def test_move_completes_after_a_crash_at_any_point(dead: Dead) -> None:
     for point in range(1, UNDISTURBED.point + 1):
@@ -165,6 +167,8 @@ def test_move_cancelled_at_any_point_rolls_back_or_completes() -> None:
 FAULTS = st.builds(Fault, st.sampled_from(Dead), st.none() | st.integers(0, 30))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=60)
 @given(st.dictionaries(st.integers(1, 60), FAULTS, max_size=12), st.none() | st.integers(1, 60))
 def test_slot_has_one_owner_under_any_fault_sequence(

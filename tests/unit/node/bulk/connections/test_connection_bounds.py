@@ -64,6 +64,8 @@ async def test_reader_reset_at_any_byte_releases_all_memory(where: str, taken: i
         await rig.settled()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("where", ["tcp", "unix"])
 async def test_stalled_reader_holds_bounded_memory_and_is_disconnected(where: str) -> None:
     """Goal: 100 unconsumed reads of 4 MiB hold a bounded part of the arena, then none."""
@@ -85,6 +87,8 @@ async def test_stalled_reader_holds_bounded_memory_and_is_disconnected(where: st
         await rig.settled()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_stalled_reader_is_disconnected_even_if_it_keeps_sending_pings() -> None:
     async with running(memory=32 * MIB, stall_s=0.6) as rig:
         client = await rig.client()
@@ -126,6 +130,8 @@ async def test_a_reader_that_pauses_holds_little_socket_memory():
         assert rig.server.status()["bytes_out"] - received <= 2 * UNSENT_BYTES_MAX
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_slow_reader_that_makes_progress_is_not_disconnected() -> None:
     async with running(memory=32 * MIB, stall_s=2.0) as rig:
         client = await rig.client()
@@ -155,6 +161,8 @@ async def test_the_servers_own_stall_disconnects_no_writer(monkeypatch):
         assert rig.server.status()["cut_off"] == 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_stalled_writer_is_disconnected() -> None:
     async with running(stall_s=0.6) as rig:
         client = await rig.client()
@@ -270,6 +278,8 @@ async def test_a_read_can_be_cancelled() -> None:
         assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_put_past_its_deadline_releases_its_grant_and_keeps_the_connection() -> None:
     async with running() as rig:
         client = await rig.client()
@@ -286,6 +296,8 @@ async def test_put_past_its_deadline_releases_its_grant_and_keeps_the_connection
         assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_unread_responses_apply_backpressure_to_requests() -> None:
     """Goal: the server buffers a bounded amount of responses for a client that never reads."""
     async with running(stall_s=0.6) as rig:

@@ -27,6 +27,8 @@ pytestmark = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["tls", "tcp", "unix"])
 async def test_concurrent_clients_get_their_own_bytes(tmp_path, kind):
     certificates = Certificates(tmp_path)
@@ -62,6 +64,8 @@ async def test_concurrent_clients_get_their_own_bytes(tmp_path, kind):
         assert rig.server.status()["thread_transfers"] >= 6
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("opcode", [bulk.Opcode.PUT, bulk.Opcode.GET])
 @pytest.mark.parametrize("copies", [False, True])
 async def test_stalled_clients_occupy_no_thread_and_are_dropped(opcode, copies):

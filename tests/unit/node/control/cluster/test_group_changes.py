@@ -8,6 +8,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from kvorum.consensus.interface import AppliedThrough, Event
 from kvorum.consensus.machines import ControlMachine, Kind, NamespacePolicy, Outcome, Result
 from kvorum.consensus.machines.command import NO_SESSION
@@ -49,6 +51,8 @@ class Control:
             await asyncio.sleep(0)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_control_feed_coalesces_empty_updates_into_keepalives() -> None:
     control = Control()
     assert control.create("one") is Outcome.OK
@@ -75,6 +79,8 @@ async def test_control_feed_coalesces_empty_updates_into_keepalives() -> None:
     following.cancel()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_named_value_watch_coalesces_unrelated_changes_into_keepalives() -> None:
     control = Control()
     updates_seen: list[WatchUpdate] = []

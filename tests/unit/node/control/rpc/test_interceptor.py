@@ -30,6 +30,8 @@ class Failing(grpc.GenericRpcHandler):
         raise OverloadedError("no time", field="calls")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_failure_during_the_first_write_logs_no_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

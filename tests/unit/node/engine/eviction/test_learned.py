@@ -69,6 +69,8 @@ def test_conversations_hit_after_a_batch_job(step_ms: int) -> None:
     assert hits >= 0.99 * sum(reusable for _, reusable in requests)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_leased_blocks_are_kept_until_the_lease_ends_and_then_evicted() -> None:
     """Goal: a lease never acts as a pin, whatever the policy has learned.
 

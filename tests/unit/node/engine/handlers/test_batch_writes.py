@@ -102,6 +102,8 @@ def test_batched_stores_match_single_stores(
             assert lookup(many, "chat", prompt) == lookup(single, "chat", prompt)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @given(BATCHES, st.integers(3, 12))
 def test_batched_stores_in_a_small_arena_keep_the_invariants(
     batches: list[tuple[list[str], Condition, int, bool]], pages: int

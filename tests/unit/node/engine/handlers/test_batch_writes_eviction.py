@@ -66,6 +66,8 @@ def test_store_evicts_one_block_per_new_block_of_the_same_size(count: int) -> No
     assert engine.status().used_bytes == 32 * PAGE
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("parts", [1, 4])
 def test_evict_ahead_frees_many_small_blocks_in_bounded_steps(parts: int) -> None:
     engine, _ = full(1_024)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+import pytest
+
 from kvorum.core.keys import slot_of
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
@@ -89,6 +91,8 @@ def test_read_fast_path_matches_the_read_event() -> None:
     assert found > 500
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_find_fast_path_matches_the_lookup_event() -> None:
     """Goal: the same random stores, deletes and lookups leave equal engines on both paths."""
     draw, keys = random.Random(5), [bytes([number]) * 64 for number in range(BLOCKS)]

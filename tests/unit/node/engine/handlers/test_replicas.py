@@ -101,6 +101,8 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @given(STEPS, st.randoms(use_true_random=False), st.integers(0, 3))
 def test_replicas_converge(
     steps: list[tuple[int, int, Condition | None]],

@@ -78,6 +78,8 @@ def shape(engine: Engine) -> list[tuple[object, ...]]:
     )
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @given(st.permutations(WORDS), st.integers(0, len(WORDS)), st.data())
 def test_batched_restore_matches_single_restores(
     words: list[str], cut: int, data: st.DataObject

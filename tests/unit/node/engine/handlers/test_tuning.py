@@ -70,6 +70,8 @@ def test_the_new_policy_chooses_the_victims():
     assert survivors == {"radix-lru": False, "lfu": True}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_order_of_use_survives_a_switch_in_several_steps():
     engine = engine_of(1_000, "lfu")
     prompts = [chr(0x1000 + number) for number in range(1_000)]

@@ -100,6 +100,8 @@ def test_a_digest_covers_the_checksums_of_all_parts_in_order() -> None:
     assert parts.allocator.used_bytes == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_frame_sizes_round_trip_beyond_the_shared_shape_limit() -> None:
     """Goal: with very many shapes, the shared table stays bounded and no part loses its sizes."""
     parts = PartTable(Allocator(1 << 31))

@@ -91,6 +91,8 @@ def fill_with_alternating_ages(node: Node, cold_pages: int, hot_pages: int) -> l
     return names[1::2]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("is_stepped", [False, True])
 @pytest.mark.parametrize("pages", [20, 100])
 def test_large_block_among_growing_conversations_evicts_its_own_size(

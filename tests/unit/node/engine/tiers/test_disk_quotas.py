@@ -147,6 +147,8 @@ def test_lower_limit_is_reached_in_bounded_steps(change: str) -> None:
     check_invariants(node.engine)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_small_sample_still_evicts_old_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_quotas, "_SAMPLE_ROWS", 32)
     node = Node(disk_blocks=512)

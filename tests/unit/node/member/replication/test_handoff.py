@@ -144,6 +144,8 @@ def test_rejected_blocks_are_kept_and_retried_a_limited_number_of_times() -> Non
     virtual.run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_blocks_dropped_by_queue_overflow_are_offered_until_they_arrive() -> None:
     """Goal: a block held for other members reaches them, however long their queues are full."""
     second, third, engine = Home(MEMBERS[1], set()), Home(MEMBERS[2], set()), Engine()

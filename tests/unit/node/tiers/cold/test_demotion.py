@@ -128,6 +128,8 @@ async def test_prompt_larger_than_the_arena_is_stored_whole(tmp_path):
     await tiered.tiers.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("blocks", [3, 20])
 async def test_full_disk_keeps_the_head_of_a_prompt_in_use(tmp_path, blocks):
     """Method: a short prompt is copied out of its file, and a long one's files are spared."""
@@ -178,6 +180,8 @@ async def test_blocks_in_use_return_to_the_arena_after_a_restart(tmp_path):
     await again.tiers.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_full_disk_evicts_nothing_before_it_knows_the_blocks_in_use(tmp_path):
     """The test's clock is behind the files' times, which must not protect the old files."""
     tiered = await open_tiered(tmp_path, memory=32 * MIB, cold_bytes_max=16 * MIB)

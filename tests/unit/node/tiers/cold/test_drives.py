@@ -37,6 +37,8 @@ async def served(tiered, numbers):
     return [number for number in numbers if await tiered.get(number) == payload(number, SIZE)]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_blocks_are_spread_and_restored_in_any_order_of_the_drives(tmp_path):
     tiered = await start(tmp_path)
     await tiered.fill(range(90))
@@ -57,6 +59,8 @@ async def test_directory_of_an_earlier_release_is_kept_when_drives_are_added(tmp
     await again.tiers.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_lost_drive_loses_only_its_own_blocks_and_returns_empty(tmp_path):
     tiered = await start(tmp_path)
     await tiered.fill(range(100))
@@ -191,6 +195,8 @@ async def test_directory_of_another_node_prevents_the_start(tmp_path):
     await tiered.tiers.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_other_drives_take_the_writes_of_one_that_rejects_them(tmp_path, monkeypatch):
     tiered = await start(tmp_path)
     await tiered.fill(range(60))

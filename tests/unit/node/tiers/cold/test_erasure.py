@@ -57,6 +57,8 @@ async def test_start_erases_what_the_last_process_left_and_only_once(tmp_path):
     await third.store.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("size", "count"), [(200_000, 3), (1_000, 100)])
 async def test_full_drive_reuses_the_space_of_dead_records_before_it_evicts(tmp_path, size, count):
     opened = await open_cold_store(tmp_path, bytes_max=4 * MIB, segment_bytes=MIB // 2)

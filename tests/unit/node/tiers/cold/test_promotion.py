@@ -117,6 +117,8 @@ async def test_copy_for_a_peer_evicts_nothing(tiered):
     assert tiered.count("chilled_blocks") == evicted
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_leased_blocks_leave_the_arena_for_the_disk(tiered):
     for number in range(100):
         assert tiered.look_up([number], lease_ms=60_000) == 1
@@ -148,6 +150,8 @@ async def test_unread_blocks_become_evictable(tiered):
     assert isinstance(tiered.ask(0), Cold)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_read_ahead_has_several_reads_in_flight(tmp_path, monkeypatch):
     tiered = await open_tiered(tmp_path, memory=32 * MIB, cold_bytes_max=256 * MIB)
     await tiered.fill(range(420))

@@ -37,6 +37,8 @@ class Volume:
         return total
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_idle_cache_shrinks_and_keeps_the_blocks_in_use(tmp_path, monkeypatch):
     volume = Volume(tmp_path, monkeypatch)
     tiered = await open_tiered(tmp_path, memory=2 * MIB, cold_bytes_max=24 * MIB)
@@ -53,6 +55,8 @@ async def test_idle_cache_shrinks_and_keeps_the_blocks_in_use(tmp_path, monkeypa
     await tiered.tiers.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("restores", [True, False])
 async def test_cache_releases_everything_for_the_reserve_and_grows_again(
     tmp_path, monkeypatch, restores

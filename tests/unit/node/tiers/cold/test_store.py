@@ -73,6 +73,8 @@ async def test_memory_that_is_not_aligned_is_copied(tmp_path: Path, shift: int) 
     await opened.store.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("how", ["close", "crash"])
 async def test_restart_restores_all_written_blocks(tmp_path: Path, how: str) -> None:
     opened = await open_cold_store(tmp_path)
@@ -263,6 +265,8 @@ async def test_read_with_another_blocks_handle_raises_checksum_error(tmp_path: P
     await opened.store.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_quota_is_never_exceeded_and_the_oldest_segments_are_dropped(
     tmp_path: Path,
 ) -> None:

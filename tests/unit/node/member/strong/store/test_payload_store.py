@@ -118,6 +118,8 @@ def _used(segment: bytes) -> list[int]:
     return found
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_truncated_segment_keeps_the_payloads_before_the_cut(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
