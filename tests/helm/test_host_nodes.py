@@ -115,6 +115,24 @@ def test_the_arena_leaves_room_for_staging_and_the_drives(limit_gib, staging_mib
     assert bound_bytes(config) + RESIDENT_BYTES <= config.memory_limit
 
 
+@pytest.mark.parametrize("setting", ["memory", "pinned_max"])
+def test_the_default_staging_yields_to_an_explicit_arena(setting):
+    values = SITE | {"host.resources.limits.memory": "512Gi"}
+    usual = config_of(render(values, FILE))
+    larger = config_of(render(values | {f"host.settings.{setting}": usual.memory + 2 * GIB}, FILE))
+    assert larger.memory >= usual.memory + 2 * GIB
+    assert 2 * GIB < larger.staging_max < usual.staging_max
+    assert bound_bytes(larger) + RESIDENT_BYTES <= larger.memory_limit
+
+
+def test_the_files_limit_for_members_yields_to_a_request_but_an_explicit_limit_does_not():
+    request = {"node.resources.requests.memory": "4Gi"}
+    limit = {"node.resources.limits.memory": "4Gi"}
+    assert render(SITE | request, FILE) == render(SITE | limit, FILE)
+    with pytest.raises(HelmError, match="differs from the limit"):
+        render(SITE | request | {"node.resources.limits.memory": "8Gi"}, FILE)
+
+
 @pytest.mark.parametrize(("setting", "directory_mib"), [(None, 896), ("2GiB", 2_048)])
 def test_a_members_arena_leaves_room_for_the_directory(setting, directory_mib):
     sizes = {"node.resources.limits.memory": "4Gi", "node.reservedMemory": "1Mi"}

@@ -14,6 +14,7 @@ node:
     limits:
       # Members hold the directory and the pinned prefixes. This pins 4.6 GiB, which is about 65,000
       # tokens of DeepSeek-V3 or 14,000 of Llama 3 70B; see `kvorum plan --pinned-tokens`.
+      # Your own limit or request replaces it.
       memory: 12Gi
   # Every engine and every host connects to the members.
   reservedMemory: 2560Mi

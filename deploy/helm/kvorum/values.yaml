@@ -53,12 +53,13 @@ node:
   settings: {}
   logLevel: info
   # Raft logs and the strong tier. The file system must support hole punching, as ext4 and XFS do.
-  # Kubernetes does not allow changing this, or `coldTier`, after the first install.
+  # Kubernetes does not allow changing this, or the volumes of `coldTier`, after the first install.
   persistence:
     size: 20Gi
     # Empty for the default class.
     storageClass: ""
-  # Further volumes, which hold the blocks beyond the arena and across restarts.
+  # Further volumes, which hold the blocks beyond the arena and across restarts. Enabled after the first
+  # install, it takes up to half of `persistence`; see docs/guides/kubernetes.md#add-a-cold-tier.
   coldTier:
     enabled: false
     # One per local drive. Each has this size.

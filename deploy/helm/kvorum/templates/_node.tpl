@@ -37,7 +37,15 @@
 {{- $settings := include "kvorum.flatten" $values.settings | fromJson -}}
 {{- $limitMib := div (include "kvorum.bytes" $values.resources.limits.memory) 1048576 -}}
 {{- if and (eq .component "host") (not (hasKey $settings "staging_max")) -}}
-{{- $_ := set $settings "staging_max" (div $limitMib 32 | max 256 | min 8192 | printf "%dMiB") -}}
+{{- $stagingMib := div $limitMib 32 | max 256 | min 8192 -}}
+{{- if gt $stagingMib 2048 -}}
+{{- /* Beyond 2 GiB, it takes only what the arena that the settings need leaves. */ -}}
+{{- $_ := set $settings "staging_max" "2048MiB" -}}
+{{- $sizes := include "kvorum.arenaSizes" (merge (dict "settings" $settings) .) | fromJson -}}
+{{- $spareMib := div (sub $sizes.usual $sizes.needed) 1048576 | max 0 -}}
+{{- $stagingMib = min $stagingMib (add 2048 $spareMib) -}}
+{{- end -}}
+{{- $_ := set $settings "staging_max" (printf "%dMiB" $stagingMib) -}}
 {{- end -}}
 {{- if and (eq .component "node") (include "kvorum.hasHosts" .root) (not $settings.directory_max) -}}
 {{- $_ := set $settings "directory_max" (div (sub $limitMib 512) 4 | max 16 | min 65536 | printf "%dMiB") -}}
@@ -49,13 +57,22 @@
 {{- toJson $settings -}}
 {{- end -}}
 
+{{/* The value of the variable `name` in the component's `extraEnv`; "0" if it has a `valueFrom`. */}}
+{{- define "kvorum.extraEnv" -}}
+{{- range (get .root.Values .component).extraEnv -}}
+{{- if eq .name $.name }}{{ .value | default "0" }}{{ end -}}
+{{- end -}}
+{{- end -}}
+
 {{/*
-The arena's bytes: the memory limit without everything else that counts against it. See "Size" in
-docs/guides/kubernetes.md.
+The bytes of three arenas, as JSON; see "Size" in docs/guides/kubernetes.md. Also takes settings.
+  largest   the memory limit without everything else that always counts against it
+  usual     what also leaves room for a peak load
+  needed    what the settings require
 */}}
-{{- define "kvorum.arena" -}}
+{{- define "kvorum.arenaSizes" -}}
 {{- $values := get .root.Values .component -}}
-{{- $settings := include "kvorum.nodeSettings" . | fromJson -}}
+{{- $settings := .settings -}}
 {{- $mib := 1048576 -}}
 {{- $limit := include "kvorum.bytes" $values.resources.limits.memory | int64 -}}
 {{- $known := (.root.Files.Get "files/settings.json" | fromJson).node -}}
@@ -77,19 +94,11 @@ docs/guides/kubernetes.md.
 {{- if lt $arena (mul 64 $mib) -}}
 {{- fail (printf "%s.resources.limits.memory is %s: it must be at least %dMi, for an arena of 64Mi" .component (include "kvorum.text" $values.resources.limits.memory) (add (div $reserved $mib) 66)) -}}
 {{- end -}}
-{{- if hasKey $settings "memory" -}}
-{{- if gt (include "kvorum.bytes" $settings.memory | int64) $arena -}}
-{{- fail (printf "%s.settings.memory is %s: %s.resources.limits.memory leaves room for %dMi" .component (include "kvorum.text" $settings.memory) .component (div $arena $mib)) -}}
-{{- end -}}
-{{- $arena = include "kvorum.bytes" $settings.memory -}}
-{{- else -}}
 {{- /*
 The other buffers, the clients and the strong tier's state. They are allocated only under load, so
 they take at most a quarter of the arena, and nothing that its settings require.
 */ -}}
 {{- $bulk := min (add $memory.buffer_bytes $memory.resident_bytes (div $arena 64)) (div $arena 4) -}}
-{{- $pinned := include "kvorum.bytes" ($settings.pinned_max | default 0) -}}
-{{- $part := include "kvorum.bytes" ($settings.part_max | default 0) -}}
 {{- $left := sub $arena $bulk -}}
 {{- with $values.reservedMemory -}}
 {{- $free := sub $limit (add (include "kvorum.bytes" .) (include "kvorum.bytes" ($settings.directory_max | default 0))) -}}
@@ -103,11 +112,25 @@ they take at most a quarter of the arena, and nothing that its settings require.
 {{- end -}}
 {{- $left = sub $left (min $memory.read_buffer_bytes_max (div $left 3)) -}}
 {{- end -}}
-{{- $left = max $left (mul 64 $mib) $pinned (mul 4 $part) -}}
-{{- $leftMib := div (add $left (sub $mib 1)) $mib -}}
-{{- $arena = min $arena (mul $leftMib $mib) $known.memory.max -}}
+{{- $pinned := $settings.pinned_max | default (include "kvorum.extraEnv" (merge (dict "name" "KVORUM_NODE_PINNED_MAX") .)) -}}
+{{- $needed := max (mul 64 $mib) (include "kvorum.bytes" ($pinned | default 0)) (mul 4 (include "kvorum.bytes" ($settings.part_max | default 0))) -}}
+{{- if hasKey $settings "memory" }}{{ $needed = include "kvorum.bytes" $settings.memory | int64 }}{{ end -}}
+{{- dict "largest" $arena "usual" $left "needed" $needed | toJson -}}
 {{- end -}}
-{{- $arena -}}
+
+{{/* The arena's bytes. */}}
+{{- define "kvorum.arena" -}}
+{{- $settings := include "kvorum.nodeSettings" . | fromJson -}}
+{{- $sizes := include "kvorum.arenaSizes" (merge (dict "settings" $settings) .) | fromJson -}}
+{{- $mib := 1048576 -}}
+{{- if not (hasKey $settings "memory") -}}
+{{- $wantedMib := div (add (max $sizes.usual $sizes.needed) (sub $mib 1)) $mib -}}
+{{- min $sizes.largest (mul $wantedMib $mib) (.root.Files.Get "files/settings.json" | fromJson).node.memory.max -}}
+{{- else if gt $sizes.needed $sizes.largest -}}
+{{- fail (printf "%s.settings.memory is %s: %s.resources.limits.memory leaves room for %dMi" .component (include "kvorum.text" $settings.memory) .component (div $sizes.largest $mib)) -}}
+{{- else -}}
+{{- int64 $sizes.needed -}}
+{{- end -}}
 {{- end -}}
 
 {{/*
@@ -160,6 +183,10 @@ echo 1000 >/proc/self/oom_score_adj || echo "cannot raise the OOM score: the ker
 {{- if not $isMember -}}
 {{- $_ := set $settings "join" (include "kvorum.endpoints" .root) -}}
 {{- $_ := set $settings "host_token_file" "/etc/kvorum/host/token" -}}
+{{- end -}}
+{{- /* Charts up to 0.5.0 did not set these, so `extraEnv` may. */ -}}
+{{- range list "pinned_max" "join" -}}
+{{- if include "kvorum.extraEnv" (merge (dict "name" (printf "KVORUM_NODE_%s" (upper .))) $) }}{{ $_ := unset $settings . }}{{ end -}}
 {{- end -}}
 {{- if $directories -}}
 {{- $_ := set $settings "cold_dir" (join "," $directories) -}}

@@ -36,8 +36,13 @@ A pod's spec, with one container. Also takes:
 {{- range $directory, $name := .configMaps -}}
 {{- $volumes = append $volumes (dict "name" $directory "configMap" (dict "name" $name)) -}}
 {{- end -}}
-{{- range rest $volumes -}}
-{{- $mounts = append $mounts (dict "name" .name "mountPath" (printf "/etc/kvorum/%s" .name) "readOnly" true) -}}
+{{- range $volume := rest $volumes -}}
+{{- $path := printf "/etc/kvorum/%s" $volume.name -}}
+{{- /* Values for an older chart may use the name of a volume that it did not have. */ -}}
+{{- range $values.extraVolumes -}}
+{{- if eq .name $volume.name }}{{ $_ := set $volume "name" (printf "kvorum-%s" .name) }}{{ end -}}
+{{- end -}}
+{{- $mounts = append $mounts (dict "name" $volume.name "mountPath" $path "readOnly" true) -}}
 {{- end -}}
 {{- $nodeSelector := deepCopy ($values.nodeSelector | default dict) -}}
 {{- if and .zone $all.zoneLabel -}}

@@ -191,14 +191,14 @@ under `helm template`; the API server then refuses most of these while they are 
 {{- end -}}
 {{- end -}}
 {{- end -}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-%s" $name (first $zones)) -}}
+{{- with include "kvorum.installedClaims" . | fromJsonArray -}}
 {{- $claims := include "kvorum.claims" $ | fromJson -}}
 {{- $installed := list -}}
-{{- range .spec.volumeClaimTemplates }}{{ $installed = append $installed .metadata.name }}{{ end -}}
+{{- range . }}{{ $installed = append $installed .metadata.name }}{{ end -}}
 {{- if ne (sortAlpha $installed | join ",") (keys $claims | sortAlpha | join ",") -}}
-{{- fail "node.coldTier.enabled cannot change, nor can node.coldTier.volumes or holdsState: the volumes of a StatefulSet are immutable" -}}
+{{- fail "node.coldTier or node.persistence would change the volumes of the StatefulSets, which are immutable; see 'Add a cold tier' in Kvorum's Kubernetes guide" -}}
 {{- end -}}
-{{- range .spec.volumeClaimTemplates -}}
+{{- range . -}}
 {{- $claim := get $claims .metadata.name -}}
 {{- $size := .spec.resources.requests.storage -}}
 {{- $class := .spec.storageClassName | default "" -}}

@@ -1,3 +1,4 @@
+{{- include "kvorum.resolveValues" . -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
