@@ -158,14 +158,29 @@ def test_a_client_warns_about_the_transport_that_it_got(hosts, caplog, cause):
 def test_commands_show_and_set_the_copies_of_a_host_namespace(cluster, kvorum):
     def update(*flags):
         shown = kvorum("namespace", "update", "n", *flags)
-        return shown["policy"]["replicas"], shown["member_replicas"]
+        assert shown["policy"]["replicas"] == shown["member_replicas"]
+        return shown["copies"], shown["member_replicas"]
 
     create(cluster)
-    assert kvorum("namespace", "update", "n", "--replicas=3") == 2
     assert update("--replicas=1") == (1, 2)
-    assert update("--member-replicas=3") == update("--ttl=60") == (1, 3)
+    assert update("--member-replicas=3") == update("--ttl=60") == update("--replicas=1") == (1, 3)
+    assert kvorum("namespace", "update", "n", "--replicas=3", "--member-replicas=2") == 2
+    assert update("--locality=auto", "--replicas=2") == (2, 2)
+    assert update("--locality=host", "--replicas=3") == (1, 3)
     assert update("--locality=spread", "--replicas=3") == (3, 3)
     assert kvorum("namespace", "update", "n", "--member-replicas=2") == 2
+
+
+def test_replicas_of_a_host_namespace_sets_the_members_copies_and_warns(cluster, capsys):
+    create(cluster)
+    command = ["namespace", "update", "n", "--ttl=1h", "--json", "--endpoint", cluster.endpoints[0]]
+    assert run([*command, "--replicas=3"]) == 0
+    output = capsys.readouterr()
+    policy = json.loads(output.out)["policy"]
+    assert (policy["locality"], policy["replicas"], policy["ttl_s"]) == ("host", 3, 3_600)
+    assert "write --member-replicas" in output.err
+    assert run([*command, "--member-replicas=2"]) == 0
+    assert "warning" not in capsys.readouterr().err
 
 
 def test_the_status_counts_the_blocks_and_hits_on_hosts(hosts, kvorum):

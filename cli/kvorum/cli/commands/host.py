@@ -11,10 +11,13 @@ import click
 
 from kvorum.cli.commands.node import node_options, serve
 from kvorum.node.config import NodeConfig, load_config
+from kvorum.node.control.memory_budget import RESIDENT_BYTES, bound_bytes
 
 _STAGING_BYTES_MIN: Final = 256 << 20
 _STAGING_BYTES_MAX: Final = 8 << 30
 """Enough for the largest areas on six connections of each of eight ranks."""
+_STAGING_BYTES_KEPT: Final = 2 << 30
+"""A tight `memory_limit` lowers the default only to this."""
 _STAGING_SHARES: Final = 32
 
 
@@ -23,8 +26,14 @@ def host_config(
 ) -> NodeConfig:
     """Like `load_config`, with a host node's defaults."""
     defaults: dict[str, object] = {"name": socket.gethostname().lower()}
-    share_bytes = load_config(flags, environment, toml_text, defaults).memory // _STAGING_SHARES
-    defaults["staging_max"] = min(max(share_bytes, _STAGING_BYTES_MIN), _STAGING_BYTES_MAX)
+    config = load_config(flags, environment, toml_text, defaults | {"staging_max": 0})
+    most_bytes = _STAGING_BYTES_MAX
+    if config.memory_limit:
+        # What staging takes of the limit is no longer available for the clients' connections.
+        spare_bytes = config.memory_limit - bound_bytes(config) - RESIDENT_BYTES
+        most_bytes = min(most_bytes, max(spare_bytes, _STAGING_BYTES_KEPT))
+    share_bytes = max(config.memory // _STAGING_SHARES, _STAGING_BYTES_MIN)
+    defaults["staging_max"] = min(share_bytes, most_bytes)
     return load_config(flags, environment, toml_text, defaults)
 
 
@@ -35,7 +44,8 @@ def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
 
     Needs --address, --join and --host-token-file. Prints "ready NAME ADDRESS"
     once it is registered and has restored its drives. Here --name defaults to the machine's name,
-    and --staging-max to 1/32 of --memory, from 256MiB to 8GiB. Engines of other users or in
-    containers need --unix-dir /run/kvorum for shared memory.
+    and --staging-max to 1/32 of --memory, from 256MiB to 8GiB, or to 2GiB if --memory-limit has no
+    room for more. Engines of other users or in containers need --unix-dir /run/kvorum for shared
+    memory.
     """
     serve(host=True, load=host_config, **options)

@@ -88,7 +88,7 @@ def show(*, name: str, tenant: str, connection: ConnectionOptions, as_json: bool
 @click.option(
     "--replicas",
     type=click.IntRange(0, REPLICAS_MAX),
-    help="Zones that hold each block. Host nodes keep one copy.",
+    help="Zones that hold each block. Host nodes keep one copy; see --member-replicas.",
 )
 @click.option(
     "--member-replicas",
@@ -163,6 +163,13 @@ def update(
             field="--host-lease",
             hint="upgrade all members, and repeat the command",
         )
+    if after.policy.locality == Locality.HOST and given.get("replicas", 0) > 1:
+        click.echo(
+            "warning: host nodes keep one copy of a block, so --replicas set only the members' "
+            "copies, such as those of pins: write --member-replicas for that, or add "
+            "--locality spread to replicate all blocks",
+            err=True,
+        )
     print_result(as_json, _value(after), f"{name} is now at revision {after.revision}")
 
 
@@ -172,16 +179,20 @@ def _updated(policy: NamespacePolicy, given: Mapping[str, Any]) -> NamespacePoli
     locality = changes.get("locality", policy.locality)
     _check_flags(changes, locality)
     was_on_hosts = policy.locality == Locality.HOST
-    if locality == Locality.HOST or (was_on_hosts and locality == Locality.AUTO):
-        if (replicas := changes.get("replicas", 1)) > 1:
+    replicas = changes.get("replicas", 0)
+    if was_on_hosts and locality == Locality.AUTO and replicas > 1:
+        changes["locality"] = Locality.SPREAD  # no other locality has several copies
+    elif locality == Locality.HOST or (was_on_hosts and locality == Locality.AUTO):
+        if replicas <= 1:  # that is the hosts' one copy, and says nothing about the members'
+            changes["replicas"] = policy.replicas if locality == policy.locality else 0
+        member_replicas = changes.pop("member_replicas", changes["replicas"])
+        if replicas > 1 and replicas != member_replicas:
             raise UsageError(
-                f"--replicas is {replicas}, but host nodes keep one copy of a block",
+                f"--replicas is {replicas}, but --member-replicas is {member_replicas}",
                 field="--replicas",
-                hint="pin what must outlive a host and set its copies with --member-replicas, "
-                "or add --locality spread",
+                hint="with host nodes both set the members' copies, so give only --member-replicas",
             )
-        kept = policy.replicas if locality == policy.locality else 0
-        changes["replicas"] = changes.pop("member_replicas", kept)
+        changes["replicas"] = member_replicas
     elif not {locality, policy.locality} <= _RELEASED:
         # Between "writer" and "spread" the replicas stay, as they do in release 0.2.0.
         changes.setdefault("replicas", int(locality == Locality.WRITER))
@@ -250,12 +261,13 @@ def delete(*, name: str, yes: bool, connection: ConnectionOptions, as_json: bool
 
 def _value(one: NamespaceInfo) -> dict[str, Any]:
     policy = asdict(one.policy)
-    policy |= {"tier": str(one.policy.tier), "codec": _codec(one), "replicas": _copies(one.policy)}
+    policy |= {"tier": str(one.policy.tier), "codec": _codec(one)}
     return {
         "name": one.name,
         "tenant": one.tenant,
         "revision": one.revision,
         "created": one.created,
+        "copies": _copies(one.policy),
         "member_replicas": one.policy.replicas,
         "policy": policy,
         "fingerprint": asdict(one.fingerprint),
