@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
@@ -21,6 +22,13 @@ ALERTS = (ROOT / "deploy/prometheus/alerts.yml").read_text()
 def test_the_dashboards_are_current():
     committed = {path: path.read_text() for path in generate.FOLDER.glob("*.json")}
     assert committed == generate.render(), "run `make docs`"
+
+
+def test_the_cache_dashboards_fill_and_evictions_include_the_hosts():
+    panels = json.loads((ROOT / "deploy/grafana/cache.json").read_text())["panels"]
+    numbers = {one["title"]: one["targets"][0]["expr"] for one in panels if one["type"] == "stat"}
+    assert "kvorum_host_arena_used_bytes" in numbers["Arena fill"]
+    assert "kvorum_host_evicted_blocks_total" in numbers["Evicted blocks"]
 
 
 def test_every_alert_has_a_test_and_a_runbook():

@@ -415,18 +415,24 @@ def cache() -> dashboard.Dashboard:
         hits = rate("namespace_hit_tokens_total", by)
         return f"{hits} / ({hits} + {rate('namespace_missed_tokens_total', by)})"
 
-    def fill(by: str = "") -> str:
-        return f"{total('arena_used_bytes', by)} / {total('arena_size_bytes', by)}"
+    def with_hosts(name: str) -> str:
+        # With "+", a cluster without host nodes would have no result.
+        both = [series(name), series(f"host_{name}")]
+        if name.endswith("_total"):
+            both = [f"rate({one}[$__rate_interval])" for one in both]
+        return f"sum({' or '.join(both)})"
 
+    fill = f"{with_hosts('arena_used_bytes')} / {with_hosts('arena_size_bytes')}"
+    member_fill = f"{total('arena_used_bytes', 'member')} / {total('arena_size_bytes', 'member')}"
     target, spaces = at_least(CACHED_SHARE_MIN), "tenant, cache_namespace"
     space = "{{tenant}}/{{cache_namespace}}"
     gain = f"{rate('replication_raw_bytes_total')} / {rate('replication_sent_bytes_total')}"
     rows: dict[str, Sequence[Panel]] = {
         "Summary": [
             number("Supplied, of prompt tokens", "percentunit", supplied_share()),
-            number("Arena fill", "percentunit", fill()),
-            number("Blocks, all copies", "short", total("blocks")),
-            number("Evicted blocks", "ops", rate("evicted_blocks_total")),
+            number("Arena fill", "percentunit", fill),
+            number("Blocks on members, all copies", "short", total("blocks")),
+            number("Evicted blocks", "ops", with_hosts("evicted_blocks_total")),
         ],
         "Supplied to engines": supplied(),
         "Lookups, including hits that no engine loaded": [
@@ -457,7 +463,11 @@ def cache() -> dashboard.Dashboard:
                 "ops",
                 {"{{reason}}": rate("missed_blocks_total", "reason")},
             ),
-            graph("Evicted blocks", "ops", {"{{member}}": rate("evicted_blocks_total", "member")}),
+            graph(
+                "Evicted blocks per member",
+                "ops",
+                {"{{member}}": rate("evicted_blocks_total", "member")},
+            ),
             graph(
                 "Other removed blocks",
                 "ops",
@@ -465,7 +475,7 @@ def cache() -> dashboard.Dashboard:
             ),
         ],
         "Capacity": [
-            graph("Arena fill", "percentunit", {"{{member}}": fill("member")}),
+            graph("Arena fill per member", "percentunit", {"{{member}}": member_fill}),
             graph(
                 "Size per namespace, without the cold tier",
                 "bytes",
@@ -667,6 +677,7 @@ def hosts() -> dashboard.Dashboard:
             highest_hosts("Misses", "percentunit", share("missed", "host")),
             highest_hosts("Sent to other hosts", "Bps", summed("host_sent_bytes_total", "host")),
             highest_hosts("CPU cores", "none", summed("cpu_seconds_total", "host")),
+            highest_hosts("Evicted blocks", "ops", summed("host_evicted_blocks_total", "host")),
             highest_hosts("Failed copies", "ops", summed("host_failed_copies_total", "host")),
         ],
         "Members": [
