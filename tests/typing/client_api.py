@@ -22,6 +22,7 @@ from kvorum.client import (
     MissReason,
     NamespacePolicy,
     NodeStatus,
+    Pinned,
     StoreResult,
     Tls,
     Topology,
@@ -101,7 +102,7 @@ def keeps(client: Client, hit: Hit) -> None:
     """Everything else."""
     assert_type(client.delete([1]), Deletion)
     assert_type(client.touch(hit), int)
-    assert_type(client.pin([1]), int)
+    assert_type(client.pin([1]), Pinned)
     assert_type(client.unpin([1]), int)
     assert_type(client.stat([1]), list[BlockStat])
     assert_type(client.topology(), Topology)

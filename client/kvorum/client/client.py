@@ -17,7 +17,7 @@ from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import CallValidator, FetchCall, LookupCall, StoreCall, ViewCall
 from kvorum.client.ops.view import view_of_copy, view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy, check_consistency
-from kvorum.client.results import BlockStat, Deletion, Fetched, Hit, KvView, StoreResult
+from kvorum.client.results import BlockStat, Deletion, Fetched, Hit, KvView, Pinned, StoreResult
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls, call_metadata
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
@@ -348,11 +348,12 @@ class AsyncClient:
         hit = calls.check_hit(hit, self.namespace, *self._digests)
         return await operations.touch(hit, calls.check_lease(lease_s))
 
-    async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
+    async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> Pinned:
         """Protect the full blocks of `tokens` from eviction on every replica that holds them.
 
         Returns:
-            The number of blocks pinned on at least one replica.
+            The number of blocks pinned on at least one replica. With host nodes, its `single_copy`
+            counts those that the members have not taken.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.

@@ -323,6 +323,7 @@ class BlockStat:
         zones: zones that hold it, nearest first.
         version: its version on the strong tier; 0 on the eventual tier.
         staleness_s: upper bound on staleness in seconds; 0.0 unless the consistency is "replica".
+        single_copy: whether it is pinned on a host node, and the members have not taken the pin.
     """
 
     index: int
@@ -339,6 +340,7 @@ class BlockStat:
     zones: tuple[str, ...] = ()
     version: int = 0
     staleness_s: float = 0.0
+    single_copy: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -515,6 +517,23 @@ class KvView:
                 self.check()
         finally:
             self.close()
+
+
+class Pinned(int):
+    """The result of a pin. As an integer, it is the number of blocks or tokens pinned.
+
+    Attributes:
+        single_copy: how many of those are lost with their host node, because the members are full
+            or down, or still copy them. The host keeps offering them.
+    """
+
+    single_copy: int
+
+    def __new__(cls, count: int, single_copy: int = 0) -> Self:
+        """Return `count` with `single_copy` as an attribute."""
+        pinned = super().__new__(cls, count)
+        pinned.single_copy = single_copy
+        return pinned
 
 
 class Deletion(int):

@@ -26,7 +26,7 @@ from kvorum.client.ops.calls import LookupCall, StoreCall
 from kvorum.client.ops.remote_hits import may_extend
 from kvorum.client.ops.view import view_shared
 from kvorum.client.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
-from kvorum.client.results import BlockStat, Deletion, Fetched, Hit, KvView, StoreResult
+from kvorum.client.results import BlockStat, Deletion, Fetched, Hit, KvView, Pinned, StoreResult
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus, Topology
@@ -296,7 +296,7 @@ class Client:
         """Mark the blocks of a hit as used and renew their lease; return how many are present."""
         return self.run(self.core.touch(hit, lease_s=lease_s))
 
-    def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
+    def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> Pinned:
         """Protect the blocks of `tokens` from eviction; return how many are pinned."""
         return self.run(self.core.pin(tokens, extras=extras))
 

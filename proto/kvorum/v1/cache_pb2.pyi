@@ -1063,6 +1063,7 @@ class PinResponse(_message.Message):
 
     ANSWERER_FIELD_NUMBER: _builtins.int
     MISSES_FIELD_NUMBER: _builtins.int
+    SINGLE_COPY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -1071,15 +1072,20 @@ class PinResponse(_message.Message):
     def misses(self) -> _containers.RepeatedScalarFieldContainer[_common_pb2.MissReason.ValueType]:
         """One for each block of the request: its miss reason, or MISS_REASON_UNSPECIFIED."""
 
+    @_builtins.property
+    def single_copy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """From a host node: positions of the pinned blocks that the members have not taken yet."""
+
     def __init__(
         self,
         *,
         answerer: _common_pb2.Answerer | None = ...,
         misses: _abc.Iterable[_common_pb2.MissReason.ValueType] | None = ...,
+        single_copy: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "misses", b"misses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "misses", b"misses", "single_copy", b"single_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1238,6 +1244,7 @@ class BlockStat(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     ZONES_FIELD_NUMBER: _builtins.int
+    SINGLE_COPY_FIELD_NUMBER: _builtins.int
     miss: _common_pb2.MissReason.ValueType
     """The miss reason; MISS_REASON_UNSPECIFIED if it is present."""
     size_bytes: _builtins.int
@@ -1258,6 +1265,8 @@ class BlockStat(_message.Message):
     """CRC-32C over all frame checksums of all parts, in order, each as 4 little-endian bytes."""
     version: _builtins.int
     """Version on the strong tier; 0 on the eventual one."""
+    single_copy: _builtins.bool
+    """From a host node: whether it is pinned on a host, but not on all its members that respond."""
     @_builtins.property
     def zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Zones that hold the payload according to the shard's log; strong tier only."""
@@ -1276,10 +1285,11 @@ class BlockStat(_message.Message):
         digest: _builtins.int = ...,
         version: _builtins.int = ...,
         zones: _abc.Iterable[_builtins.str] | None = ...,
+        single_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "digest", b"digest", "group", b"group", "idle_ms", b"idle_ms", "lease_ms", b"lease_ms", "miss", b"miss", "parts", b"parts", "pinned", b"pinned", "size_bytes", b"size_bytes", "version", b"version", "zones", b"zones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "digest", b"digest", "group", b"group", "idle_ms", b"idle_ms", "lease_ms", b"lease_ms", "miss", b"miss", "parts", b"parts", "pinned", b"pinned", "single_copy", b"single_copy", "size_bytes", b"size_bytes", "version", b"version", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

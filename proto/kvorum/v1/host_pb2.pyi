@@ -1462,7 +1462,7 @@ class DescribeRequest(_message.Message):
     lease_ms: _builtins.int
     """Milliseconds for which to lease them, at most 60,000; 0 also counts no use."""
     to_pin: _builtins.bool
-    """To a member: whether the caller needs `pinnable_bytes`."""
+    """From a host of 0.6.0 to a member: whether the caller needs `pinnable_bytes`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller, and the incarnation that it expects."""
@@ -1518,7 +1518,7 @@ Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
 
 @_typing.final
 class HoldPinsRequest(_message.Message):
-    """A host's pins, for a member. Hosts of 0.5.0 also send them to a second host."""
+    """A host's pins for a member, or a member's for a host. Hosts of 0.5.0 also send them to a host."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1531,7 +1531,7 @@ class HoldPinsRequest(_message.Message):
     created: _builtins.int
     """The caller's creation number of the namespace, which must be the host's too."""
     has_slots: _builtins.bool
-    """Whether `blocks` have their slots, of which the receiver is a replica. False in 0.5.0."""
+    """Whether `blocks` have their slots. A member must be a replica of those. False in 0.5.0."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller, and the incarnation that it expects."""
@@ -1572,19 +1572,51 @@ class HoldPinsResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class EndedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REFUSED_FIELD_NUMBER: _builtins.int
+    SAVED_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Positions of the pins that the node does not hold, usually for lack of room."""
+
+    @_builtins.property
+    def saved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Positions of the pins that are on the node's drives, with their blocks."""
+
+    @_builtins.property
+    def ended(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """By position, the pins that have ended: the hybrid logical clock of the unpin, expiry or delete."""
 
     def __init__(
         self,
         *,
         refused: _abc.Iterable[_builtins.int] | None = ...,
+        saved: _abc.Iterable[_builtins.int] | None = ...,
+        ended: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "refused", b"refused", "saved", b"saved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,7 +15,6 @@ from kvorum.client import NamespacePolicy
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.transport.rpc import namespace_ref, request_context
-from kvorum.core.errors import OverloadedError
 from kvorum.core.keys import slot_of
 from kvorum.node.control.auth import credentials
 from kvorum.placement import ClusterFile
@@ -160,13 +159,14 @@ def test_members_that_missed_a_change_do_not_offer_its_blocks_to_a_host(fleet, a
     eventually(lambda: not total(fleet, "blocks"))
 
 
-def test_a_pin_moves_to_the_members_follows_an_overwrite_and_ends_from_any_host(fleet):
+def test_a_pin_reaches_the_members_follows_an_overwrite_and_ends_from_any_host(fleet):
     prompt = prompt_of(40, 4)
     newer = prompt.other_kv(5, fingerprint=MODEL)
     with fleet.engines(0, 1) as (writer, other):
         store(writer, prompt)
-        assert writer.pin(prompt.tokens) == 40
-        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (80, 0)
+        pinned = writer.pin(prompt.tokens)
+        assert (pinned, pinned.single_copy) == (40, 0)
+        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (80, 40 * BLOCK_BYTES)
         assert all(stat.pinned for one in (writer, other) for stat in one.stat(prompt.tokens))
         store(writer, newer, overwrite=True)
 
@@ -176,7 +176,7 @@ def test_a_pin_moves_to_the_members_follows_an_overwrite_and_ends_from_any_host(
         wanted = [(group, True) for group, _ in versions(writer)]
         eventually(lambda: versions(other) == wanted and pinned_copies(fleet) == 80)
         assert other.unpin(prompt.tokens) == 40
-        assert not pinned_copies(fleet)
+        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (0, 0)
 
 
 def test_a_pin_outlasts_an_overwrite_of_its_start_on_another_host(fleet):
@@ -192,37 +192,38 @@ def test_a_pin_outlasts_an_overwrite_of_its_start_on_another_host(fleet):
         eventually(lambda: pinned_copies(fleet) == 16)
 
 
-def test_a_pin_that_does_not_fit_is_refused_whole(fleet):
+def test_what_does_not_fit_on_the_members_stays_pinned_on_its_host(fleet):
     prompt = prompt_of(400, 6)
-    with fleet.engines(0) as (engine,):
+    with fleet.engines(0, 1) as (engine, other):
         store(engine, prompt)
-        with pytest.raises(OverloadedError, match=r"member kvorum-.*room for 8388608") as raised:
-            engine.pin(prompt.tokens)
-        assert "pinned_max" in raised.value.hint
-        assert (total(fleet, "blocks"), fleet.status(0).pinned_bytes) == (0, 0)
+        pinned = engine.pin(prompt.tokens)
+        assert (pinned, fleet.status(0).pinned_bytes) == (400, 400 * BLOCK_BYTES)
+        assert pinned.single_copy >= 144, "each of two shards has room for 128"
+        eventually(lambda: fleet.counter(0, "single_pins") == 144)
+        assert total(fleet, "blocks") == pinned_copies(fleet) == 2 * 256
+        for client in (engine, other):
+            eventually(partial(single_copies, client, prompt), holds=(144).__eq__)
         assert is_restored(engine, prompt)
+        assert other.unpin(prompt.tokens) == 400
+        eventually(lambda: not fleet.counter(0, "single_pins"))
 
 
-@pytest.mark.parametrize(("count", "quota_bytes"), [(30, 0), (10, 3 * MIB)])
-def test_of_concurrent_pins_only_those_that_the_members_hold_succeed(fleet, count, quota_bytes):
-    prompts = [prompt_of(16, 7, number) for number in range(count)]
-    policy = NamespacePolicy(quota_bytes=quota_bytes) if quota_bytes else NamespacePolicy()
-    with (
-        fleet.engines(0, policy=policy) as (engine,),
-        ThreadPoolExecutor(2 if quota_bytes else 15) as pool,
-    ):
+def single_copies(client, prompt):
+    return sum(stat.single_copy for stat in client.stat(prompt.tokens))
+
+
+def test_concurrent_pins_that_exceed_the_members_room_all_succeed_and_report_that(fleet):
+    prompts = [prompt_of(16, 7, number) for number in range(30)]
+    with fleet.engines(0) as (engine,), ThreadPoolExecutor(15) as pool:
 
         def pin(prompt):
             store(engine, prompt)
-            try:
-                return engine.pin(prompt.tokens)
-            except OverloadedError:
-                return 0
+            return engine.pin(prompt.tokens)
 
-        pinned = sum(pool.map(pin, prompts))
-        assert 0 < pinned < 16 * count
-        assert not fleet.status(0).pinned_bytes
-        assert pinned_copies(fleet) == 2 * pinned
+        results = list(pool.map(pin, prompts))
+        assert results == [16] * 30
+        assert sum(one.single_copy for one in results) >= 480 - 256
+        assert fleet.status(0).pinned_bytes == 480 * BLOCK_BYTES
 
 
 def test_an_edge_serves_hosts_in_place_of_the_members(fleet):
@@ -289,15 +290,15 @@ def test_pins_stay_on_their_host_until_the_member_is_back_and_has_room(tmp_path)
         fleet.cluster.kill("kvorum-a-0")
         for prompt in prompts:
             store(engine, prompt)
-            assert engine.pin(prompt.tokens) == 16
+            assert engine.pin(prompt.tokens).single_copy == 16
         fleet.cluster.restart("kvorum-a-0")
         eventually(lambda: fleet.counter(0, "single_pins") == 16)
         assert [engine.pin(prompt.tokens) for prompt in prompts] == [16, 16]
-        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, MIB)
+        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, 2 * MIB)
         assert fleet.admin(lambda admin: admin.drain("host-0")) == 16
         eventually(lambda: engine.unpin(prompts[0].tokens))
         eventually(lambda: not fleet.counter(0, "single_pins"))
-        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, 0)
+        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, MIB)
 
 
 def test_a_pinned_prefix_returns_from_the_members_drive_and_remote_store(tmp_path):
@@ -308,6 +309,7 @@ def test_a_pinned_prefix_returns_from_the_members_drive_and_remote_store(tmp_pat
         with fleet.engines(0) as (engine,):
             store(engine, prompt)
             assert engine.pin(prompt.tokens) == 8
+        eventually(lambda: not fleet.status(0).pinned_bytes)
         eventually(lambda: sum(path.is_file() for path in bucket.rglob("*")) >= 8)
         eventually((tmp_path / "state/kvorum-a-0/held.slots").exists)
         for has_drive in (True, False):

@@ -22,6 +22,7 @@ from kvorum.cli.output import Table, format_count, format_size, print_result
 from kvorum.cli.parameters import NUMBER
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.edges import EdgeInfo
+from kvorum.client.results import Pinned
 
 
 @click.group("edges", cls=Group)
@@ -77,11 +78,17 @@ def pin(*, remove: bool, naming: FileAddress, connection: ConnectionOptions, as_
         )
     tokens = cast("TokenArray", naming.key(None, "--tokens"))
     with connection.for_key(naming.namespace, tokens) as client:
-        blocks = (client.unpin if remove else client.pin)(tokens, extras=naming.extras)
+        if remove:
+            blocks = Pinned(client.unpin(tokens, extras=naming.extras))
+        else:
+            blocks = client.pin(tokens, extras=naming.extras)
     if not blocks:
         raise NotFoundError("no block of the prefix is stored")
     text = f"{'unpinned' if remove else 'pinned'} {format_count(blocks, 'block')}"
-    print_result(as_json, {"blocks": blocks, "pinned": not remove}, text)
+    if blocks.single_copy:
+        text += f"; {blocks.single_copy} only on their host node until the members take them"
+    report = {"blocks": int(blocks), "pinned": not remove, "single_copy": blocks.single_copy}
+    print_result(as_json, report, text)
 
 
 def offload_text(share: float, count: int) -> str:

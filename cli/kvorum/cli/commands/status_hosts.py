@@ -65,6 +65,8 @@ def _problems(host: dict[str, Any]) -> Iterator[str]:
         yield f"disk: {disk['state']}"
     if host["copy_problem"]:
         yield host["copy_problem"]
+    if host["single_pins"]:
+        yield f"pinned blocks with one copy: {host['single_pins']}"
     if host["slow_holders"]:
         yield f"avoids slow holders: {', '.join(host['slow_holders'])}"
 

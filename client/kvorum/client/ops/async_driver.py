@@ -43,6 +43,7 @@ from kvorum.client.results import (
     Fetched,
     FetchOutcome,
     Hit,
+    Pinned,
     StoredBlock,
     StoreOutcome,
     StoreResult,
@@ -482,7 +483,7 @@ class AsyncDriver:
         pinned: bool,
         first_block: int = 0,
         ttl_ms: int = 0,
-    ) -> int:
+    ) -> Pinned:
         """Pin or unpin a prompt's blocks from `first_block` on; return how many are present.
 
         The nodes end the pins after `ttl_ms`, unless that is 0.
@@ -500,7 +501,7 @@ class AsyncDriver:
                     ttl_ms=ttl_ms,
                 ),
             )
-        return 0
+        return Pinned(0)
 
     async def stat(
         self, tokens: Prompt, extras: KeyExtras | None, consistency: Consistency

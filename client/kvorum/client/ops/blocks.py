@@ -24,7 +24,7 @@ from kvorum.client.metadata import ClusterMetadata, Prompt
 from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.ops.planner.budgets import share_deadline
 from kvorum.client.policy import Consistency
-from kvorum.client.results import BlockStat, Hit
+from kvorum.client.results import BlockStat, Hit, Pinned
 from kvorum.client.transport.bulk.stream import CHECK_S
 from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref, request_context
 from kvorum.client.transport.write_ids import WriteAttempt
@@ -207,22 +207,32 @@ class BlockOps:
         *,
         pinned: bool,
         ttl_ms: int = 0,
-    ) -> int:
+    ) -> Pinned:
         """Pin or unpin blocks; return how many are present on at least one replica."""
+        single_copy = 0
 
         def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
             if pinned:
                 return link.cache.Pin, cache_pb2.PinRequest(**common, ttl_ms=ttl_ms)
             return link.cache.Unpin, cache_pb2.UnpinRequest(**common)
 
+        def misses(response: cache_pb2.PinResponse | cache_pb2.UnpinResponse) -> Sequence[int]:
+            nonlocal single_copy
+            if isinstance(response, cache_pb2.PinResponse):
+                single_copy += len(response.single_copy)
+            return response.misses
+
         if meta.home is not None and not pinned:  # the members pass it on to all hosts
             present = await self._count_present(meta, blocks, deadline)
-            return max(present, await self.pin(meta.without_home(), blocks, deadline, pinned=False))
+            return Pinned(
+                max(present, await self.pin(meta.without_home(), blocks, deadline, pinned=False))
+            )
         # A replica that has not received a recent store yet says nothing about the one that has.
         block_results = await self._call_replicas(
-            meta, blocks, build, _MISSES, deadline, is_conclusive=lambda miss: not miss
+            meta, blocks, build, misses, deadline, is_conclusive=lambda miss: not miss
         )
-        return sum(any(not miss for _, miss in result.require()) for result in block_results)
+        count = sum(any(not miss for _, miss in result.require()) for result in block_results)
+        return Pinned(count, single_copy)
 
     async def stat(
         self,
@@ -493,6 +503,7 @@ def _stat(block: BlockId, result: ReplicaResponses[_Stat]) -> BlockStat:
         idle_s=nearest.idle_ms / 1000,
         lease_s=max(stat.lease_ms for _, stat in holders) / 1000,
         pinned=nearest.pinned,
+        single_copy=nearest.single_copy,
         digest=nearest.digest,
         zones=tuple(nearest.zones) or tuple(member.zone for member, _ in holders),
         version=nearest.version,

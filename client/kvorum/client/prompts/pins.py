@@ -24,6 +24,7 @@ from kvorum.client.prompts.chains import ChainOps
 from kvorum.client.prompts.records import Id, decode_record, hashed_name
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
+from kvorum.client.results import Pinned
 from kvorum.client.sync import Client
 from kvorum.core.errors import UnavailableError
 from kvorum.core.extras import KeyExtras
@@ -91,7 +92,7 @@ class PinnedPrefixes:
         extras: KeyExtras | str | bytes | None = None,
         ttl_s: float | timedelta | None = None,
         owner: Id | None = None,
-    ) -> int:
+    ) -> Pinned:
         """Pin the full blocks of `tokens`, replacing the prefix that had this name and owner.
 
         Args:
@@ -105,6 +106,7 @@ class PinnedPrefixes:
 
         Returns:
             The number of tokens pinned. After a failure it is 0, and the former prefix stays.
+            With host nodes, its `single_copy` counts the tokens that the members have not taken.
         """
         entry = _entry_name(check_name(name, "name"), owner)
         lifetime_s = math.inf if ttl_s is None else check_duration(ttl_s, "ttl_s")
@@ -115,10 +117,15 @@ class PinnedPrefixes:
                 prefill(token_array(tokens).tolist())
             if not self._is_stored(keys, 0.0 if prefill is None else _STORED_WAIT_S):
                 _LOG.warning("prefix is not fully stored, check prefill and extras: name=%s", name)
-                return 0
+                return Pinned(0)
             self.hold(entry, keys, time.time() + lifetime_s)
-            return len(keys) * self.chains.block_tokens
-        return 0
+            size = self.chains.block_tokens
+            single_tokens = size * sum(stat.single_copy for stat in self.chains.stat(keys))
+            if single_tokens:
+                message = "the members have not taken a pin yet: name=%s tokens=%d"
+                _LOG.warning(message, name, single_tokens)
+            return Pinned(len(keys) * size, single_tokens)
+        return Pinned(0)
 
     def hold(
         self,

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client.prompts.tokenization import PrefixTokenizer, special_tokens
+from kvorum.client.results import Pinned
 from kvorum.core.errors import InvalidArgumentError, shown
 
 if TYPE_CHECKING:
@@ -113,7 +114,7 @@ class PromptTemplate:
         *,
         prefill: Callable[[list[int]], object] | None = None,
         extras: KeyExtras | str | bytes | None = None,
-    ) -> int:
+    ) -> Pinned:
         """Prefill and pin the static prefix; see `PinnedPrefixes.pin`."""
         return pins.pin(name, self.static_tokens, prefill=prefill, extras=extras)
 

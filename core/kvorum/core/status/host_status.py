@@ -86,10 +86,11 @@ def with_host_usage(
 def by_urgency(hosts: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     """Sort `host_status` results so that a shortened list has those that need attention."""
 
-    def rank(host: dict[str, Any]) -> tuple[int, bool, bool, bool, bool]:
+    def rank(host: dict[str, Any]) -> tuple[int, ...]:
         disk = host["disk"] or {"state": "ok", "conditions": ()}
         is_plain = disk["state"] == "ok", not disk["conditions"], not host["unerased"]
-        return _STATES.index(host["state"]), *is_plain, not host["slow_holders"]
+        has_no_warning = not host["single_pins"], not host["slow_holders"]
+        return _STATES.index(host["state"]), *is_plain, *has_no_warning
 
     return sorted(hosts, key=rank)
 

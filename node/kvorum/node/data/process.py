@@ -57,6 +57,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.base import ReadAhead
 from kvorum.node.engine.events.cluster import (
+    FindSavedPins,
     GetDigest,
     Invalidate,
     ListVersions,
@@ -262,6 +263,7 @@ class DataProcess:
             WritePayloads: self._write_payloads,
             Delete: self._delete,
             Pin: self._pin,
+            FindSavedPins: self._find_saved_pins,
             OpenSession: lambda request: sessions.open(
                 request.digest, request.tenant, request.expires_ms, request.zone
             ),
@@ -473,6 +475,12 @@ class DataProcess:
         if self._pin_log is not None:
             syncs.append(self._pin_log.sync(SYNC_TIMEOUT_S))
         return _after(asyncio.gather(*syncs), reply) if syncs else reply
+
+    def _find_saved_pins(self, request: FindSavedPins) -> object:
+        """The engine knows only the blocks' copies. The pin log must be synced too."""
+        if self._pin_log is None or not (saved := self._driver.apply(request)):
+            return []
+        return _after(self._pin_log.sync(SYNC_TIMEOUT_S), saved)
 
     def _apply_effect(self, effect: Effect) -> None:
         is_new_block = type(effect) is Replicate and not effect.overwrite

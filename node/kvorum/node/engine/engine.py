@@ -34,6 +34,7 @@ from kvorum.node.engine.events.blocks import (
 )
 from kvorum.node.engine.events.cluster import (
     DropOlder,
+    FindSavedPins,
     GetHeldSlots,
     GetPinRoom,
     GetReadLoad,
@@ -41,6 +42,7 @@ from kvorum.node.engine.events.cluster import (
     ListLastUse,
     ListMostUsed,
     ListVersions,
+    ReleasePins,
     SetLastUse,
     SetMirroredSlots,
 )
@@ -333,6 +335,8 @@ class Engine:
             events.ListPins: pins.page,
             events.MergePins: pins.merge,
             GetPinRoom: pins.room,
+            FindSavedPins: pins.find_saved,
+            ReleasePins: pins.release,
             RestorePins: pins.restore,
             TakePinChanges: lambda _: self._state.pins.take_changes(),
             events.Delete: admin.delete,

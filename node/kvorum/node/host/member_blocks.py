@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import DeadlineError, KvorumError
-from kvorum.node.control.holders.peers import blocks_message
+from kvorum.node.control.holders.peers import as_holder, blocks_message
 from kvorum.node.control.holders.pins import replicas_of
 from kvorum.node.engine.events import NamespaceRecord
 from kvorum.node.host.link import MemberLinks
@@ -24,7 +24,7 @@ from kvorum.v1 import cache_pb2, host_pb2
 
 _CALL_S: Final = 2.0
 _GRACE_S: Final = 0.1
-"""How long the other replicas are awaited once each slot has an answer. A pin needs them all."""
+"""How long the other replicas are awaited once each slot has an answer."""
 
 
 class Held(NamedTuple):
@@ -35,11 +35,10 @@ class Held(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """A member's description of blocks, by key; see `kvorum.v1.DescribeResponse`."""
+    """A member's description of blocks, by key."""
 
     member: Member
     stats: dict[bytes, cache_pb2.BlockStat]
-    pinnable_bytes: int
 
 
 class MemberBlocks:
@@ -91,7 +90,7 @@ class MemberBlocks:
         answers = await self._query(record, slots, asked, request)
         random.shuffle(answers)
         found: dict[bytes, Held] = {}
-        for member, stats, _ in sorted(answers, key=lambda one: one.member.zone != self._zone):
+        for member, stats in sorted(answers, key=lambda one: one.member.zone != self._zone):
             holder = as_holder(member)
             for key, stat in stats.items():
                 if not stat.miss:
@@ -102,13 +101,11 @@ class MemberBlocks:
         self,
         record: NamespaceRecord,
         slots: Mapping[bytes, int],
-        after_change: int = 0,
-        *,
-        to_pin: bool = False,
+        after_change: int,
     ) -> list[Answer]:
         """Ask the replicas whatever slots they have sent, so that the newest pins are included."""
         asked = {slot: replicas_of(self._control.map, record, slot) for slot in set(slots.values())}
-        request = host_pb2.DescribeRequest(to_pin=to_pin)
+        request = host_pb2.DescribeRequest()
         request.blocks.after_change = after_change
         return await self._query(record, slots, asked, request)
 
@@ -128,7 +125,7 @@ class MemberBlocks:
         running, answers = set(map(asyncio.create_task, calls)), []
         try:
             while running:
-                timeout_s = None if unanswered or template.to_pin else _GRACE_S
+                timeout_s = None if unanswered else _GRACE_S
                 done, running = await asyncio.wait(
                     running, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -161,9 +158,4 @@ class MemberBlocks:
         if len(response.stats) != len(slots):  # it lacks a change
             return None
         stats = dict(zip(slots, response.stats, strict=True))
-        return Answer(member, stats, response.pinnable_bytes)
-
-
-def as_holder(node: Member) -> host_pb2.Host:
-    """Return a member or an edge as a holder, any run of which may answer."""
-    return host_pb2.Host(name=node.name, zone=node.zone, address=node.address)
+        return Answer(member, stats)

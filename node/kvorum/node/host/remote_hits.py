@@ -11,10 +11,10 @@ from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.control.holders.locator import Locator
-from kvorum.node.control.holders.peers import HostPeers, is_host
+from kvorum.node.control.holders.peers import HostPeers, as_holder, is_host
 from kvorum.node.control.holders.remote_blocks import Copy, FoundRun, RemoteBlocks, Source
 from kvorum.node.engine.events import Lookup, NamespaceRecord
-from kvorum.node.host.member_blocks import Held, MemberBlocks, as_holder
+from kvorum.node.host.member_blocks import Held, MemberBlocks
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.host_changes import Follower
 from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
@@ -100,11 +100,16 @@ class RemoteHits(RemoteBlocks):
         record: NamespaceRecord,
         request: cache_pb2.StatRequest,
         stats: Sequence[cache_pb2.BlockStat],
-    ) -> None:
-        """Add the members' blocks and pins to this host's `stats`."""
+    ) -> set[bytes]:
+        """Add the members' blocks and pins to this host's `stats`.
+
+        Returns:
+            The keys that all replicas which respond have pinned.
+        """
         slots = {block.key: block.slot for block in request.blocks}
         after_change = self._changes.last_change(record.id, slots)
-        for answer in await self._members.describe(record, slots, after_change):
+        answers = await self._members.describe(record, slots, after_change)
+        for answer in answers:
             for block, stat in zip(request.blocks, stats, strict=True):
                 other = answer.stats.get(block.key)
                 if other is None or other.miss:
@@ -112,6 +117,8 @@ class RemoteHits(RemoteBlocks):
                 if stat.miss:
                     stat.CopyFrom(other)
                 stat.pinned |= other.pinned
+        described = {key for answer in answers for key in answer.stats}
+        return described - {key for x in answers for key, one in x.stats.items() if not one.pinned}
 
     async def _locate_furthest(
         self, record: NamespaceRecord, keys: Sequence[bytes], excluded: set[str]

@@ -25,7 +25,6 @@ from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.drain import HostDrain
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.host.member_blocks import MemberBlocks
-from kvorum.node.host.pin_admission import PinAdmission
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.publisher import Publisher
 from kvorum.node.host.read_ahead import ReadAhead
@@ -82,7 +81,7 @@ class HostNode(NonVotingNode):
         self._remote = RemoteHits(host, self._driver, locator, peers, self._changes.state, members)
         self._read_ahead = ReadAhead(self._driver, self._remote.copy, self._config.capacity_bytes)
         self._changes.on_changes = self._remote.cancel_outdated
-        self._pins = PinHandoff(host, node, control, channels, members)
+        self._pins = PinHandoff(host, node, control, channels, members, self._changes.state)
         self._fills = FillSource(node, self._remote.may_send)
         self._drain = HostDrain(node, self._changes, self._pins, self._config.drain_s)
         self._workers += [self._drain.run, self._drain_and_stop]
@@ -97,9 +96,8 @@ class HostNode(NonVotingNode):
 
     def _services(self) -> Services:
         policies, part_bytes_max = self._control.view.policies, self._config.part_bytes_max
-        pins = PinAdmission(self._driver, self._members, self._pins)
         blocks = HostBlocks(
-            self._node, policies, part_bytes_max, self._remote, self._read_ahead, pins
+            self._node, policies, part_bytes_max, self._remote, self._read_ahead, self._pins
         )
         usage = UsageRelay(self._node.authorizer, self._call_control)
         return {
@@ -161,6 +159,7 @@ class HostNode(NonVotingNode):
             self._drain.begin()
         self._publisher.check_listing(member, response)
         self._members.update(member, response)
+        self._pins.on_response(member, response)
 
     async def _stay_registered(self) -> NoReturn:
         await self._changes.start()

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
-from functools import partial
 from operator import attrgetter
 from typing import Final
 
 from kvorum.core import limits
+from kvorum.core.errors import OverloadedError
 from kvorum.core.lookups.block_states import STATE
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
@@ -20,9 +20,10 @@ from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.control.rpc.proto_conversion import check_lease
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord
-from kvorum.node.host.pin_admission import PinAdmission
+from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.read_ahead import ReadAhead
 from kvorum.node.host.remote_hits import RemoteHits
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
 
 _TIMER_SLACK_S: Final = 0.005
@@ -39,7 +40,7 @@ class HostBlocks(EventualBlocks):
         part_bytes_max: int,
         remote: RemoteHits,
         read_ahead: ReadAhead,
-        pins: PinAdmission,
+        pins: PinHandoff,
     ) -> None:
         super().__init__(node, policies, part_bytes_max)
         self._remote = remote
@@ -81,13 +82,16 @@ class HostBlocks(EventualBlocks):
         record = self._driver.namespace(self._namespace(request, context))
         if request.namespace.fingerprint_digest != record.fingerprint.digest():
             return response
+        held: set[bytes] = set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(remaining_s() / 2):
-                await self._remote.add_members(record, request, response.stats)
+                held = await self._remote.add_members(record, request, response.stats)
         absent = [at for at, stat in enumerate(response.stats) if stat.miss]
         search = self._remote.find_each(record, [request.blocks[at].key for at in absent], 0)
         for run in await _in_time(search, context):
             response.stats[absent[run.first]].CopyFrom(run.stats[0])
+        for block, stat in zip(request.blocks, response.stats, strict=True):
+            stat.single_copy = stat.pinned and block.key not in held
         return response
 
     async def Touch(
@@ -105,13 +109,35 @@ class HostBlocks(EventualBlocks):
         """Pin blocks here, and pass the pins to the members."""
         record = self._driver.namespace(self._blocks_of(request, context))
         check_digest(request.namespace.fingerprint_digest, record)
-        slots = {block.key: block.slot for block in request.blocks}
         await self._copy_absent(record.id, request.blocks, to_pin=True)
-        pin_here = partial(
-            self._pin_present, record.id, request, pinned=True, ttl_ms=request.ttl_ms
-        )
-        misses = await self._pins.pin(record, slots, pin_here, COPY_SHARE * remaining_s())
-        return cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
+        try:
+            misses = await self._pin_here(record, request)
+        finally:  # the pins are also in place if they could not be saved
+            offered = self._pins.send_new()
+        await wait_for_event(offered, COPY_SHARE * remaining_s())
+        response = cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
+        for at, (block, miss) in enumerate(zip(request.blocks, misses, strict=True)):
+            if not miss and self._pins.is_single(record.id, block.key, offered):
+                response.single_copy.append(at)
+        return response
+
+    async def _pin_here(
+        self, record: NamespaceRecord, request: cache_pb2.PinRequest
+    ) -> list[common_pb2.MissReason.ValueType]:
+        """Pin blocks, if need be in place of pins that the members hold."""
+        keys = [block.key for block in request.blocks]
+        while True:
+            try:
+                return await self._pin_present(
+                    record.id, request, pinned=True, ttl_ms=request.ttl_ms
+                )
+            except OverloadedError as error:
+                if error.field != "engine.pinned_bytes_max":
+                    raise
+                stats = await self._remote.describe_own(record, keys, 0)
+                needed_bytes = sum(stat.size_bytes for stat in stats if not stat.pinned)
+                if not await self._pins.make_room(record.id, keys, needed_bytes):
+                    raise
 
     async def Describe(
         self, request: host_pb2.DescribeRequest, context: Context
@@ -128,7 +154,7 @@ class HostBlocks(EventualBlocks):
     async def HoldPins(
         self, request: host_pb2.HoldPinsRequest, context: Context
     ) -> host_pb2.HoldPinsResponse:
-        """Take the pins of a host of 0.5.0, which then go to the members like this host's."""
+        """Keep the pins of a member without drives, or of a host of 0.5.0, like this host's."""
         record = self._peer_record(request, context)
         self._node.lifecycle.require_serving()
         return await hold_pins(request, record, self._driver, self._remote)

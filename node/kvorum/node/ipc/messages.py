@@ -25,12 +25,14 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.events.cluster import (
+    FindSavedPins,
     GetHeldSlots,
     GetPinRoom,
     GetReadLoad,
     Invalidate,
     ListMostUsed,
     ListVersions,
+    ReleasePins,
 )
 from kvorum.node.engine.events.load import AddTally, GetPinnedBytes
 from kvorum.node.ipc import change_messages, host_messages
@@ -257,6 +259,8 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     ListMostUsed,
     GetHeldSlots,
     GetPinRoom,
+    FindSavedPins,
+    ReleasePins,
     ListVersions,
     AddTally,
     GetPinnedBytes,

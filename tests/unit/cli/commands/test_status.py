@@ -278,21 +278,23 @@ def test_hundreds_of_hosts_take_a_few_rows_with_the_faulty_ones_first() -> None:
     ]
 
 
-def test_failing_copies_and_slow_holders_are_shown() -> None:
+def test_failing_copies_slow_holders_and_single_pins_are_shown() -> None:
     counters = {
         "busy": {"recent_copies": 1_000, "recent_failed_copies": 20},
         "idle": {"recent_copies": 2, "recent_failed_copies": 2},
         "recovered": {"copies": 50, "failed_copies": 50},
         "avoiding": {"slow_holder:gpu-7": 1},
+        "pinning": {"single_pins": 16},
         "failing": {"recent_copies": 20, "recent_failed_copies": 8},
     }
     hosts = [HostInfo(name, "a", "h:1", "", 1.0, "1", "", one) for name, one in counters.items()]
     nodes = [node(zone, 0) for zone in "abc"]
     value = report(topology(nodes), nodes, hosts=hosts)
-    assert [host["state"] for host in value["hosts"]] == ["up"] * 4 + ["copies failing"]
+    assert [host["state"] for host in value["hosts"]] == ["up"] * 5 + ["copies failing"]
     assert value["host_total"]["failed_copies"] == 50
     (rows,) = (table.rows for table in tables(value) if table.title == "Problems of host nodes")
     assert rows == [
         ("8 of 20 copies from other hosts failed in 5 minutes", "failing"),
+        ("pinned blocks with one copy: 16", "pinning"),
         ("avoids slow holders: gpu-7", "avoiding"),
     ]

@@ -145,6 +145,11 @@ class HostPeers:
                     await channels.discard(peer.member)
 
 
+def as_holder(node: Member) -> host_pb2.Host:
+    """Return a member or an edge as a holder, any run of which may answer."""
+    return host_pb2.Host(name=node.name, zone=node.zone, address=node.address)
+
+
 def is_host(holder: host_pb2.Host) -> bool:
     """Return whether a holder is a host node. Members and edges are named without their run."""
     return bool(holder.incarnation)

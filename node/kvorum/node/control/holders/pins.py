@@ -1,13 +1,15 @@
-"""Both ends of `HoldPins`, with which a host passes pins and their blocks to the members."""
+"""Both ends of `HoldPins`, with which hosts and members send each other pins and their blocks."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
-from collections import defaultdict
-from collections.abc import Callable, Collection
-from typing import Final
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Sequence
+from itertools import accumulate
+from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import DrainingError, KvorumError, UnavailableError
@@ -15,21 +17,67 @@ from kvorum.core.validation import check_count
 from kvorum.node.control.blocks.eventual import COPY_SHARE
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.copies.fills import FILL_S_MAX
+from kvorum.node.control.holders.peers import blocks_message, is_host
 from kvorum.node.control.holders.remote_blocks import RemoteBlocks
 from kvorum.node.control.rpc.interceptor import remaining_s
-from kvorum.node.engine.events import PINS_MAX, MergePins, NamespaceRecord, PinMark
+from kvorum.node.engine.events import (
+    PINS_MAX,
+    ListPrefixes,
+    MergePins,
+    NamespaceRecord,
+    PinMark,
+    PinResults,
+)
+from kvorum.node.engine.events.cluster import FindSavedPins, GetPinRoom
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement import ClusterMap, Member
-from kvorum.v1 import edge_pb2, host_pb2
+from kvorum.v1 import edge_pb2, host_pb2, replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
+OFFER_S_MAX: Final = 30.0
+"""The longest pause between two offers of the pins that a host keeps, unless it has very many."""
 _CHECK_S: Final = 0.25
+
+
+class Offered(NamedTuple):
+    """What the members did with some pins, by key.
+
+    Attributes:
+        held: all replicas that serve hold them, and at least one does.
+        saved: all replicas have them on their drives.
+        ended: a replica knows of their end, at this HLC timestamp.
+    """
+
+    held: set[bytes]
+    saved: set[bytes]
+    ended: dict[bytes, int]
 
 
 def replicas_of(cluster_map: ClusterMap, record: NamespaceRecord, slot: int) -> tuple[Member, ...]:
     """Return the members that keep a slot's pins."""
     return cluster_map.replicas(slot, record.policy.replicas or limits.REPLICAS_DEFAULT)
+
+
+async def pins_request(
+    driver: EngineClient, own: host_pb2.Host, record: NamespaceRecord, pins: Sequence[PinMark]
+) -> host_pb2.HoldPinsRequest:
+    """Return the request for some of this node's pins, without its `context`."""
+    blocks = await driver.apply(ListPrefixes(record.id, tuple(pin.key for pin in pins)))
+    # One segment after another, so that a node with little room gets whole prefixes.
+    order = {slot: at for at, slot in enumerate(dict.fromkeys(pin.slot for pin in pins))}
+    blocks = tuple(sorted(blocks, key=lambda block: order.get(block.slot, 0)))
+    slots = {block.key: block.slot for block in blocks[: limits.LOOKUP_BLOCKS_MAX]}
+    sizes = {block.key: block.size_bytes for block in blocks}
+    # The mark of a block that is only on disk has no size.
+    pins = [pin._replace(size_bytes=pin.size_bytes or sizes.get(pin.key, 0)) for pin in pins]
+    return host_pb2.HoldPinsRequest(
+        host=own,
+        blocks=blocks_message(record, slots),
+        created=record.created,
+        marks=[replication_pb2.PinMark(**pin._asdict()) for pin in pins],
+        has_slots=True,
+    )
 
 
 async def offer_pins(
@@ -38,16 +86,14 @@ async def offer_pins(
     cluster_map: ClusterMap,
     channels: PeerChannels,
     is_reachable: Callable[[Member], bool],
-) -> set[bytes]:
-    """Send each pin to its replicas; return the keys that all which serve now hold.
-
-    Anti-entropy gives the other replicas their copies.
-    """
+) -> Offered:
+    """Send each pin to its reachable replicas. Anti-entropy gives the others their copies."""
     slots = defaultdict[Member, set[int]](set)
     for slot in {mark.slot for mark in request.marks}:
         for member in filter(is_reachable, replicas_of(cluster_map, record, slot)):
             slots[member].add(slot)
     offered, refused = set[bytes](), set[bytes]()
+    drives, ended = Counter[bytes](), dict[bytes, int]()
 
     async def offer(member: Member) -> None:
         peer, part = channels.peer(member), _part_of(request, slots[member])
@@ -60,6 +106,8 @@ async def offer_pins(
             return
         offered.update(mark.key for mark in part.marks)
         refused.update(part.marks[at].key for at in response.refused)
+        drives.update(part.marks[at].key for at in response.saved)
+        ended.update({part.marks[at].key: clock for at, clock in response.ended.items()})
 
     async with asyncio.TaskGroup() as group:
         members = {group.create_task(offer(member)): member for member in slots}
@@ -69,7 +117,12 @@ async def offer_pins(
             for task in pending:
                 if not is_reachable(members[task]):
                     task.cancel()
-    return offered - refused
+    saved = {
+        mark.key
+        for mark in request.marks
+        if drives[mark.key] == len(replicas_of(cluster_map, record, mark.slot))
+    }
+    return Offered(offered - refused - ended.keys(), saved, ended)
 
 
 def _part_of(request: host_pb2.HoldPinsRequest, slots: Collection[int]) -> host_pb2.HoldPinsRequest:
@@ -94,7 +147,7 @@ async def hold_pins(
     driver: EngineClient,
     remote: RemoteBlocks,
 ) -> host_pb2.HoldPinsResponse:
-    """Take a host's pins. They go first, so that each copy is pinned as it arrives."""
+    """Take another node's pins. They go first, so that each copy is pinned as it arrives."""
     check_count(request.marks, PINS_MAX, "marks")
     check_count(request.blocks.blocks, limits.LOOKUP_BLOCKS_MAX, "blocks", low=0)
     # In 0.5.0, a block that is only on the caller's disk has the size 0, which requests no copy.
@@ -103,11 +156,44 @@ async def hold_pins(
         for one in request.marks
     )
     found = await driver.apply(MergePins(record.id, record.created, marks))
+    if not is_host(request.host):
+        found = await _undo_handoffs(driver, record, marks, found)
     if found.lacking:
-        slots = {block.key: block.slot for block in request.blocks.blocks}
+        room_bytes = await driver.apply(GetPinRoom(record.id))
+        slots = _blocks_to_copy(request.blocks, [marks[at] for at in found.lacking], room_bytes)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(COPY_SHARE * remaining_s()):
                 await remote.copy(record, slots, request.host)
     stats = await remote.describe_own(record, [mark.key for mark in marks], 0)
-    unheld = (at for at, stat in enumerate(stats) if not stat.pinned)
-    return host_pb2.HoldPinsResponse(refused=[at for at in unheld if at not in found.unpinned])
+    refused = [at for at, stat in enumerate(stats) if not stat.pinned and at not in found.unpinned]
+    response = host_pb2.HoldPinsResponse(refused=refused, ended=found.unpinned)
+    with contextlib.suppress(KvorumError):  # with a failing disk, they are held in memory
+        response.saved.extend(await driver.apply(FindSavedPins(record.id, marks)))
+    return response
+
+
+async def _undo_handoffs(
+    driver: EngineClient, record: NamespaceRecord, marks: tuple[PinMark, ...], found: PinResults
+) -> PinResults:
+    """Take back the pins that this host has passed to the members while it ran 0.6.0.
+
+    It has recorded an unpin with each pin's own timestamp. A client's unpin has a later one, so it
+    still wins over a pin that is one tick later.
+    """
+    passed = {at for at, clock in found.unpinned.items() if clock == marks[at].clock}
+    if not passed:
+        return found
+    renewed = tuple(
+        mark._replace(clock=mark.clock + 1) if at in passed else mark
+        for at, mark in enumerate(marks)
+    )
+    return await driver.apply(MergePins(record.id, record.created, renewed))
+
+
+def _blocks_to_copy(
+    offered: edge_pb2.EdgeBlocks, lacking: Sequence[PinMark], room_bytes: int
+) -> dict[bytes, int]:
+    """Return the slots of the leading blocks that fit. The others would only evict blocks."""
+    sizes = {mark.key: mark.size_bytes for mark in lacking}
+    totals = list(accumulate(sizes.get(block.key, 0) for block in offered.blocks))
+    return {block.key: block.slot for block in offered.blocks[: bisect_right(totals, room_bytes)]}

@@ -232,6 +232,22 @@ class MergePins(Event[PinResults]):
 
 
 @dataclass(frozen=True, slots=True)
+class FindSavedPins(Event["list[int]"]):
+    """Return the positions of those pins that the cold tier would restore after a restart."""
+
+    namespace: NamespaceId
+    marks: tuple[PinMark, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ReleasePins(Event[None]):
+    """Drop this node's copy of some pins, unless they were renewed. It records no unpin."""
+
+    namespace: NamespaceId
+    marks: tuple[PinMark, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class ListPrefixes(Event["tuple[Replicate, ...]"]):
     """Return some blocks and their ancestors in the segment, parents first."""
 

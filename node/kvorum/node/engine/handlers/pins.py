@@ -11,12 +11,12 @@ import numpy as np
 from kvorum.core import limits
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events import PINS_MAX, ListPins, MergePins, PinMark, PinPage, PinResults
-from kvorum.node.engine.events.cluster import GetPinRoom
+from kvorum.node.engine.events.cluster import FindSavedPins, GetPinRoom, ReleasePins
 from kvorum.node.engine.events.load import GetPinnedBytes
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.pins import RestorePins
-from kvorum.node.engine.index.table import COLD, LIVE
+from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE
 from kvorum.node.engine.memory.quotas import Quota
 from kvorum.node.engine.state import State
 
@@ -74,6 +74,24 @@ class PinHandler:
             elif (unpinned := self._pins.unpinned_at(namespace, mark.key)) >= mark.clock:
                 found.unpinned[at] = unpinned
         return found._replace(lacking=self._within_quotas(namespace, event.marks, found.lacking))
+
+    def find_saved(self, event: FindSavedPins) -> list[int]:
+        """Return the positions of the held pins whose blocks and ancestors have cold copies."""
+        namespace, table = self._namespaces.get(event.namespace), self._rows
+        return [
+            at
+            for at, mark in enumerate(event.marks)
+            if self._pins.held_at(namespace, mark.key) >= mark.clock > 0
+            and all(table.flags[row] & HAS_COPY for row in table.ancestry(namespace.rows[mark.key]))
+        ]
+
+    def release(self, event: ReleasePins) -> None:
+        """Unpin blocks here without a mark, so that a peer can send the same pins again."""
+        if (namespace := self._namespaces.find(event.namespace)) is None:
+            return
+        for mark in event.marks:
+            if self._pins.held_at(namespace, mark.key) == mark.clock > 0:
+                self._retention.unpin(namespace.rows[mark.key])
 
     def restore(self, event: RestorePins) -> tuple[bytes, ...]:
         """Apply saved marks if they belong to this creation number of the namespace."""

@@ -247,6 +247,11 @@ class PinTable:
             if self.waiting_at(namespace, key):
                 self._pin_if_room(one, self._waiting[namespace.number, key])
 
+    def held_at(self, namespace: Namespace, key: bytes) -> int:
+        """Return the timestamp of a present block's own pin; 0 if there is none."""
+        known = self._find(namespace.number, key)
+        return known.clock if known is not None and known.pinned else 0
+
     def waiting_at(self, namespace: Namespace, key: bytes) -> int:
         """Return the timestamp of the pin that waits for a block; 0 if there is none."""
         pin = self._waiting.get((namespace.number, key))
@@ -302,10 +307,7 @@ class PinTable:
             self._counters.replica_pins_refused += 1
 
     def _pinned_at(self, namespace: Namespace, key: bytes) -> int:
-        known = self._find(namespace.number, key)
-        if known is not None and known.pinned:
-            return known.clock
-        return self.waiting_at(namespace, key)
+        return self.held_at(namespace, key) or self.waiting_at(namespace, key)
 
     def _find(self, number: int, key: bytes) -> _Mark | None:
         marks = self._marks.get(number)

@@ -1,4 +1,4 @@
-"""Which pins a host may end, after it has offered them to three replicas that are stubs."""
+"""Which pins the members hold, after a host has offered them to three replicas that are stubs."""
 
 import asyncio
 from types import SimpleNamespace
@@ -22,8 +22,8 @@ SLOTS = {b"first": 0, b"other shard": 16_383, b"second": 0}
 SILENT = object()
 
 
-async def held(**responses):
-    """A member's response is an error, `SILENT` until it is found down, or the refused indices."""
+async def offered(**responses):
+    """A response is an error, `SILENT` until it is found down, the refused indices, or fields."""
     down = set()
 
     def peer(member):
@@ -34,13 +34,25 @@ async def held(**responses):
                 await asyncio.Event().wait()
             if isinstance(response, Exception):
                 raise response
-            return host_pb2.HoldPinsResponse(refused=response)
+            fields = response if isinstance(response, dict) else {"refused": response}
+            return host_pb2.HoldPinsResponse(**fields)
 
         return SimpleNamespace(call=call, host=SimpleNamespace(HoldPins=None))
 
     marks = [{"key": key, "slot": slot} for key, slot in SLOTS.items()]
     request, channels = host_pb2.HoldPinsRequest(marks=marks), SimpleNamespace(peer=peer)
     return await offer_pins(request, RECORD, MAP, channels, lambda member: member not in down)
+
+
+async def held(**responses):
+    return (await offered(**responses)).held
+
+
+@timed
+async def test_a_pin_is_saved_only_if_every_replica_has_it_on_a_drive():
+    both, first = {"saved": [0, 1]}, {"saved": [0]}
+    assert (await offered(a0=both, b0=both, c0=first)).saved == {b"first"}
+    assert not (await offered(a0=both, b0=both, c0=UnavailableError("down"))).saved
 
 
 @timed

@@ -22,6 +22,7 @@ from kvorum.node.engine.events import (
     Effect,
     EndRead,
     ForgetCold,
+    ListPins,
     Miss,
     NamespaceId,
     PartSpan,
@@ -32,6 +33,7 @@ from kvorum.node.engine.events import (
     Snapshot,
     Tick,
 )
+from kvorum.node.engine.events.cluster import FindSavedPins
 from kvorum.node.engine.index.parts import index_bytes
 from kvorum.node.engine.settings import COPY_INDEX_BYTES
 from tests.unit.node.engine.blocks import blocks_of
@@ -294,3 +296,22 @@ def test_copy_of_a_block_that_expires_outside_an_event_is_deleted() -> None:
     engine.handle(SetCold(SPACE, key_of("a"), lookup(engine, "chat", "a").blocks[0].group, 7), 0)
     assert engine.snapshot(SPACE, key_of("a"), 100) is Miss.EXPIRED
     assert engine.handle(Tick(), 100)[1] == (DropCold(7),)
+
+
+def test_a_pin_is_saved_only_once_its_block_and_its_ancestors_have_cold_copies() -> None:
+    engine = engine_of()
+    put(engine, "chat", "a")
+    put(engine, "chat", "ab")
+    engine.handle(Pin(SPACE, DIGEST, (key_of("a"), key_of("ab")), pinned=True), 0)
+    marks = engine.handle(ListPins(SPACE, (slot("a"),), 0), 0)[0].marks
+
+    def saved() -> list[int]:
+        return engine.handle(FindSavedPins(SPACE, marks), 0)[0]
+
+    assert saved() == []
+    demote(engine, bytes_max=1)
+    assert saved() == [0]
+    demote(engine, first=2)
+    assert saved() == [0, 1]
+    engine.handle(Pin(SPACE, DIGEST, (key_of("ab"),), pinned=False), 0)
+    assert saved() == [0]

@@ -269,6 +269,7 @@ function hostRow(host) {
   const { disk } = host;
   const notes = [
     host.problem, disk && disk.state !== "ok" && `disk: ${disk.state}`, host.copy_problem,
+    host.single_pins && `pinned blocks with one copy: ${host.single_pins}`,
     host.slow_holders?.length && `avoids slow holders: ${host.slow_holders.join(", ")}`,
   ].filter(Boolean).map((text) => el("div", "", text));
   return [

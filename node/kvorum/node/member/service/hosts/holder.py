@@ -20,6 +20,7 @@ from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.held_slots import FILE_NAME, HeldSlots
 from kvorum.node.member.service.hosts.log_follower import LogFollower
 from kvorum.node.member.service.hosts.overwrites import Overwrites
+from kvorum.node.member.service.hosts.pin_backup import PinBackup
 from kvorum.node.member.service.hosts.reads import HostReads, PeerDirectory
 from kvorum.placement.host_changes import Follower
 from kvorum.v1 import host_pb2
@@ -44,6 +45,7 @@ class MemberHolder:
         self._remote = remote = self.reads.remote
         self.overwrites = Overwrites(node.driver, remote)
         self.changes = LogFollower(node, position, remote.cancel_outdated, self.overwrites.apply)
+        self._backup = None if config.cold_dir else PinBackup(node, self.reads.peers)
         self.slots = HeldSlots(node, config.state_folder / FILE_NAME if config.cold_store else None)
 
     async def run(self) -> None:
@@ -51,6 +53,8 @@ class MemberHolder:
         async with asyncio.TaskGroup() as group:
             for part in (self.reads, self.overwrites, self.changes, self.slots):
                 group.create_task(part.run())
+            if self._backup is not None:
+                group.create_task(self._backup.run())
 
     async def describe(self, request: host_pb2.DescribeRequest) -> host_pb2.DescribeResponse:
         """Describe and lease blocks for an authorized host."""
@@ -96,6 +100,8 @@ class MemberHolder:
         for mark in request.marks:
             if not (self._node.owns(mark.slot) and self._node.served_slots.serves(mark.slot)):
                 raise NotOwnerError(f"slot {mark.slot} belongs to another shard", field="marks")
+        if self._backup is not None:
+            self._backup.record_offer(record.id, request)
         return await hold_pins(request, record, self._node.driver, self._remote)
 
     async def _take_legacy_pins(

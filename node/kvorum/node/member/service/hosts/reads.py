@@ -69,9 +69,9 @@ class HostReads:
         self._node = node
         self._registry = node.control.hosts
         self._channels = channels
-        self._peers = HostPeers(node, self._channels_to)
+        self.peers = HostPeers(node, self._channels_to)
         locator = Locator(lambda: node.map_store.map, directory)
-        self.remote = RemoteBlocks(node.driver, locator, self._peers, changes)
+        self.remote = RemoteBlocks(node.driver, locator, self.peers, changes)
 
     def _channels_to(self, host: host_pb2.Host) -> PeerChannels:
         entry = self._registry.find(host)
@@ -81,7 +81,7 @@ class HostReads:
 
     async def run(self) -> NoReturn:
         """Close idle connections until cancelled."""
-        await self._peers.run()
+        await self.peers.run()
 
     async def copy(self, record: NamespaceRecord, slots: Mapping[bytes, int]) -> None:
         """Copy the absent blocks, within `COPY_SHARE` of the call's time."""

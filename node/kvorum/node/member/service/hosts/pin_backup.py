@@ -1,0 +1,131 @@
+"""Has a host keep each pin of members without drives, so that it outlasts their restart.
+
+A host regularly offers the pins that it keeps. A pin that no serving host offers, for example
+because its host is gone, is sent to another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple, NoReturn
+
+from kvorum.core.errors import KvorumError
+from kvorum.node.control.cluster.slot_map import ALL_SLOTS
+from kvorum.node.control.copies.fills import FILL_S_MAX
+from kvorum.node.control.holders.peers import HostPeers, as_holder
+from kvorum.node.control.holders.pins import OFFER_S_MAX, pins_request
+from kvorum.node.engine.events import ListPins, NamespaceId, NamespaceRecord, PinMark
+from kvorum.node.member.context import ServiceContext
+from kvorum.v1 import host_pb2
+
+_LOG: Final = logging.getLogger(__name__)
+
+_KEPT_S: Final = 3 * OFFER_S_MAX
+"""How long after its last offer a host counts as keeping a pin."""
+_UNKNOWN_S: Final = 10.0
+"""How long a pin without a known host waits for an offer, and the interval between passes."""
+_CHECK_S: Final = 2.0
+_PAUSE_FACTOR: Final = 10
+"""Passes take at most a tenth of the time, as far as `OFFER_S_MAX` allows."""
+_HOSTS_MAX: Final = 3
+"""Hosts that are offered one pin in a pass."""
+
+
+class _Keeper(NamedTuple):
+    """The run of a host that keeps a pin, if one is known, and until when that is assumed."""
+
+    host: host_pb2.Host | None
+    until_s: float
+
+
+class PinBackup:
+    """Tracks which host keeps each pin, and sends the other pins to hosts."""
+
+    def __init__(self, node: ServiceContext, peers: HostPeers) -> None:
+        self._driver = node.driver
+        self._registry = node.control.hosts
+        self._own = as_holder(node.lifecycle.identity.member)
+        self._lifecycle = node.lifecycle
+        self._peers = peers
+        self._keepers = defaultdict[NamespaceId, dict[bytes, _Keeper]](dict)
+
+    def record_offer(self, name: NamespaceId, request: host_pb2.HoldPinsRequest) -> None:
+        """Note that a host keeps the pins in its request."""
+        if (entry := self._registry.find(request.host)) is not None:
+            self._record(name, entry.report.host, (mark.key for mark in request.marks))
+
+    def _record(self, name: NamespaceId, host: host_pb2.Host, keys: Iterable[bytes]) -> None:
+        own_copy = host_pb2.Host()  # a part of a message would keep all of that in memory
+        own_copy.CopyFrom(host)
+        self._keepers[name] |= dict.fromkeys(keys, _Keeper(own_copy, time.monotonic() + _KEPT_S))
+
+    async def run(self) -> NoReturn:
+        """Check the pins regularly, and when hosts come or go, until cancelled."""
+        version, due_s = 0, 0.0
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            started_s = time.monotonic()
+            if started_s < due_s and version == self._registry.version:
+                continue
+            version, due_s = self._registry.version, started_s + _UNKNOWN_S
+            await self._check_all()
+            await asyncio.sleep(min(_PAUSE_FACTOR * (time.monotonic() - started_s), OFFER_S_MAX))
+
+    async def _check_all(self) -> None:
+        records = [one for one in self._driver.records() if one.policy.on_hosts and not one.deleted]
+        for name in self._keepers.keys() - {record.id for record in records}:
+            del self._keepers[name]
+        if not self._registry.serving or self._lifecycle.draining:
+            return
+        for record in records:
+            try:
+                await self._check(record)
+            except KvorumError as error:
+                _LOG.debug("cannot list the pins of %s/%s: %s", *record.id, error)
+
+    async def _check(self, record: NamespaceRecord) -> None:
+        keepers = self._keepers[record.id]
+        unlisted, after, more = dict(keepers), 0, True
+        while more:
+            marks, after, more = await self._driver.apply(ListPins(record.id, ALL_SLOTS, after))
+            by_slot = defaultdict[int, list[PinMark]](list)
+            unknown = _Keeper(None, time.monotonic() + _UNKNOWN_S)
+            for pin in (mark for mark in marks if mark.pinned):
+                unlisted.pop(pin.key, None)
+                if not self._is_kept(keepers.setdefault(pin.key, unknown)):
+                    by_slot[pin.slot].append(pin)
+            for slot, pins in by_slot.items():
+                await self._send(record, slot, pins)
+        for key, keeper in unlisted.items():
+            if keepers.get(key) is keeper:  # otherwise it was offered during the pass
+                del keepers[key]
+
+    def _is_kept(self, keeper: _Keeper) -> bool:
+        if time.monotonic() >= keeper.until_s:
+            return False
+        if keeper.host is None:
+            return True
+        entry = self._registry.find(keeper.host)
+        return entry is not None and entry.is_serving
+
+    async def _send(self, record: NamespaceRecord, slot: int, pins: Sequence[PinMark]) -> None:
+        """All replicas of a slot choose the same hosts, so that one copy results."""
+        entries = self._registry.choose(str(slot), "", _HOSTS_MAX)
+        for entry in sorted(entries, key=lambda one: not one.report.has_drives):
+            host = entry.report.host
+            if not pins or host.name in self._peers.unreachable():
+                continue
+            request = await pins_request(self._driver, self._own, record, pins)
+            try:
+                with self._peers.use(host) as peer:
+                    request.context.CopyFrom(peer.context)
+                    response = await peer.rpc.call(peer.rpc.host.HoldPins, request, FILL_S_MAX)
+            except KvorumError:
+                continue
+            refused = set(response.refused)
+            self._record(record.id, host, (x.key for at, x in enumerate(pins) if at not in refused))
+            pins = [pin for at, pin in enumerate(pins) if at in refused]

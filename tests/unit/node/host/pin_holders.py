@@ -1,0 +1,103 @@
+"""Real engines as hosts and members, which exchange pins through `hold_pins` in virtual time."""
+
+import asyncio
+import contextlib
+import time
+from types import SimpleNamespace
+from unittest import mock
+
+from kvorum.node.control.holders import pins
+from kvorum.node.engine import events
+from kvorum.node.engine.events.cluster import FindSavedPins
+from kvorum.node.host.pins import PinHandoff
+from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.v1 import host_pb2
+from tests.unit.node.engine.prompts import key_of
+from tests.unit.node.engine.steps import put
+from tests.unit.node.member.replication.test_pins import DIGEST, SPACE, Node
+
+MEMBER = Member("a0", "a", 0, "127.0.0.1:1")
+MAP = ClusterMap("test", 1, (MEMBER,), SlotMap.even(1))
+WORDS = {key_of(word): word for word in ("a", "ab", "abc", "x", "xy", "p", "pq")}
+RECORD = SimpleNamespace(
+    id=SPACE,
+    created=Node().namespace(SPACE).created,
+    deleted=False,
+    policy=SimpleNamespace(on_hosts=True, replicas=1),
+)
+
+
+class Holder(Node):
+    """It is its own driver and `RemoteBlocks`. With `has_drives`, it saves each pin at once."""
+
+    def __init__(self, *, has_drives=False, **limit):
+        super().__init__(**limit)
+        self.has_drives, self.copied = has_drives, []
+
+    def records(self):
+        return [RECORD]
+
+    async def apply(self, event):
+        if self.has_drives and isinstance(event, FindSavedPins):
+            stats = await self.describe_own(RECORD, [mark.key for mark in event.marks], 0)
+            return [at for at, stat in enumerate(stats) if stat.pinned]
+        return self.handle(event)
+
+    async def apply_all(self, batch):
+        return [self.handle(event) for event in batch]
+
+    async def describe_own(self, _record, keys, _lease_ms):
+        return self.handle(events.Stat(SPACE, DIGEST, tuple(keys)))
+
+    async def copy(self, _record, slots, _source):
+        for key in slots:
+            self.copied.append(WORDS[key])
+            put(self.engine, "chat", WORDS[key], now_ms=self.now_ms())
+
+    async def hold(self, _method, request, _timeout_s):
+        with mock.patch.object(pins, "remaining_s", return_value=8.0):
+            return await pins.hold_pins(request, RECORD, self, self)
+
+    def stub(self):
+        return SimpleNamespace(call=self.hold, host=SimpleNamespace(HoldPins=None))
+
+
+class Site:
+    """A host and its one member."""
+
+    def __init__(self, host, member):
+        self.host, self.member, self.incarnation = host, member, 0
+        self.changes = SimpleNamespace(confirmed_s=0.0)
+        identity = SimpleNamespace(map_digest=b"")
+        self.handoff = PinHandoff(
+            host_pb2.Host(name="gpu", incarnation=1),
+            SimpleNamespace(driver=host, lifecycle=SimpleNamespace(identity=identity)),
+            SimpleNamespace(map=MAP),
+            SimpleNamespace(peer=lambda _: self.member.stub()),
+            SimpleNamespace(is_reachable=lambda _: self.member is not None),
+            self.changes,
+        )
+
+    def restart_member(self):
+        self.member = Holder()
+        self.incarnation += 1
+        response = host_pb2.SyncResponse(answerer={"incarnation": self.incarnation})
+        self.handoff.on_response(MEMBER, response)
+
+    def catch_up(self):
+        self.changes.confirmed_s = time.monotonic()
+
+    async def pin(self, prompt):
+        self.host.store(prompt).pin(*(prompt[: end + 1] for end in range(len(prompt))))
+        await self.handoff.send_new().wait()
+
+
+@contextlib.asynccontextmanager
+async def running(work):
+    task = asyncio.create_task(work.run())
+    try:
+        yield
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task

@@ -1,0 +1,94 @@
+"""When a host keeps, offers and releases its pins. `shows` has P for a pinned block."""
+
+import asyncio
+
+from kvorum.node.control.holders.pins import OFFER_S_MAX
+from kvorum.node.engine import events
+from tests.unit.client.virtual import timed
+from tests.unit.node.engine.prompts import PAGE, key_of, slot
+from tests.unit.node.host.pin_holders import DIGEST, SPACE, Holder, Site, running
+
+
+@timed
+async def test_a_host_keeps_a_pin_until_the_member_has_it_on_a_drive():
+    site = Site(Holder(), Holder())
+    async with running(site.handoff):
+        await site.pin("abc")
+        await asyncio.sleep(3 * OFFER_S_MAX)
+        assert (site.host.shows("abc"), site.member.shows("abc")) == ("PPP", "PPP")
+        assert (site.handoff.single_pins, site.member.copied) == (0, ["a", "ab", "abc"])
+        site.member.has_drives = True
+        await asyncio.sleep(OFFER_S_MAX + 2)
+        assert (site.host.shows("abc"), site.member.shows("abc")) == ("bbb", "PPP")
+
+
+@timed
+async def test_a_restarted_member_gets_the_pins_only_once_the_host_has_applied_all_changes():
+    site = Site(Holder(), Holder())
+    async with running(site.handoff):
+        await site.pin("ab")
+        await site.pin("xy")
+        site.restart_member()
+        await asyncio.sleep(3 * OFFER_S_MAX)
+        assert site.member.shows("ab") == ".."
+        site.host.unpin("x", "xy")  # from the log
+        site.catch_up()
+        await asyncio.sleep(3)
+        assert (site.member.shows("ab"), site.member.shows("xy")) == ("PP", "..")
+
+
+@timed
+async def test_what_does_not_fit_is_single_and_is_not_copied_until_there_is_room():
+    site = Site(Holder(), Holder(pinned_bytes_max=3 * PAGE))
+    async with running(site.handoff):
+        await site.pin("x")
+        await site.pin("abc")
+        await asyncio.sleep(3 * OFFER_S_MAX)
+        assert (site.host.shows("abc"), site.member.shows("abc")) == ("PPP", "PP.")
+        assert site.handoff.single_pins == 1
+        site.member.unpin("x")
+        await asyncio.sleep(2 * OFFER_S_MAX + 4)
+        assert (site.member.shows("abc"), site.handoff.single_pins) == ("PPP", 0)
+
+
+@timed
+async def test_pins_are_single_while_no_member_responds():
+    site = Site(Holder(), Holder())
+    async with running(site.handoff):
+        await site.pin("ab")
+        site.member = None
+        await asyncio.sleep(OFFER_S_MAX + 2)
+        assert (site.host.shows("ab"), site.handoff.single_pins) == ("PP", 2)
+
+
+@timed
+async def test_a_pin_ends_with_the_ttl_of_its_renewal_elsewhere():
+    site = Site(Holder(), Holder())
+    async with running(site.handoff):
+        await site.pin("a")
+        site.member.handle(events.Pin(SPACE, DIGEST, (key_of("a"),), True, (slot("a"),), 1_000))
+        site.member.ahead_ms = 2_000
+        site.member.handle(events.Tick())
+        await asyncio.sleep(OFFER_S_MAX + 2)
+        assert (site.host.shows("a"), site.member.shows("a")) == ("b", "b")
+        assert not site.handoff.single_pins
+
+
+@timed
+async def test_only_the_latest_held_pins_make_room_and_only_if_that_suffices():
+    site = Site(Holder(pinned_bytes_max=6 * PAGE), Holder(pinned_bytes_max=4 * PAGE))
+    async with running(site.handoff):
+        for prompt in ("ab", "xy", "pq"):
+            await site.pin(prompt)
+
+        def shown():
+            return [site.host.shows(prompt) for prompt in ("ab", "xy", "pq")]
+
+        assert not await site.handoff.make_room(SPACE, [], 5 * PAGE)
+        assert shown() == ["PP", "PP", "PP"]
+        assert await site.handoff.make_room(SPACE, [], PAGE)
+        assert shown() == ["PP", "Pb", "PP"]
+        assert await site.handoff.make_room(SPACE, [key_of("x")], 2 * PAGE)
+        assert shown() == ["Pb", "Pb", "PP"]
+        await asyncio.sleep(3 * OFFER_S_MAX)
+        assert (site.member.shows("ab"), site.member.shows("xy")) == ("PP", "PP")
