@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
 from kvorum.core.config.setting_scopes import role_warnings
+from kvorum.core.errors import KvorumError
 from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
 from kvorum.node.control.cluster import join
 from kvorum.node.control.cluster.incarnation import (
@@ -21,7 +23,7 @@ from kvorum.node.control.cluster.incarnation import (
     new_incarnation,
     save_incarnation,
 )
-from kvorum.node.control.cluster.peer_token import token_reader
+from kvorum.node.control.cluster.peer_token import cluster_reader, token_reader
 from kvorum.node.control.memory_budget import check_memory_limit, wait_for_memory
 from kvorum.node.edge.server import EdgeNode
 from kvorum.node.host.server import HostNode
@@ -57,7 +59,8 @@ def run(
         cluster_file_text: contents of the cluster file; None for a node that joins through
             `config.join`, or has done so before.
         ready: called with the node's name and address once it is serving.
-        cluster_path: the cluster file, from which a rotated peer token is reloaded.
+        cluster_path: the cluster file, from which a rotated peer token is reloaded. A host or an
+            edge also finds the members of a rebuilt cluster there.
         edge: run an edge node instead of a member.
         host: run a host node instead of a member.
 
@@ -78,7 +81,8 @@ def run(
         kind = HostNode if host else EdgeNode
         kind.member(config)  # rejects bad settings before it waits for a seed
         _warn_of_ignored_settings(config, kind.kind)
-        process.run(_serve_non_voting(kind, config, cluster, announce, read_token))
+        read_file = cluster_reader(cluster_path)
+        process.run(_serve_non_voting(kind, config, cluster, announce, read_token, read_file))
     else:
         _warn_of_ignored_settings(config, "member")
         process.run(_serve(config, cluster, announce, read_token))
@@ -127,22 +131,44 @@ async def _serve_non_voting(
     cluster: ClusterFile | None,
     ready: Callable[[str, str], None] | None,
     read_token: Callable[[], str] | None,
+    read_file: Callable[[], ClusterFile] | None,
 ) -> None:
-    incarnation = 0
-    token = "" if cluster is None else cluster.peer_token
+    def current_file() -> ClusterFile | None:
+        with contextlib.suppress(KvorumError):  # a node with a host token does not need it
+            return cluster if read_file is None else read_file()
+        return cluster
+
+    def current_token() -> str:
+        if read_token is not None:
+            return read_token()
+        return "" if cluster is None else cluster.peer_token
+
+    def current_seeds() -> Sequence[str]:
+        return join.seeds_of(config, current_file())
+
+    incarnation, successor = 0, None
     if cluster is not None and config.host_token_file:
         _LOG.warning("the cluster file has all secrets: remove it from this node, and use --join")
     while True:
         _exit_on_sigterm()
-        token = read_token() if read_token else token
-        state = await join.discover(config, cluster, token)
+        state = successor or await join.discover(config, current_file(), current_token)
+        token = current_token()
         await wait_for_memory(config)
         incarnation = new_incarnation(time.time_ns(), incarnation)
-        node = kind(config, state, _clock(), incarnation, token=token, read_token=read_token)
+        node = kind(
+            config,
+            state,
+            _clock(),
+            incarnation,
+            token=token,
+            read_token=read_token,
+            read_seeds=current_seeds,
+        )
         await _serve_once(node, ready)
         if not node.restart_reason:
             return
         _LOG.warning("restarting, because %s", node.restart_reason)
+        successor = node.successor
         del node  # it may refer to its arena
 
 

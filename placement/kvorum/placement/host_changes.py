@@ -135,6 +135,10 @@ class Follower:
         """Return whether the default lease has ended, or not begun."""
         return now_s >= self.confirmed_s + lease_s()
 
+    def end_lease(self) -> None:
+        """End the leases of all namespaces. The next complete page starts new ones."""
+        self.confirmed_s = -math.inf
+
     def poll(self, now_s: float) -> Poll:
         """Return the next request."""
         return Poll(self.position, self.has_lapsed(now_s), now_s)

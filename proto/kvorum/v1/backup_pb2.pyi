@@ -35,12 +35,16 @@ class Catalog(_message.Message):
     NAMESPACES_FIELD_NUMBER: _builtins.int
     QUOTAS_FIELD_NUMBER: _builtins.int
     TENANTS_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
+    CLUSTER_INCARNATION_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """Name of the cluster."""
     key_check: _builtins.bytes
     """Identifies the cluster's `key_secret` without revealing it."""
     revision: _builtins.int
     """The control group's revision."""
+    cluster_incarnation: _builtins.int
+    """The cluster's incarnation, which differs in one that was rebuilt; 0 if it is unknown."""
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___CatalogNamespace]:
         """The namespaces of both tiers."""
@@ -53,6 +57,10 @@ class Catalog(_message.Message):
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[_membership_pb2.Credential]:
         """The tenants' token digests."""
 
+    @_builtins.property
+    def hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the host nodes that may hold blocks; at most 16,384."""
+
     def __init__(
         self,
         *,
@@ -62,10 +70,12 @@ class Catalog(_message.Message):
         namespaces: _abc.Iterable[Global___CatalogNamespace] | None = ...,
         quotas: _abc.Iterable[_namespace_pb2.Quota] | None = ...,
         tenants: _abc.Iterable[_membership_pb2.Credential] | None = ...,
+        hosts: _abc.Iterable[_builtins.str] | None = ...,
+        cluster_incarnation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "key_check", b"key_check", "namespaces", b"namespaces", "quotas", b"quotas", "revision", b"revision", "tenants", b"tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "cluster_incarnation", b"cluster_incarnation", "hosts", b"hosts", "key_check", b"key_check", "namespaces", b"namespaces", "quotas", b"quotas", "revision", b"revision", "tenants", b"tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -454,3 +464,61 @@ class ImportEntriesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ImportEntriesResponse: _TypeAlias = ImportEntriesResponse  # noqa: Y015
+
+@_typing.final
+class ImportHostsRequest(_message.Message):
+    """The host nodes of the cluster that was backed up."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    lease_ms: _builtins.int
+    """The longest host lease of that cluster's namespaces, in milliseconds; 0 for the default."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    @_builtins.property
+    def hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Their names; at most 1,024."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        hosts: _abc.Iterable[_builtins.str] | None = ...,
+        lease_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "hosts", b"hosts", "lease_ms", b"lease_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImportHostsRequest: _TypeAlias = ImportHostsRequest  # noqa: Y015
+
+@_typing.final
+class ImportHostsResponse(_message.Message):
+    """The result of an import of host nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ABSENT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def absent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those that have not joined this cluster."""
+
+    def __init__(
+        self,
+        *,
+        absent: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImportHostsResponse: _TypeAlias = ImportHostsResponse  # noqa: Y015

@@ -50,6 +50,11 @@ class BackupServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_backup__pb2.ImportEntriesRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_backup__pb2.ImportEntriesResponse.FromString,
                 _registered_method=True)
+        self.ImportHosts = channel.unary_unary(
+                '/kvorum.v1.BackupService/ImportHosts',
+                request_serializer=kvorum_dot_v1_dot_backup__pb2.ImportHostsRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_backup__pb2.ImportHostsResponse.FromString,
+                _registered_method=True)
 
 
 class BackupServiceServicer(object):
@@ -78,6 +83,14 @@ class BackupServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ImportHosts(self, request, context):
+        """Makes deletes name a lost cluster's host nodes as unconfirmed, until they have joined this one or
+        their leases have ended. Must be sent to a member of shard 0. Safe to repeat.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BackupServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -95,6 +108,11 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.ImportEntries,
                     request_deserializer=kvorum_dot_v1_dot_backup__pb2.ImportEntriesRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_backup__pb2.ImportEntriesResponse.SerializeToString,
+            ),
+            'ImportHosts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportHosts,
+                    request_deserializer=kvorum_dot_v1_dot_backup__pb2.ImportHostsRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_backup__pb2.ImportHostsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -179,6 +197,33 @@ class BackupService(object):
             '/kvorum.v1.BackupService/ImportEntries',
             kvorum_dot_v1_dot_backup__pb2.ImportEntriesRequest.SerializeToString,
             kvorum_dot_v1_dot_backup__pb2.ImportEntriesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportHosts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.BackupService/ImportHosts',
+            kvorum_dot_v1_dot_backup__pb2.ImportHostsRequest.SerializeToString,
+            kvorum_dot_v1_dot_backup__pb2.ImportHostsResponse.FromString,
             options,
             channel_credentials,
             insecure,

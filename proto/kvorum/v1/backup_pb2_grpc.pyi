@@ -43,6 +43,10 @@ class BackupServiceStub:
     """Streams one page of the entries of this node's shard. The last message has `end`."""
     ImportEntries: _grpc.StreamUnaryMultiCallable[_backup_pb2.ImportEntriesRequest, _backup_pb2.ImportEntriesResponse]
     """Stores the entries that are absent from this node's shard. Safe to repeat."""
+    ImportHosts: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ImportHostsRequest, _backup_pb2.ImportHostsResponse]
+    """Makes deletes name a lost cluster's host nodes as unconfirmed, until they have joined this one or
+    their leases have ended. Must be sent to a member of shard 0. Safe to repeat.
+    """
 
 @_typing.type_check_only
 class BackupServiceAsyncStub(BackupServiceStub):
@@ -57,6 +61,10 @@ class BackupServiceAsyncStub(BackupServiceStub):
     """Streams one page of the entries of this node's shard. The last message has `end`."""
     ImportEntries: _aio.StreamUnaryMultiCallable[_backup_pb2.ImportEntriesRequest, _backup_pb2.ImportEntriesResponse]  # type: ignore[assignment]
     """Stores the entries that are absent from this node's shard. Safe to repeat."""
+    ImportHosts: _aio.UnaryUnaryMultiCallable[_backup_pb2.ImportHostsRequest, _backup_pb2.ImportHostsResponse]  # type: ignore[assignment]
+    """Makes deletes name a lost cluster's host nodes as unconfirmed, until they have joined this one or
+    their leases have ended. Must be sent to a member of shard 0. Safe to repeat.
+    """
 
 class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
     """Reads and writes the strong data of all tenants. Every call needs the admin token."""
@@ -86,5 +94,15 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.ImportEntriesResponse, _abc.Awaitable[_backup_pb2.ImportEntriesResponse]]:
         """Stores the entries that are absent from this node's shard. Safe to repeat."""
+
+    @_abc_1.abstractmethod
+    def ImportHosts(
+        self,
+        request: _backup_pb2.ImportHostsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.ImportHostsResponse, _abc.Awaitable[_backup_pb2.ImportHostsResponse]]:
+        """Makes deletes name a lost cluster's host nodes as unconfirmed, until they have joined this one or
+        their leases have ended. Must be sent to a member of shard 0. Safe to repeat.
+        """
 
 def add_BackupServiceServicer_to_server(servicer: BackupServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -22,6 +22,7 @@ from kvorum.cli.backup.storage import Storage
 from kvorum.cli.errors import ConflictError
 from kvorum.client import AsyncAdmin
 from kvorum.core import limits
+from kvorum.core.errors import ProtocolVersionError
 from kvorum.placement.credentials import ANONYMOUS, Credential, Token
 from kvorum.v1 import backup_pb2, membership_pb2, namespace_pb2
 
@@ -42,6 +43,7 @@ class RestoreRun:
     Attributes:
         counts: the entries that were "stored", already "present" or "expired", and the "tenants"
             and "namespaces" that were created.
+        absent_hosts: the host nodes of a lost cluster that have not joined this one.
     """
 
     def __init__(
@@ -57,6 +59,7 @@ class RestoreRun:
         self.counts = Counter(
             dict.fromkeys(("tenants", "namespaces", "stored", "present", "expired"), 0)
         )
+        self.absent_hosts: list[str] = []
         self._admin = admin
         self._storage = storage
         self._manifest = manifest
@@ -77,6 +80,8 @@ class RestoreRun:
         if self._replaces_tenants:
             await self._retried(partial(self._replace_tenants, saved))
         await self._retried(partial(self._create, saved))
+        if saved.cluster_incarnation != found.cluster_incarnation:
+            await self._import_hosts(saved)
         current = _by_name(await self._retried(backups.catalog))
         numbers = {
             one.number: current[name].number
@@ -122,6 +127,17 @@ class RestoreRun:
                 wanted.policy.replicas = min(wanted.policy.replicas, zones)
                 await backups.create_namespace(wanted)
                 self.counts["namespaces"] += 1
+
+    async def _import_hosts(self, saved: backup_pb2.Catalog) -> None:
+        """Make deletes name the lost cluster's hosts, which may still serve under its leases."""
+        leases_ms = (one.namespace.policy.host_lease_ms for one in saved.namespaces)
+        send = partial(self._admin.backups.import_hosts, lease_ms=max(leases_ms, default=0))
+        for at in range(0, len(saved.hosts), limits.BATCH_ITEMS_MAX):
+            names = saved.hosts[at : at + limits.BATCH_ITEMS_MAX]
+            try:
+                self.absent_hosts += await self._retried(partial(send, names))
+            except ProtocolVersionError:  # members up to 0.6.0 leave these to the operator
+                self.absent_hosts += names
 
     async def _raise_versions(self, attempt: int) -> None:
         """Raise the versions of every shard, including those that get no entries."""

@@ -33,6 +33,9 @@ _ZONES_MIN: Final = 3
 _FEW_ZONES: Final = """
 warning: with fewer than three zones, losing or restarting any node takes away its shard's majority,
 which stops the strong tier and all administration. Zones cannot be added later."""
+_RECOVERED: Final = """
+
+The host token is new. Replace it on every host node and edge, which then join by themselves."""
 _UNPRICED: Final = """
 No cross-zone price is set, so blocks move freely between zones. Where a cloud charges for that,
 it costs more than the cache saves: see `kvorum plan`, and set it with `kvorum prices`."""
@@ -165,7 +168,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         raise
     result = _result(directory, cluster)
-    print_result(as_json, result, _instructions(result))
+    print_result(as_json, result, _instructions(result) + (_RECOVERED if old else ""))
     if len(cluster.map.zones) < _ZONES_MIN:
         click.echo(_FEW_ZONES, err=True)
     if len(cluster.map.zones) > 1 and not cluster.cross_zone_price and not as_json:

@@ -42,14 +42,15 @@ def command(
     storage = open_storage(newest(location))
     manifest = read_manifest(storage)
 
-    async def restore(admin: AsyncAdmin) -> dict[str, int]:
+    async def restore(admin: AsyncAdmin) -> RestoreRun:
         run = RestoreRun(
             admin, storage, manifest, connection.timeout_s, replace_tenants=replace_tenants
         )
         await run.run()
-        return dict(run.counts)
+        return run
 
-    counts, summary = run_admin(connection, restore), manifest.summary
+    done = run_admin(connection, restore)
+    counts, summary = done.counts, manifest.summary
     created = (
         f"created {format_count(counts['tenants'], 'tenant')} and "
         f"{format_count(counts['namespaces'], 'namespace')}; entries: {counts['stored']} stored, "
@@ -60,5 +61,15 @@ def command(
         created,
         *summary.losses(),
     ]
-    value = {**counts, "backup": msgspec.to_builtins(summary), "losses": summary.losses()}
+    if done.absent_hosts:
+        lines.append(
+            "host nodes that have not joined yet, and need this cluster's host token: "
+            + " ".join(done.absent_hosts)
+        )
+    value = {
+        **counts,
+        "absent_hosts": done.absent_hosts,
+        "backup": msgspec.to_builtins(summary),
+        "losses": summary.losses(),
+    }
     print_result(as_json, value, "\n".join(lines))

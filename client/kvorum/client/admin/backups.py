@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import grpc.aio
 
@@ -47,6 +47,14 @@ class Backups:
         """Create a namespace for its tenant. Safe to retry."""
         request = namespace_pb2.CreateNamespaceRequest(namespace=namespace)
         await self._failover.call(lambda link: link.namespaces.CreateNamespace, request)
+
+    async def import_hosts(self, names: Sequence[str], lease_ms: int) -> Sequence[str]:
+        """Record a lost cluster's host nodes; return those that have not joined. Safe to retry."""
+        request = backup_pb2.ImportHostsRequest(hosts=names, lease_ms=lease_ms)
+        response = await self._failover.call(
+            lambda link: link.backups.ImportHosts, request, shard=0
+        )
+        return response.absent
 
     async def export_page(
         self, member: Member, request: backup_pb2.ExportEntriesRequest

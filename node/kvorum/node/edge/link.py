@@ -9,11 +9,11 @@ from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
-from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.rpc.proto_conversion import edge_message
 from kvorum.node.edge.edge_mirror import EdgeMirror
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
+from kvorum.node.nonvoting.refusals import refusal_of
 from kvorum.placement.edges import EDGES_POLICY, Edge, decode_edges
 from kvorum.v1 import edge_pb2
 
@@ -53,21 +53,26 @@ class ControlLink:
         """Renew the lease until cancelled."""
         failures: list[str] = []
         while True:
-            sent_s = time.monotonic()
+            sent_s, member = time.monotonic(), self._control.controller(self._leader)
             try:
                 async with asyncio.timeout(LEASE_S):
                     await self._control.wait_applied(await self._renew(leave=False))
                 await self._mirror.renew(sent_s + LEASE_S)
             except (KvorumError, TimeoutError) as error:
+                refusal = await refusal_of(error, member, self._channels.tls)
+                self._control.refusals.on_failed(member, refusal)
                 self._leader += 1
                 failures.append(str(error) or "the control state is behind")
-                if len(failures) >= len(self._mirror.map.shard_members(CONTROL_SHARD)):
+                if len(failures) >= len(self._control.group):
                     problem, failures = "; ".join(sorted(set(failures))), []
+                    if refusal := self._control.refusal:
+                        problem = f"the members refuse this edge: {refusal}"
                     if problem != self.problem:
                         _LOG.warning("lease not renewed: %s", problem)
                     self.problem = problem
                     await asyncio.sleep(_RETRY_S)
             else:
+                self._control.refusals.on_granted(member)
                 self.problem, failures = "", []
                 await asyncio.sleep(POLL_S)
 

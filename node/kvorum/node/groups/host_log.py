@@ -58,6 +58,8 @@ _QUEUED_MAX: Final = 16_384
 _BATCH_OPERATIONS: Final = 256
 _CHECK_S: Final = 10.0
 _COUNTER_BITS: Final = 16
+_FORMER: Final = 0
+"""The incarnation on the roster of a host that has run only in a lost cluster."""
 
 
 class _Silence(NamedTuple):
@@ -255,6 +257,22 @@ class HostLog:
 
     # The roster
 
+    async def enroll_former(self, names: Sequence[str], lease_s: float) -> list[str]:
+        """Add a lost cluster's hosts, whose leases may run; return those that have not joined.
+
+        Raises:
+            KvorumError: they may not be added. It is safe to try again.
+        """
+        roster = (await self.read_control()).host_logs.roster
+        await self._check_releases()
+        # Such a host empties its drives when it joins, so only its lease matters. If that is longer
+        # than any here, it gets the time of a host with drives, which no lease exceeds.
+        has_drives = lease_s > self._longest_lease_s()
+        entries = [RosterEntry(name, _FORMER, has_drives) for name in names if name not in roster]
+        await self._submit([Enroll(entry) for entry in entries])
+        roster = self._machine.host_logs.roster
+        return [name for name in names if name in roster and roster[name].incarnation == _FORMER]
+
     async def leave(self, host: RosterEntry) -> None:
         """Forget a host that has stopped serving, unless its blocks stay on drives."""
         is_listed = self._groups.control is not None and host.name in self._machine.host_logs.roster
@@ -277,8 +295,7 @@ class HostLog:
 
     def _departed(self) -> list[RosterEntry]:
         now_s, earlier, departed = self._running_s(), self._silent, []
-        leases_s = [one.policy.host_lease_ms / 1000 for one in self._driver.records()]
-        longest_s = max([FORGET_AFTER_S, *leases_s])
+        longest_s = self._longest_lease_s()
         self._silent = {}
         for name, host in self._machine.host_logs.roster.items():
             since_s, lease_s = earlier.get(name, (now_s, 0.0))
@@ -287,6 +304,10 @@ class HostLog:
             if now_s - since_s > (FORGET_DRIVES_AFTER_S if host.has_drives else lease_s):
                 departed.append(host)
         return departed
+
+    def _longest_lease_s(self) -> float:
+        leases_s = [one.policy.host_lease_ms / 1000 for one in self._driver.records()]
+        return max([FORGET_AFTER_S, *leases_s])
 
     def _running_s(self) -> float:
         return self._driver.clock.running_ms() / 1000

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import statistics
 import time
 from collections import defaultdict, deque
@@ -28,6 +29,7 @@ from kvorum.node.ipc.change_messages import BeginRestore
 from kvorum.node.ipc.host_messages import HOST_POLL_S, ApplyHostChanges, DiscardMissed, LoadProgress
 from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
+from kvorum.node.nonvoting.refusals import refusal_of
 from kvorum.placement import Member
 from kvorum.placement.host_changes import Action, Follower, Page, Poll, lease_s
 from kvorum.placement.host_serials import Contact, ContactState
@@ -101,7 +103,10 @@ class ChangeFollower:
     def problem(self) -> str:
         """Why members do not renew the lease."""
         contacts = [one for member, one in self._contacts.items() if member.shard == CONTROL_SHARD]
-        return "; ".join(sorted({one.problem for one in contacts if one.problem})[:3])
+        problems = "; ".join(sorted({one.problem for one in contacts if one.problem})[:3])
+        if refusal := self._control.refusal:
+            return f"the members refuse this host: {refusal} ({problems})"
+        return problems
 
     @property
     def is_announced(self) -> bool:
@@ -129,22 +134,34 @@ class ChangeFollower:
                 try:
                     pause_s = await self._poll(member, contact)
                     contact.problem = ""
+                    self._control.refusals.on_granted(member)
                 except (KvorumError, TimeoutError) as error:
                     problem = _describe(member, error)
                     if not contact.problem:
                         _LOG.warning("cannot follow a member: node=%s: %s", member.name, problem)
                     contact.problem = problem
                     contact.on_failure()
+                    if member.shard == CONTROL_SHARD:
+                        await self._check_refusal(member, error)
                     pause_s = _RETRY_S
                 await asyncio.sleep(pause_s)
         finally:
             del self._contacts[member]
             self._links.unreachable.discard(member)
 
+    async def _check_refusal(self, member: Member, error: KvorumError | TimeoutError) -> None:
+        """Stop serving if the control group refuses this host. Its blocks stay."""
+        refusal = await refusal_of(error, member, self._channels.tls)
+        self._control.refusals.on_failed(member, refusal)
+        if self._control.refusal and self.state.confirmed_s > -math.inf:
+            _LOG.error("stopped serving: %s", self.problem)
+            self.state.end_lease()
+            self._driver.post(_no_lease())
+
     async def leave(self) -> None:
         """End the lease and deregister, after `follow` has ended. The latter may fail."""
         # Once it has left, a delete no longer waits for this host.
-        await self._driver.apply(SetLease(time.monotonic() - limits.HOST_LEASE_S_MAX))
+        await self._driver.apply(_no_lease())
         await self._broadcast(host_pb2.HostCall(leave=True))
 
     async def send_report(self) -> None:
@@ -205,7 +222,8 @@ class ChangeFollower:
             self._channels.reopen(member.name)
             raise UnavailableError(f"node mismatch: expected {member.name}, got {answerer.node}")
         if answerer.cluster_incarnation:  # a member with a new disk does not know it yet
-            self._control.check_incarnation(answerer.cluster_incarnation)
+            has_quorum = response.HasField("page")
+            self._control.check_incarnation(answerer.cluster_incarnation, has_quorum=has_quorum)
 
     def _set_clock(self, contact: _Contact, cluster_ms: int) -> None:
         """Stamp pins and overwrites no later than the members would, so that later ones win."""
@@ -268,6 +286,10 @@ class ChangeFollower:
         caller = host_pb2.PollChangesRequest(context=context, report=await self._report())
         cluster_map, cursors = self._control.map, self._legacy_cursors
         await upgrade.catch_up(self._driver, self._channels, cluster_map, caller, cursors)
+
+
+def _no_lease() -> SetLease:
+    return SetLease(time.monotonic() - limits.HOST_LEASE_S_MAX)
 
 
 def _describe(member: Member, error: KvorumError | TimeoutError) -> str:

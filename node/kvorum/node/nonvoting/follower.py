@@ -16,6 +16,7 @@ from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission
 from kvorum.node.ipc.messages import SetTenants
+from kvorum.node.nonvoting.refusals import Refusals
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.placement.credentials import Credential, RedactedFile, effective
@@ -51,6 +52,7 @@ class ControlFollower:
     Attributes:
         view: the node's copy of the control state.
         map: the newest map of the members.
+        refusals: how the control group has answered the node's requests for a lease.
         on_map: called with each map.
         on_tokens_changed: called after the authenticator has changed.
         on_rebuilt: called when the control group belongs to another incarnation of the cluster.
@@ -61,6 +63,7 @@ class ControlFollower:
     ) -> None:
         self.view = ControlView(self._updates, node.driver, self, _ignore_move)
         self.map = cluster_map
+        self.refusals = Refusals()
         self.on_map: Callable[[ClusterMap], Awaitable[None]] | None = None
         self.on_tokens_changed: list[Callable[[], Awaitable[None]]] = []
         self.on_rebuilt: Callable[[], None] = lambda: None
@@ -72,9 +75,19 @@ class ControlFollower:
         self._credentials_revision = 0
         self._wanted_revision = 0
 
+    @property
+    def group(self) -> Sequence[Member]:
+        """The members of the control group."""
+        return self.map.shard_members(CONTROL_SHARD)
+
+    @property
+    def refusal(self) -> str:
+        """Why the control group refuses this node; empty if it does not."""
+        return self.refusals.reason(self.group)
+
     def controller(self, number: int) -> Member:
         """Return a member of the control group; consecutive numbers cycle through all."""
-        members = self.map.shard_members(CONTROL_SHARD)
+        members = self.group
         return members[number % len(members)]
 
     async def wait_applied(self, revision: int) -> None:
@@ -106,11 +119,12 @@ class ControlFollower:
             call.cancel()
         raise UnavailableError("the control feed ended")
 
-    def check_incarnation(self, found: int) -> None:
-        """Raise `IncarnationError` if a response came from a rebuilt cluster."""
+    def check_incarnation(self, found: int, *, has_quorum: bool = True) -> None:
+        """Raise `IncarnationError` if a response came from another incarnation of the cluster."""
         known = self._cluster_incarnation
-        if known not in (None, found):
-            self.on_rebuilt()
+        if known is not None and found != known:
+            if found > known or has_quorum:  # otherwise that member has outlived its cluster
+                self.on_rebuilt()
             raise IncarnationError(f"cluster incarnation mismatch: expected {known}, got {found}")
 
     async def adopt(

@@ -6,7 +6,7 @@ import abc
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, NoReturn, TypeAlias
 
@@ -38,6 +38,7 @@ from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
 from kvorum.node.nonvoting.status import BaseStatus, StatusSources
+from kvorum.node.nonvoting.successor import SuccessorSearch
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event
@@ -48,6 +49,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 STOP_GRACE_S: Final = 0.5
 _CHECK_S: Final = 0.1
+_REBUILT: Final = "the cluster was rebuilt"
 
 Services: TypeAlias = "dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]"
 """Handlers by service and method."""
@@ -61,6 +63,7 @@ class NonVotingNode(abc.ABC):
     Attributes:
         kind: its name in messages, and its default zone.
         restart_reason: why it stopped by itself and must start again; empty if it did not.
+        successor: the state of the cluster that it must join then, if it has found another one.
 
     Raises:
         InvalidArgumentError: a setting is invalid, or the name or address is a member's.
@@ -79,7 +82,7 @@ class NonVotingNode(abc.ABC):
                 raise InvalidArgumentError(message, field=name, hint=f"unset {name}")
         return Member(config.name, config.zone or cls.kind, 0, config.address or config.listen)
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # what `main` creates or reads
         self,
         config: NodeConfig,
         state: RedactedState,
@@ -88,6 +91,7 @@ class NonVotingNode(abc.ABC):
         *,
         token: str,
         read_token: Callable[[], str] | None = None,
+        read_seeds: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         own, cluster = self.member(config), state.bootstrap
         for field in ("name", "address"):
@@ -124,8 +128,9 @@ class NonVotingNode(abc.ABC):
         tls = self._certificates.files if self._certificates else None
         self._channels = channels = PeerChannels(config, token, tls, own.zone)
         self._control = ControlFollower(self._node, state.map, channels)
-        self._control.on_rebuilt = partial(self._restart, "the cluster was rebuilt")
+        self._control.on_rebuilt = partial(self._restart, _REBUILT)
         self.restart_reason = ""
+        self.successor: RedactedState | None = None
         self._routes: dict[str, Route] = {}
         access = AccessPolicy(authenticator.require_admin, config.metrics_token_file)
         self._http = HttpServer(config, access, self._routes)
@@ -136,6 +141,7 @@ class NonVotingNode(abc.ABC):
         self._workers: list[Callable[[], Coroutine[Any, Any, None]]] = [
             self._http.run,
             self._resources.run,
+            partial(self._join_successor, read_token or (lambda: token), read_seeds),
         ]
         if self._certificates is not None:
             self._workers.append(self._certificates.run)
@@ -191,6 +197,14 @@ class NonVotingNode(abc.ABC):
         if not self._stopping.is_set():
             self.restart_reason = reason
             self._stopping.set()
+
+    async def _join_successor(
+        self, read_token: Callable[[], str], read_seeds: Callable[[], Sequence[str]]
+    ) -> None:
+        authenticator = self._node.authorizer.authenticator
+        search = SuccessorSearch(self._state, self._control, self._channels, authenticator)
+        self.successor = await search.run(read_token, read_seeds)
+        self._restart(_REBUILT)
 
     def reload(self) -> None:
         """Read the certificate files now."""

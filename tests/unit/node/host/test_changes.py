@@ -12,7 +12,15 @@ import pytest
 
 from kvorum.consensus.machines import ControlMachine, Kind
 from kvorum.consensus.machines.control import commands, host_logs
-from kvorum.core.errors import ErrorCode, UnauthenticatedError, UnavailableError
+from kvorum.core.errors import (
+    ErrorCode,
+    InvalidArgumentError,
+    KvorumError,
+    MapMismatchError,
+    OverloadedError,
+    UnauthenticatedError,
+    UnavailableError,
+)
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import host_log
 from kvorum.node.host import changes
@@ -22,6 +30,7 @@ from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.member.cluster import hosts
 from kvorum.node.member.service.hosts import stream
 from kvorum.node.member.service.hosts.directory import HostDirectory
+from kvorum.node.nonvoting.follower import ControlFollower
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.placement.host_changes import Action, Position, lease_s
@@ -30,7 +39,9 @@ from tests.unit.client.virtual import timed
 from tests.unit.consensus.machines.controlling import CANONICAL, POLICY, Control
 
 MEMBERS = (Member("a0", "a", 0, "127.0.0.1:1"), Member("a1", "a", 1, "127.0.0.1:2"))
+SLOTS = SlotMap.even(1)
 MAP = ClusterMap("test", 1, MEMBERS, SlotMap.even(2))
+GROUP = (MEMBERS[0], Member("b0", "b", 0, "127.0.0.1:3"), Member("c0", "c", 0, "127.0.0.1:4"))
 
 
 def now_s():
@@ -65,7 +76,7 @@ class FakeMember:
         membership = mock.Mock(
             is_after_0_5=lambda name: name not in self.old_members, awaits_release=lambda _: False
         )
-        self.policy = SimpleNamespace(host_lease_ms=0)
+        self.policy = SimpleNamespace(host_lease_ms=0, on_hosts=True)
         driver = mock.Mock(clock=self.clock, records=lambda: [SimpleNamespace(policy=self.policy)])
         self.log = node.host_log = host_log.HostLog(
             node.groups, registry, membership, None, driver,
@@ -99,22 +110,29 @@ class FakeMember:
 
 
 class FakeHost:
-    """Records what its follower sends to the data process."""
+    """Records what its follower sends to the data process.
 
-    def __init__(self, member, saved=None, name="gpu", *, has_drives=True):
+    `member` answers for all of `group`, except for those that have an error in `errors`.
+    """
+
+    def __init__(self, member, saved=None, name="gpu", *, has_drives=True, group=GROUP[:1]):
+        self.errors = {}
+        self.incarnations = {}
         self.events = []
         self.response_delay_s = 0.001
         self._saved = saved
         self.polls = []
         self._stream = member.open_stream(name)
         driver = mock.Mock(clock=member.clock, apply=self._apply, post=self.events.append)
-        driver.records = tuple
+        driver.records = lambda: [mock.Mock(deleted=False, policy=member.policy)]
         self._view = SimpleNamespace(revision=0)
-        control = mock.Mock(view=self._view, catch_up=self._catch_up)
-        control.map.members = MEMBERS[:1]
         report = mock.AsyncMock(return_value=host_pb2.HostReport(has_drives=has_drives))
         node, links = mock.Mock(driver=driver), mock.Mock(call=self._call)
-        self.follower = changes.ChangeFollower(node, control, None, links, report)
+        node.lifecycle.identity.map_digest = b""
+        self.control = control = ControlFollower(node, ClusterMap("t", 1, group, SLOTS), None)
+        control.view, control.catch_up = self._view, self._catch_up
+        control.on_rebuilt = mock.Mock()
+        self.follower = changes.ChangeFollower(node, control, mock.Mock(tls=None), links, report)
 
     async def _apply(self, event):
         self.events.append(event)
@@ -123,9 +141,13 @@ class FakeHost:
     async def _catch_up(self, _member, _recent, revision):
         self._view.revision = revision
 
-    async def _call(self, _member, call, _timeout_s):
+    async def _call(self, member, call, _timeout_s):
         self.polls.append(call.sync)
+        if error := self.errors.get(member):
+            raise error
         result = await self._stream._execute(call)
+        result.sync.answerer.node = member.name
+        result.sync.answerer.cluster_incarnation = self.incarnations.get(member, 0)
         await asyncio.sleep(self.response_delay_s)
         return result
 
@@ -133,10 +155,11 @@ class FakeHost:
     async def running(self):
         await self.follower.start()
         async with asyncio.TaskGroup() as group:
-            task = group.create_task(self.follower.follow(MEMBERS[0]))
+            tasks = [group.create_task(self.follower.follow(one)) for one in self.control.group]
             await asyncio.sleep(1)
             yield self
-            task.cancel()
+            for task in tasks:
+                task.cancel()
 
     def sent(self, *kinds):
         return [event for event in self.events if isinstance(event, kinds)]
@@ -322,6 +345,97 @@ async def test_departed_hosts_are_unconfirmed_until_forgotten(monkeypatch, lease
             member.node.control.hosts.expire(member.clock.running_ms() / 1000)
             assert await member.delete(1) == names
         task.cancel()
+
+
+DOWN = UnavailableError("connection refused")
+BUSY = OverloadedError("too many calls")
+TOKEN = UnauthenticatedError("invalid bearer token")
+DIGEST = MapMismatchError("cluster map digest mismatch")
+NAME = InvalidArgumentError("another host is also named gpu", field="name")
+
+
+@pytest.mark.parametrize(
+    ("errors", "reason"),
+    [
+        ((TOKEN, TOKEN, TOKEN), "its token is not valid"),
+        ((DIGEST, DIGEST, DOWN), "another cluster"),
+        ((DOWN, NAME, NAME), "also named gpu"),
+        ((DOWN, BUSY, BUSY), ""),
+        ((DIGEST, DOWN, DOWN), ""),
+        ((TOKEN, TOKEN, None), ""),
+    ],
+    ids=["token", "digest", "name", "outage", "stray member", "lagging members"],
+)
+@timed
+async def test_only_a_refusal_by_the_group_ends_a_long_lease(errors, reason, caplog):
+    member = FakeMember()
+    member.policy.host_lease_ms = 3_600_000
+    async with FakeHost(member, group=GROUP).running() as host:
+        host.events.clear()
+        host.errors = dict(zip(GROUP, errors, strict=True))
+        await asyncio.sleep(5)
+        assert bool(host.follower.lease_s) == (not reason)
+        assert any(one.until_s < now_s() - 3_600 for one in host.sent(SetLease)) == bool(reason)
+        assert caplog.text.count("stopped serving: the members refuse this host") == bool(reason)
+        assert reason in host.follower.problem
+        host.errors = dict.fromkeys(GROUP, DOWN)
+        await asyncio.sleep(1)
+        assert bool(host.follower.lease_s) == (not reason)
+        host.errors = {}
+        await asyncio.sleep(1)
+        assert host.until_s > now_s()
+        assert not host.sent(DiscardMissed)
+        host.control.on_rebuilt.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "has_quorum", "restarts"),
+    [(4, False, False), (4, True, True), (6, False, True)],
+)
+@timed
+async def test_a_survivor_of_an_earlier_cluster_restarts_no_host(incarnation, has_quorum, restarts):
+    member = FakeMember()
+    async with FakeHost(member, group=GROUP).running() as host:
+        await host.control.adopt(1, SLOTS, GROUP, 5)
+        member.has_quorum = has_quorum
+        await asyncio.sleep(3)
+        host.incarnations[GROUP[0]] = incarnation
+        await asyncio.sleep(3)
+        assert host.control.on_rebuilt.called == restarts
+        assert not host.control.refusal
+
+
+@pytest.mark.parametrize(
+    ("former_s", "own_s", "kept_s"), [(10, 0, 600), (3_600, 3_600, 3_600), (3_600, 0, 86_400)]
+)
+@timed
+async def test_a_lost_clusters_hosts_are_unconfirmed_until_they_join_or_their_leases_end(
+    monkeypatch, former_s, own_s, kept_s
+):
+    monkeypatch.setattr(host_log, "_CHECK_S", 100)
+    member = FakeMember()
+    member.policy.host_lease_ms = own_s * 1000
+    async with FakeHost(member, name="early").running():
+        absent = await member.log.enroll_former(["early", "late", "lost"], former_s)
+        assert absent == await member.delete(1) == ["late", "lost"]
+        async with FakeHost(member, name="late").running():
+            assert await member.delete(2) == ["lost"]
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(member.log.run())
+        await asyncio.sleep(kept_s)
+        assert "lost" in await member.delete(3)
+        await asyncio.sleep(300)
+        assert "lost" not in await member.delete(4)
+        task.cancel()
+
+
+@timed
+async def test_no_former_host_is_enrolled_while_a_member_would_halt_at_that():
+    member = FakeMember()
+    member.old_members = {"a1"}
+    with pytest.raises(KvorumError, match="a1 must be upgraded first"):
+        await member.log.enroll_former(["gpu"], 10)
+    assert not member.machine.host_logs.is_in_use
 
 
 @timed

@@ -55,6 +55,7 @@ class PeerChannels:
     Attributes:
         metadata: the peer token, then this node's zone, for every RPC. It is updated in place.
         credentials: returns the current TLS credentials; None without TLS.
+        tls: the files from which they come.
         compressor: shared by all replication streams.
         addresses: where each peer is dialed, by name.
         traffic: payload bytes that this node's calls to peers sent and received, by transport.
@@ -66,7 +67,7 @@ class PeerChannels:
     ) -> None:
         self.metadata = [*credentials(peer_token), *([(ZONE_HEADER, zone)] if zone else ())]
         self.credentials = None if tls is None else lambda: channel_credentials(tls.current())
-        self._tls = tls
+        self.tls = tls
         self.compressor = Compressor(config.pipe_compression)
         self.addresses: dict[str, str] = {}
         self._open: defaultdict[str, list[ReopeningChannel]] = defaultdict(list)
@@ -98,7 +99,7 @@ class PeerChannels:
         It connects on first use.
         """
         channel = ReopeningChannel(
-            self.addresses.get(member.name, member.address), self._tls, _OPTIONS
+            self.addresses.get(member.name, member.address), self.tls, _OPTIONS
         )
         self._open[member.name].append(channel)
         return cast("grpc.aio.Channel", channel)  # stubs use only the four call factories
@@ -118,7 +119,7 @@ class PeerChannels:
                 lambda: self.addresses.get(name, member.address),
                 self.open(member),
                 self.metadata,
-                None if self._tls is None else Tls.following(self._tls),
+                None if self.tls is None else Tls.following(self.tls),
                 one_sided_transport=self.one_sided_transport,
             )
         return self._bulk.get(name)
@@ -127,7 +128,7 @@ class PeerChannels:
         """Return a channel to a fixed address, which the caller must close."""
         if self._closed:
             raise UnavailableError("the node is stopping", field="node")
-        return open_channel(address, self._tls, _OPTIONS)
+        return open_channel(address, self.tls, _OPTIONS)
 
     def forget_sessions(self) -> None:
         """Open new sessions on the bulk plane for later calls."""

@@ -7,9 +7,10 @@ of its shard, because the voters of a Raft group are fixed when the group first 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -22,6 +23,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.auth import credentials
 from kvorum.node.control.certificates import setting_file_errors
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import rpc_errors
@@ -75,34 +77,50 @@ async def prepare(
     return replace(found, peer_token=peer_token) if peer_token else found
 
 
-async def discover(config: NodeConfig, file: ClusterFile | None, token: str) -> RedactedState:
+def seeds_of(config: NodeConfig, file: ClusterFile | None) -> Sequence[str]:
+    """Return the addresses at which a host or an edge looks for its cluster."""
+    members = sorted(file.map.members if file else (), key=lambda one: one.shard)
+    return config.seeds or [one.address for one in members[:SEEDS_MAX]]
+
+
+async def discover(
+    config: NodeConfig, file: ClusterFile | None, read_token: Callable[[], str]
+) -> RedactedState:
     """Return a running cluster's state to a host or an edge, which does not become a member.
 
     Raises:
         InvalidArgumentError: a setting is missing, or the file contradicts the state.
         KvorumError: the seeds rejected the node or did not respond within `JOIN_S_MAX`.
     """
-    members = sorted(file.map.members if file else (), key=lambda one: one.shard)
-    seeds = config.seeds or [one.address for one in members[:SEEDS_MAX]]
+    token, seeds = read_token(), seeds_of(config, file)
     if not token or not seeds:
         raise InvalidArgumentError(
             "the cluster is not specified",
             field="--cluster",
             hint="pass --join ADDRESS with --host-token-file FILE",
         )
-    # Checking a cluster file takes the whole state, whose secrets that file has anyway.
-    as_host = file is None or token != file.peer_token
-    request = membership_pb2.JoinRequest(context=request_context(b""), as_host=as_host)
     channels, retries = PeerChannels(config, token, _tls_files(config)), _Retries()
     response = None
     try:
         while response is None:
+            # Checking a cluster file takes the whole state, whose secrets that file has anyway.
+            as_host = file is None or token != file.peer_token
+            request = membership_pb2.JoinRequest(context=request_context(b""), as_host=as_host)
             try:
-                _, response = await first_response(channels, seeds, request, channels.metadata)
+                _, response = await first_response(channels, seeds, request, credentials(token))
             except KvorumError as error:
                 await retries.wait(error, may_need_tls=not config.tls)
+                with contextlib.suppress(KvorumError):  # its file is being replaced
+                    token = read_token()
     finally:
         await channels.close()
+    return redacted_state(response, file, token)
+
+
+def redacted_state(
+    response: membership_pb2.JoinResponse, file: ClusterFile | None, token: str
+) -> RedactedState:
+    """Return the state in a response to a host or an edge, or raise `InvalidArgumentError`."""
     if response.host_state:
         return RedactedState.decode(response.host_state)
     state = ClusterState.decode(response.state)

@@ -39,10 +39,16 @@ def token_reader(
     if getattr(config, field):
         path = Path(getattr(config, field))
         return lambda: parse_token(_read(path, limits.SETTINGS_FILE_BYTES_MAX, field), field)
-    if cluster_path is None or not cluster_path.is_file():  # a pipe can be read only once
+    read_file = cluster_reader(cluster_path)
+    return None if read_file is None else lambda: read_file().peer_token
+
+
+def cluster_reader(path: Path | None) -> Callable[[], ClusterFile] | None:
+    """Return a function that reads the cluster file, or None if there is no file."""
+    if path is None or not path.is_file():  # a pipe can be read only once
         return None
     parse = lru_cache(maxsize=1)(ClusterFile.parse)
-    return lambda: parse(_read(cluster_path, limits.CLUSTER_FILE_CHARS_MAX, "cluster")).peer_token
+    return lambda: parse(_read(path, limits.CLUSTER_FILE_CHARS_MAX, "cluster"))
 
 
 def _read(path: Path, bytes_max: int, field: str) -> str:
@@ -72,6 +78,7 @@ class TokenReloader:
         self._channels = channels
         self._cluster_map = cluster_map
         self._is_member = is_member
+        self._is_listed = True  # whether the node's own copy of the tokens has had the one in use
 
     async def run(self) -> NoReturn:
         """Poll until cancelled."""
@@ -94,13 +101,16 @@ class TokenReloader:
         """Use `token` if it is new and valid; return the problem otherwise."""
         owner = self._authenticator.owner(token)
         if credentials(token)[0] == self._channels.metadata[0]:
-            return "" if owner else "it has expired; put the current one in this node's file"
+            self._is_listed |= owner is not None
+            has_expired = owner is None and self._is_listed
+            return "it has expired; put the current one in this node's file" if has_expired else ""
         try:
             owner = owner or await self._owner_at_members(token)
         except (UnauthenticatedError, PermissionDeniedError):
             owner = None
         if owner is None or not (owner.is_peer or (owner.is_host and not self._is_member)):
             return f"the new one is not registered; run `kvorum token rotate {self._role}`"
+        self._is_listed = self._authenticator.owner(token) is not None
         self._authenticator.own_peer_token = token if owner.is_peer else ""
         self._channels.metadata[:1] = credentials(token)
         if owner.is_host:  # its sessions end with the previous token

@@ -66,6 +66,11 @@ class RedactedState:
     incarnation: int
     salts: Mapping[str, bytes] = field(repr=False)
 
+    @property
+    def identity(self) -> tuple[bytes, int]:
+        """The digest and the incarnation, of which one differs in a rebuilt cluster."""
+        return self.bootstrap.digest(), self.incarnation
+
     def encode(self) -> bytes:
         """Encode the state."""
         return msgspec.json.encode(

@@ -1,4 +1,4 @@
-"""`BackupService`: exports the catalog and the strong tier, and imports the strong tier."""
+"""`BackupService`: exports the catalog and the strong tier, and imports that tier and the hosts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import hashlib
 from collections.abc import AsyncIterator
 from typing import Final
 
+from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.core.validation import check_count, check_name
 from kvorum.node.control.cluster.control_view import record_of
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.control.rpc.proto_conversion import namespace_message
@@ -31,7 +33,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
     async def ExportCatalog(
         self, request: backup_pb2.ExportCatalogRequest, context: Context
     ) -> backup_pb2.ExportCatalogResponse:
-        """Return the namespaces, quotas and tenants."""
+        """Return the namespaces, quotas, tenants and hosts."""
         self._node.authorizer.admin(request.context, context)
         control, view = self._node.groups.control, self._node.groups.view
         if not request.local:
@@ -41,11 +43,13 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
             await view.wait_applied(control.machine.revision)
         if not view.revision:
             raise UnavailableError("this node has no copy of the control state", field="group")
-        state = self._node.map_store.state
+        state, registry = self._node.map_store.state, self._node.control.hosts
         catalog = backup_pb2.Catalog(
             cluster=state.map.cluster,
             key_check=hashlib.sha3_256(b"kvorum.backup.v1\0" + state.bootstrap.key_secret).digest(),
             revision=view.revision,
+            hosts=sorted({*registry.roster(), *registry.hosts}),
+            cluster_incarnation=state.incarnation,
         )
         for entry in view.namespaces.values():
             message = namespace_message(record_of(entry, view.host_leases_ms.get(entry.key, 0)))
@@ -85,3 +89,14 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         await entries.raise_revision(first.revision_min)
         await entries.run(request.chunk async for request in requests)
         return entries.counts
+
+    async def ImportHosts(
+        self, request: backup_pb2.ImportHostsRequest, context: Context
+    ) -> backup_pb2.ImportHostsResponse:
+        """Add the hosts of a lost cluster to the roster."""
+        self._node.authorizer.admin(request.context, context)
+        check_count(request.hosts, limits.BATCH_ITEMS_MAX, "hosts")
+        for at, name in enumerate(request.hosts):
+            check_name(name, f"hosts[{at}]")
+        absent = await self._node.host_log.enroll_former(request.hosts, request.lease_ms / 1000)
+        return backup_pb2.ImportHostsResponse(absent=absent)
