@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from kvorum.client import Client, Tls
+from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.operations.traffic import Traffic
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
@@ -15,6 +15,7 @@ from tests.integration.support.values import TENSORS
 LIVE = ("Add shards", "Add a tenant", "Rotate certificates", "Rotate tokens", "Remove shards")
 REPAIRS = ("Restart or upgrade", "Change an address", "Lose a zone", "Replace a disk")
 OTHERS = ("Cap a tenant", "Check a worker's host", "Find a slow node", "Explain a miss")
+HOST = "Add a host node"
 RECOVERY = ("Back up and restore", "Lose two zones")
 
 
@@ -34,7 +35,7 @@ def credentials(shell, folder="prod"):
 
 
 def test_every_section_with_commands_is_run():
-    assert list(sections()) == ["Deploy", *LIVE, *REPAIRS, *OTHERS, *RECOVERY]
+    assert list(sections()) == ["Deploy", *LIVE, *REPAIRS, *OTHERS, HOST, *RECOVERY]
 
 
 @pytest.mark.slow
@@ -93,6 +94,7 @@ def test_repairs_keep_the_cache_and_recovery_keeps_strong_data(shell):
         assert "latency" in status
         assert "INVALIDATED" in explanation
         assert same_kv(load(client, prompts[0].tokens), prompts[0])
+        shell.section(HOST)
         _, rescue = map(shell.section, RECOVERY)
         assert "may be lost" in rescue
         eventually(
@@ -101,3 +103,34 @@ def test_repairs_keep_the_cache_and_recovery_keeps_strong_data(shell):
         assert same_kv(load(client, prompts[0].tokens), prompts[0])
         assert shell.address(7420) not in {node.address for node in client.topology().nodes}
     assert "UNAUTHENTICATED" in shell.run('! kvorum put hello.txt --token "$(cat revoked.token)"')
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.release
+def test_a_host_and_its_engine_follow_a_recovery_without_the_old_blocks(shell):
+    old, new = Prompt.draw(2, 1), Prompt.draw(2, 2)
+    shell.run("cp -r prod worker")
+    shell.section(HOST)
+    with Client(
+        shell.address(7411),
+        namespace="kv",
+        fingerprint=TENSORS,
+        policy=NamespacePolicy(locality="host", host_lease_s=3_600),
+        settings=ClientSettings(host="gpu-0"),
+        **credentials(shell, "worker"),
+    ) as client:
+        client.connect(TIMEOUT_S)
+
+        def is_stored_on_host(prompt):
+            client.store(prompt.tokens, prompt.kv)
+            blocks = client.lookup(prompt.tokens, budget_s=TIMEOUT_S).blocks
+            return {node for block in blocks for node in block.nodes} == {"gpu-0"}
+
+        eventually(lambda: is_stored_on_host(old))
+        _, rescue = map(shell.section, RECOVERY)
+        assert "need this cluster's host token: gpu-0" in rescue
+        assert "the members refuse this host" in shell.run("cat gpu-0.log")
+        eventually(lambda: is_stored_on_host(new), deadline_s=60)
+        assert not client.lookup(old.tokens, budget_s=TIMEOUT_S)
+        assert not client.delete(new.tokens).unconfirmed
