@@ -54,6 +54,7 @@ class HostNodes(Scenario):
         "zone-kill",
         "lost-host",
         "replace-hosts",
+        "restore",
     )
 
     def __init__(self, cluster: Cluster, shards: int) -> None:
@@ -63,6 +64,7 @@ class HostNodes(Scenario):
         self._batches = itertools.count(1)
         self._pins: list[int] = []
         self._pin_counts = {"pins_read": 0, "pins_lost": 0}
+        self._failed_in_restore = 0
 
     def run(self, step: str, *, is_last: bool) -> None:  # noqa: ARG002  # all steps check the same
         getattr(self, step.replace("-", "_"))()
@@ -77,6 +79,7 @@ class HostNodes(Scenario):
 
     def figures(self) -> dict[str, float | None]:
         sums = {name: sum(one[name] for one in self._counts.values()) for name in engine.COUNTERS}
+        sums["failed_requests"] -= self._failed_in_restore
         return sums | self._pin_counts
 
     def install(self) -> None:
@@ -208,6 +211,25 @@ class HostNodes(Scenario):
             self._expect_pins(host, self._pins)
             loaded = self._engines[host].send(f"load {unpinned}")
             check(not loaded["prompts"], f"prompts without a pin outlived their host: {loaded}")
+
+    def restore(self) -> None:
+        """Lose the members' volumes, and follow the guide. The engines keep running."""
+        self.backup()
+        batches = {host: self._store(host) for host in self._engines}
+        before = self._failed_requests()
+        self._reinstall()
+        self._kubectl("rollout", "status", f"daemonset/{NAME}-host", WAIT[1])
+        for host, batch in batches.items():
+            self._store(host)
+            loaded = self._engines[host].send(f"load {batch}")
+            check(not loaded["prompts"], f"{host.name} has the old cluster's prompts: {loaded}")
+        self._failed_in_restore = self._failed_requests() - before  # there was no cache
+        self._pins.clear()
+        for host in self._engines:
+            self._expect_pins(host, [self._pin(host)])
+
+    def _failed_requests(self) -> int:
+        return sum(pod.send("stats")["failed_requests"] for pod in self._engines.values())
 
     def _check_containers(self) -> None:
         image = self._cluster.kubelet.image

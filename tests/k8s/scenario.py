@@ -95,7 +95,8 @@ class Scenario:
 
     def _reinstall(self) -> None:
         """Back up, delete the release and its volumes, and restore with the current values."""
-        self.traffic.pause()
+        if self.traffic is not None:
+            self.traffic.pause()
         self._run_job("backup")
         self._is_installed = False
         self._cluster.run("helm", "uninstall", NAME, *WAIT)
@@ -103,11 +104,13 @@ class Scenario:
         check(
             self._release.objects("persistentvolumeclaims").keys() == {_BACKUPS}, "volumes remain"
         )
+        self._kubectl("delete", "secret", f"{NAME}-host", "--ignore-not-found")
         self._shards = 1
         self._release.helm("install", {"backup.suspend": "true"}, *WAIT)
         self._run_job("restore")
         self._release.helm("upgrade", {"backup.suspend": "false"}, *WAIT)
-        self.traffic.resume_after_restore()
+        if self.traffic is not None:
+            self.traffic.resume_after_restore()
 
     def _run_job(self, name: str) -> None:
         self._kubectl("create", "job", name, f"--from=cronjob/{NAME}-{name}")
