@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import logging
 import math
 import random
@@ -39,6 +40,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.parsing.values import split_address
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_MAX, Edge
 from kvorum.v1 import cluster_pb2, namespace_pb2
@@ -84,6 +86,7 @@ class MapDiscovery:
         self._loopback_only = loopback_only
         self._token_file = token_file
         self._parsed: tuple[object, ClusterMap] | None = None
+        self._was_reachable = False
 
     async def current(self, known: ClusterMetadata | None) -> tuple[ClusterMap, bytes]:
         """Fetch and validate the cluster map; return it with its digest."""
@@ -126,8 +129,7 @@ class MapDiscovery:
             self._rpc.reload_token(self._token_file)
         members = one_per_zone(known.map, known.zone) if known else ()
         addresses = dict.fromkeys((*self._endpoints, *(m.address for m in members)))
-        attempts = [partial(self._fetch_from, address) for address in addresses]
-        response = choose_map(await successes(attempts, _GRACE_S))
+        response = choose_map(await self._fetch_from_all(list(addresses)))
         if known is not None:
             infer_incarnation(
                 response, known.map_digest, known.map.members, known.cluster_incarnation
@@ -150,6 +152,28 @@ class MapDiscovery:
                 votes += 1
         return 2 * votes > len(members)
 
+    async def _fetch_from_all(
+        self, addresses: Sequence[str]
+    ) -> list[cluster_pb2.GetTopologyResponse]:
+        """Return the responses. When all nodes become unreachable, resolve their names once more.
+
+        A client on a host node seldom calls the members, and an idle channel keeps the IP address
+        that it has resolved. After a rollout on Kubernetes, all those addresses are outdated.
+        """
+        attempts = [partial(self._fetch_from, address) for address in addresses]
+        try:
+            responses = await successes(attempts, _GRACE_S)
+        except UnavailableError:
+            named = [address for address in addresses if _has_name(address)]
+            if not (named and self._was_reachable):
+                raise
+            self._was_reachable = False
+            for address in named:
+                await self._rpc.pool.drop(address)
+            responses = await successes([partial(self._fetch_from, one) for one in named], _GRACE_S)
+        self._was_reachable = True
+        return responses
+
     async def _fetch_from(self, address: str) -> cluster_pb2.GetTopologyResponse:
         try:
             return await self._rpc.unary_untracked(
@@ -164,6 +188,14 @@ class MapDiscovery:
                 has_tls = self._rpc.pool.tls is not None
                 error.hint = _REJECTED_HINT if has_tls else _PLAIN_TEXT_HINT
             raise
+
+
+def _has_name(address: str) -> bool:
+    try:
+        ipaddress.ip_address(split_address(address)[0])
+    except ValueError:
+        return True
+    return False
 
 
 def _version(response: cluster_pb2.GetTopologyResponse) -> tuple[bytes, int, int]:
