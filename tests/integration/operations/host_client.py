@@ -44,9 +44,9 @@ def pin(client, number):
     return node
 
 
-def load(client, number):
+def load(client, number, prompt=None):
     """Wait until a prompt is restored whole, and return the node on which the lookup found it."""
-    prompt = prompt_of(number)
+    prompt = prompt or prompt_of(number)
 
     def holder():
         hit = client.lookup(prompt.tokens, budget_s=TIMEOUT_S)

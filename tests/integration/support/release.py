@@ -18,6 +18,7 @@ RELEASES = {
     "0.6.0": "8e6b515d",
 }
 """The commit of each release, oldest first."""
+*OLDER, NEWEST = RELEASES
 REPOSITORY = Path(__file__).parents[3]
 
 # Release 0.1.0 needs these names, which conda's builds of Python lack.
