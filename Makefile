@@ -98,6 +98,7 @@ test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control p
 	@$(PYTEST) -m slow tests/helm tests/k8s >&2
 	@# First, because it needs the most packages, and names those that are missing.
 	@$(if $(ARGS),,$(BIN)/python -m tests.k8s --scenario host-nodes)
+	@$(if $(ARGS),,$(BIN)/python -m tests.k8s --scenario rollback)
 	@$(BIN)/python -m tests.k8s $(ARGS)
 	@$(if $(ARGS),,$(BIN)/python -m tests.k8s --scenario gpu-hosts)
 

@@ -13,11 +13,15 @@ import time
 import traceback
 from pathlib import Path
 
+import pytest
+
 from tests import failure_report, machine_lock
+from tests.integration.support.release import NEWEST, extract_release
 from tests.k8s import image_build, sandbox
 from tests.k8s.cluster import NAMESPACE, Cluster
 from tests.k8s.gpu_hosts import GpuHosts
 from tests.k8s.host_nodes import HostNodes
+from tests.k8s.rollback import Rollback
 from tests.k8s.scenario import Scenario
 from tests.k8s.three_zones import ThreeZones
 
@@ -25,6 +29,7 @@ SCENARIOS: dict[str, type[Scenario]] = {
     "three-zones": ThreeZones,
     "gpu-hosts": GpuHosts,
     "host-nodes": HostNodes,
+    "rollback": Rollback,
 }
 
 
@@ -43,8 +48,11 @@ def main() -> int:
         if options.image:
             sandbox.check_host(image_build.PROGRAMS)
             image_build.build()
+        if SCENARIOS[options.scenario].USES_RELEASE:
+            extract_release(folder, NEWEST)
+            image_build.build(folder / "release", image_build.RELEASED)
         code = sandbox.enter(["-m", "tests.k8s", *sys.argv[1:], f"--folder={folder.resolve()}"])
-    except sandbox.UnsupportedHostError as error:
+    except (sandbox.UnsupportedHostError, pytest.skip.Exception) as error:
         _say(f"cannot run the Kubernetes tests: {error}")
         return 2
     except sandbox.CommandError as error:
@@ -69,7 +77,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument(
         "--image",
         action=argparse.BooleanOptionalAction,
-        help="build the image and run the pods from it, not from the checkout; host-nodes does",
+        help="run the pods from the built image, not from the checkout; host-nodes and rollback do",
     )
     known = "; ".join(f"{name}: {', '.join(one.STEPS)}" for name, one in SCENARIOS.items())
     parser.add_argument(
@@ -88,6 +96,8 @@ def _parse() -> argparse.Namespace:
     scenario = SCENARIOS[options.scenario]
     if options.image is None:
         options.image = scenario.USES_IMAGE
+    if scenario.USES_RELEASE and not options.image:
+        parser.error(f"the scenario {options.scenario} needs the image")
     if options.steps is None:
         options.steps = () if options.hold else scenario.STEPS
         return options

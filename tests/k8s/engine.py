@@ -24,11 +24,12 @@ from kvorum.core.errors import KvorumError
 
 PORT = 8000
 BATCH_PROMPTS = 10
+_BLOCKS, _BLOCK_BYTES = 2, 128 << 10
+BATCH_BYTES = BATCH_PROMPTS * _BLOCKS * _BLOCK_BYTES
 COUNTERS = ("requests", "hits", "failed_requests", "wrong_blocks")
 
 _LOG = logging.getLogger("engine")
 _FINGERPRINT = replace(FINGERPRINT, model="kvorum/k8s", block_tokens=256)
-_BLOCKS, _BLOCK_BYTES = 2, 128 << 10
 _SHARED_PROMPTS = 100
 _NEW_SHARE = 0.25
 _PAUSE_S = 0.25

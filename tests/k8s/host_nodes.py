@@ -62,6 +62,8 @@ class HostNodes(Scenario):
         self._engines: dict[Host, ClientPod] = {}
         self._counts: dict[Host, dict[str, int]] = {}
         self._batches = itertools.count(1)
+        self._image = cluster.kubelet.image
+        self._failed_requests_max = 0
         self._pins: list[int] = []
         self._pin_counts = {"pins_read": 0, "pins_lost": 0}
         self._failed_in_restore = 0
@@ -72,10 +74,11 @@ class HostNodes(Scenario):
         for host, pod in self._engines.items():
             self._expect_hits(host, self._store(host), holder=host)
             self._counts[host] = pod.send("stats")
-        if self._cluster.kubelet.image.root:
+        if self._image.root:
             self._check_containers()
         figures = self.figures()
-        check(not figures["failed_requests"] and not figures["wrong_blocks"], str(figures))
+        check(figures["failed_requests"] <= self._failed_requests_max, str(figures))
+        check(not figures["wrong_blocks"], str(figures))
 
     def figures(self) -> dict[str, float | None]:
         sums = {name: sum(one[name] for one in self._counts.values()) for name in engine.COUNTERS}
@@ -232,12 +235,11 @@ class HostNodes(Scenario):
         return sum(pod.send("stats")["failed_requests"] for pod in self._engines.values())
 
     def _check_containers(self) -> None:
-        image = self._cluster.kubelet.image
         hosts = [self._pod(host)["metadata"]["name"] for host in self._engines]
         for name in (*self._release.pods(), *hosts):
-            image_checks.check_node(self._release.worker(name), image)
+            image_checks.check_node(self._release.worker(name), self._image)
         for name in self._release.pods("controller"):
-            image_checks.check_container(self._release.worker(name), image)
+            image_checks.check_container(self._release.worker(name), self._image)
 
     def _expect_no_pod_records(self) -> None:
         """The cluster's DNS resolves a Service's names only, as that of some managed clusters."""

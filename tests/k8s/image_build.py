@@ -24,6 +24,8 @@ PROGRAMS = {"buildah": "buildah", "debootstrap": "debootstrap", "make": "make"}
 CACHE = Path(sys.prefix, "image")
 UNPACKED = CACHE / "unpacked"
 """Has the image's files in `root`, and its configuration in `config.json`."""
+RELEASED = CACHE / "released"
+"""The same for the image of the last release."""
 
 _SUITE = "trixie"
 _PACKAGES = "ca-certificates,python-is-python3,python3-dev,python3-pip,python3-venv"
@@ -39,21 +41,21 @@ _TIMEOUT_S = 3_600.0
 _AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
 
 
-def build() -> None:
-    """Bring `UNPACKED` up to date with the checkout."""
+def build(source: Path = ROOT, target: Path = UNPACKED) -> None:
+    """Bring the image in `target` up to date with a source tree, using that tree's Dockerfile."""
     base = CACHE / f"base-{hashlib.sha256(f'{_SUITE} {_PACKAGES}'.encode()).hexdigest()[:8]}.tar"
-    stamp, digest = UNPACKED / "sources", f"{base.name} {sources_digest(ROOT)}"
+    stamp, digest = target / "sources", f"{base.name} {sources_digest(source)}"
     if base.exists() and stamp.exists() and stamp.read_text() == digest:
         return
     mirror = _mirror()
-    shutil.rmtree(UNPACKED, ignore_errors=True)
-    UNPACKED.mkdir(parents=True)
+    shutil.rmtree(target, ignore_errors=True)
+    target.mkdir(parents=True)
     with tempfile.TemporaryDirectory(prefix="kvorum-image-") as name:
         if not base.exists():
             sys.stderr.write(f"making the image's base with debootstrap, once: {base}\n")
             _bootstrap(base, mirror, Path(name))
-        sys.stderr.write("building the image\n")
-        _build_and_unpack(base, mirror, Path(name))
+        sys.stderr.write(f"building the image of {source}\n")
+        _build_and_unpack(source, target, base, mirror, Path(name))
     stamp.write_text(digest)
 
 
@@ -92,7 +94,7 @@ def _bootstrap(archive: Path, mirror: str, scratch: Path) -> None:
     shutil.rmtree(root)
 
 
-def _build_and_unpack(base: Path, mirror: str, scratch: Path) -> None:
+def _build_and_unpack(source: Path, target: Path, base: Path, mirror: str, scratch: Path) -> None:
     # The storage is the build's own, so the user's images are untouched. vfs works everywhere.
     storage = [f"--root={scratch}/storage", f"--runroot={scratch}/run", "--storage-driver=vfs"]
 
@@ -109,11 +111,11 @@ def _build_and_unpack(base: Path, mirror: str, scratch: Path) -> None:
     if Path(_AUTHORITIES).exists():  # for a mirror with a private CA
         flags.append(f"--volume={_AUTHORITIES}:{_AUTHORITIES}:ro")
     variables = [f"IMAGE={_IMAGE}", f"BASE={_BASE}", f"ARGS={shlex.join(flags)}"]
-    _run("make", f"--directory={ROOT}", "image", "BUILDER=buildah", *variables)
+    _run("make", f"--directory={source}", "image", "BUILDER=buildah", *variables)
     config = json.loads(buildah("inspect", "--type=image", _IMAGE))["OCIv1"]["config"]
-    (UNPACKED / "config.json").write_text(json.dumps(config))
+    (target / "config.json").write_text(json.dumps(config))
     files = buildah("mount", buildah("from", "--pull-never", _IMAGE))
-    _run("mv", files, UNPACKED / "root")
+    _run("mv", files, target / "root")
 
 
 def _run(*command: str | Path) -> str:

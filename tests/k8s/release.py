@@ -15,8 +15,8 @@ from tests.k8s.sandbox import ROOT
 NAME = "kvorum"
 RESOURCE = f"kvorumcluster/{NAME}"
 WAIT = ("--wait", f"--timeout={WAIT_S:g}s")
+CHART = "deploy/helm/kvorum"
 
-_CHART = ROOT / "deploy" / "helm" / "kvorum"
 _RESOURCES = f"/apis/kvorum.io/v1alpha1/namespaces/{NAMESPACE}/kvorumclusters"
 
 
@@ -24,11 +24,13 @@ class Release:
     """Runs helm for the release, and inspects its objects.
 
     Attributes:
+        chart: the directory of the chart that the next install or upgrade uses.
         files: the chart's values files that the release uses, by name.
         values: the `--set` arguments of the current revision.
     """
 
     def __init__(self, cluster: Cluster) -> None:
+        self.chart = ROOT / CHART
         self.files: list[str] = []
         self.values: dict[str, object] = {}
         self._cluster = cluster
@@ -37,8 +39,8 @@ class Release:
         """Install or upgrade with the current values and `changes`."""
         self.values = self.values | changes
         values = [f"--set={name}={value}" for name, value in self.values.items()]
-        files = [f"--values={_CHART / name}" for name in self.files]
-        self._cluster.run("helm", verb, NAME, str(_CHART), *files, *values, *flags)
+        files = [f"--values={self.chart / name}" for name in self.files]
+        self._cluster.run("helm", verb, NAME, str(self.chart), *files, *values, *flags)
 
     def kvorum(self, *arguments: str) -> Object:
         """Run a command in a cache pod, as with `kubectl exec`, and return its JSON output."""

@@ -31,12 +31,14 @@ class Scenario:
         STEPS: the names of the steps, in order. The first is "install".
         NEEDS: the earlier step that a step cannot run without.
         USES_IMAGE: the pods run from the built image by default, instead of the checkout.
+        USES_RELEASE: it needs the source and the image of the last release too.
     """
 
     HOSTS: ClassVar[tuple[Host, ...]]
     STEPS: ClassVar[tuple[str, ...]]
     NEEDS: ClassVar[dict[str, str]] = {}
     USES_IMAGE: ClassVar[bool] = False
+    USES_RELEASE: ClassVar[bool] = False
 
     def __init__(self, cluster: Cluster, shards: int) -> None:
         """`shards` is the largest size of the cluster."""

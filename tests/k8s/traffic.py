@@ -29,6 +29,7 @@ class ClientPod:
         *,
         zone: str = "",
         has_socket: bool = False,
+        image: str = "",
     ) -> None:
         self._cluster = cluster
         self._name = name
@@ -36,6 +37,8 @@ class ClientPod:
         metadata = {"apiVersion": "v1", "metadata": {"name": name}}
         files = {"main.py": Path(program.__file__).read_text(encoding="utf-8")}
         spec = _spec(name, program.PORT, host, zone)
+        if image:
+            spec["containers"][0]["image"] = image
         if has_socket:
             directory = {"path": "/run/kvorum", "type": "DirectoryOrCreate"}
             spec["volumes"].append({"name": "host", "hostPath": directory})

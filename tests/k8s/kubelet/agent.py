@@ -25,7 +25,8 @@ class Kubelet:
     """Registers the Nodes and runs the pods that are scheduled on them, in background threads.
 
     Attributes:
-        image: what every container runs from.
+        image: what a pod runs from, unless `images` has the name that its container gives.
+        images: other images, by name and tag.
         pods: all pods of the cluster.
         workers: every pod that was scheduled so far, by uid.
         failures: the exceptions that ended a thread. Any of them invalidates the run.
@@ -33,6 +34,7 @@ class Kubelet:
 
     def __init__(self, api: Api, folder: Path, image: Image) -> None:
         self.image = image
+        self.images: dict[str, Image] = {}
         self.pods = Informer(api, "/api/v1/pods")
         self.workers: dict[str, PodWorker] = {}
         self.failures: list[str] = []
@@ -107,7 +109,8 @@ class Kubelet:
             def lookup(kind: str, name: str) -> Object | None:
                 return self._sources[kind].get(namespace, name)
 
-            worker = PodWorker(pod, self.image, self._folder, self._api, lookup, self._provisioner)
+            image = self.images.get(pod["spec"]["containers"][0]["image"], self.image)
+            worker = PodWorker(pod, image, self._folder, self._api, lookup, self._provisioner)
             worker.update(pod, is_deleted)
             self.workers[uid] = worker
             self._spawn(worker.run)

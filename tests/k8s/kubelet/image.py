@@ -1,4 +1,4 @@
-"""The image that every image name of a cluster stands for: the built one, or the checkout."""
+"""What an image name of a cluster stands for: a built image, or the checkout."""
 
 from __future__ import annotations
 
