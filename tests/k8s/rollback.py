@@ -8,13 +8,14 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib.metadata import version
+from typing import ClassVar
 
 from tests.integration.support.release import NEWEST
 from tests.k8s import engine, image_build
 from tests.k8s.cluster import WAIT_S, Cluster, check
 from tests.k8s.host_nodes import HostNodes
 from tests.k8s.kubelet import image
-from tests.k8s.kubelet.hosts import Host
+from tests.k8s.kubelet.hosts import Host, gpu_host
 from tests.k8s.release import CHART, NAME, WAIT, is_up
 from tests.k8s.sandbox import ROOT
 from tests.k8s.scenario import IMAGE
@@ -31,8 +32,21 @@ class Rollback(HostNodes):
     """Every pin is read during and after each step, and the members keep two copies of it."""
 
     USES_RELEASE = True
-    STEPS = ("install", "upgrade", "upgrade-engines", "rollback", "replace-hosts", "upgrade-again")
-    NEEDS = {"upgrade-engines": "upgrade", "rollback": "upgrade", "upgrade-again": "rollback"}  # noqa: RUF012  # a ClassVar
+    STEPS = (
+        "install",
+        "upgrade",
+        "upgrade-engines",
+        "rollback",
+        "replace-hosts",
+        "upgrade-again",
+        "add-drives",
+    )
+    NEEDS: ClassVar[dict[str, str]] = {
+        "upgrade-engines": "upgrade",
+        "rollback": "upgrade",
+        "upgrade-again": "rollback",
+        "add-drives": "upgrade-again",
+    }
 
     def __init__(self, cluster: Cluster, shards: int) -> None:
         super().__init__(cluster, shards)
@@ -80,13 +94,26 @@ class Rollback(HostNodes):
         self.upgrade_engines()
         self.upgrade()
 
+    def add_drives(self) -> None:
+        """With a cold tier, the pins outlast the loss of all hosts and a restart of all members."""
+        self._roll_out(
+            partial(self._release.helm, "upgrade", {"node.coldTier.enabled": "true"}, *WAIT)
+        )
+        self._cluster.until("the hosts have ended their own pins", self._only_members_have_pins)
+        for host in list(self._engines):
+            self._remove(host)
+        self._kubectl("delete", "pod", *self._release.pods())
+        self._release.wait_until_ready(self._shards)
+        self._cluster.kubelet.add_host(gpu_host(5))
+        self._start_engine(gpu_host(5))
+
     def _use_release(self) -> None:
         self._release.chart = self._cluster.folder / "release" / CHART
         self._release.values["image.tag"] = _OLD_TAG
         self._image, self._version = self._old_image, NEWEST
 
     def _roll_out(self, helm: Callable[[], object]) -> None:
-        """Read the pins while helm replaces every pod. The hosts' drives must keep their blocks."""
+        """Read the pins while helm replaces pods. The hosts' drives must keep their blocks."""
         if self._engine_tag == _OLD_TAG:
             # A client of 0.6.0 fails one store if its host leaves after all members have moved.
             self._failed_requests_max += len(self._engines)
@@ -124,14 +151,18 @@ class Rollback(HostNodes):
         pinned = sum(node["pinned_bytes"] for node in self._release.kvorum("status")["nodes"])
         return pinned >= _PIN_COPIES * len(self._pins) * engine.BATCH_BYTES
 
+    def _only_members_have_pins(self) -> bool:
+        running = {host.name for host in self._engines}
+        hosts = [one for one in self._release.kvorum("status")["hosts"] if one["name"] in running]
+        return len(hosts) == len(running) and not any(host["pinned_bytes"] for host in hosts)
+
     def _check_versions(self) -> None:
         """`_check_containers` has compared the pods' files. This checks what they report."""
         status = self._release.kvorum("status")
-        nodes = [node for node in status["nodes"] + status["hosts"] if node.get("version")]
-        versions = {node["name"]: node["version"] for node in nodes}
-        expected = {*self._release.pods(), *(host.name for host in self._engines)}
-        is_expected = all(one.startswith(self._version) for one in versions.values())
-        check(is_expected and versions.keys() == expected, f"{versions}: expected {self._version}")
+        versions = {node["name"]: node["version"] for node in status["nodes"] + status["hosts"]}
+        for name in (*self._release.pods(), *(host.name for host in self._engines)):
+            found = str(versions.get(name))
+            check(found.startswith(self._version), f"{name} runs {found}: expected {self._version}")
         listed = json.loads(self._cluster.run("helm", "get", "metadata", NAME, "--output=json"))
         check(listed["appVersion"].startswith(self._version), f"the chart is {listed}")
 
