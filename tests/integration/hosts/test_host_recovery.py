@@ -6,6 +6,7 @@ import pytest
 
 from kvorum.client import NamespacePolicy
 from kvorum.client.cluster.checks import node_health
+from kvorum.core.status.host_status import TOKEN_REFUSED
 from kvorum.placement.credentials import HOST
 from tests.integration.cli.commands import call
 from tests.integration.hosts.fleet import MIB, holders, home_of, is_restored, new_fleet, prompt_of
@@ -33,6 +34,7 @@ def test_a_host_stops_serving_while_its_token_is_refused_and_keeps_its_blocks(tm
         change = fleet.admin(lambda admin: admin.credentials.rotate(HOST, overlap_s=0))
         eventually(lambda: "the members refuse this host: its token" in not_ready(fleet, 0))
         assert not is_restored(client, OLD)
+        assert [one["problem"] for one in fleet.json("status")["hosts"]] == [TOKEN_REFUSED]
         (tmp_path / "host.token").write_text(change.token)
         eventually(lambda: is_restored(client, OLD))
 
@@ -72,6 +74,7 @@ def test_hosts_and_edges_join_a_recovered_cluster_without_their_blocks(tmp_path)
             assert deleter.delete(OLD.tokens).unconfirmed == ("host-0", "host-1")
             shutil.copy(new / "host.token", tmp_path)
             eventually(lambda: deleter.delete(NEW.tokens).unconfirmed == ("host-1",))
+            assert fleet.json("status")["absent_hosts"] == ["host-1"]
             cluster.resume("host-1")
             eventually(lambda: not deleter.delete(NEW.tokens).unconfirmed)
 

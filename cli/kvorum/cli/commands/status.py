@@ -37,7 +37,7 @@ from kvorum.core.config.zone_prices import GB, ZonePrices
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.core.status.conditions import active_conditions
 from kvorum.core.status.disk_status import disk_status, drive_faults, erasure_status
-from kvorum.core.status.host_status import host_totals, with_host_usage
+from kvorum.core.status.host_status import absent_hosts, host_totals, with_host_usage
 from kvorum.core.status.node_latency import NodeLatency, node_latencies
 from kvorum.core.status.supply import Source, supply_status
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
@@ -131,6 +131,7 @@ def report(
         "namespaces": _namespaces(nodes, gib_price),
         "audits": audit_reports(nodes),
         "hosts": of_hosts,
+        "absent_hosts": absent_hosts(name for node in nodes for name in node.counters),
         "host_total": host_total,
         "total": total,
         "cost": _cost([*nodes, *(edge.status for edge in edges)], host_total, gib_price),
@@ -437,7 +438,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
         *audit_tables(report["audits"]),
         nodes,
         disks,
-        *host_tables(report["hosts"]),
+        *host_tables(report["hosts"], report["absent_hosts"]),
         *_disk_notes([*report["nodes"], *shown_hosts(report["hosts"])]),
         edges,
         zones,

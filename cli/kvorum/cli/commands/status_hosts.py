@@ -11,6 +11,7 @@ from kvorum.core.status.host_status import by_urgency, host_status, host_totals
 from kvorum.core.status.supply import supply_status
 
 ROWS_MAX: Final = 12
+_ABSENT: Final = "has not joined since the restore: give it the new host token, or stop it"
 _COLUMNS: Final = (
     *("host", "state", "supplied", "local hits", "remote hits"),
     *("fill", "arena", "disk fill", "disk", "blocks"),
@@ -38,8 +39,8 @@ def shown_hosts(hosts: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     return by_urgency(hosts)[:ROWS_MAX]
 
 
-def host_tables(hosts: Sequence[dict[str, Any]]) -> tuple[Table, Table]:
-    """Return the table of the hosts, and that of their problems."""
+def host_tables(hosts: Sequence[dict[str, Any]], absent: Sequence[str]) -> tuple[Table, Table]:
+    """Return the table of the hosts, and that of their problems, with the `absent` ones."""
     shown, others = shown_hosts(hosts), by_urgency(hosts)[ROWS_MAX:]
     rows = [_row(host["name"], host["state"], [host]) for host in shown]
     for name, group in ((f"{len(others)} more in --json", others), ("all hosts", hosts)):
@@ -49,6 +50,7 @@ def host_tables(hosts: Sequence[dict[str, Any]]) -> tuple[Table, Table]:
     problems: list[tuple[str, ...]] = [
         (text, host["name"]) for host in shown for text in _problems(host)
     ]
+    problems += [(_ABSENT, name) for name in absent]
     heads = ("trouble", "host")
     return (
         Table("Host nodes", _COLUMNS, rows, ("host", "state")),

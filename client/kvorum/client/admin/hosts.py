@@ -13,7 +13,7 @@ from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.errors import ProtocolVersionError, UnauthenticatedError
 from kvorum.core.limits import CALL_S_MAX
-from kvorum.core.status.host_status import NO_RESPONSE
+from kvorum.core.status.host_status import current_problem
 from kvorum.placement import Member
 from kvorum.v1 import host_pb2
 
@@ -100,7 +100,7 @@ def _info(state: host_pb2.HostState) -> HostInfo:
         name=report.host.name,
         zone=report.host.zone,
         address=report.host.address,
-        problem=report.problem if state.is_up else NO_RESPONSE,
+        problem=current_problem(report.problem, is_up=state.is_up),
         silent_s=state.silent_ms / 1000,
         version=report.version,
         http_url=report.http_url,

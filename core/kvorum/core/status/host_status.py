@@ -10,6 +10,8 @@ from kvorum.core.status.supply import SUPPLY_COUNTS
 
 NO_RESPONSE: Final = "the host does not respond"
 """The problem of a host that has stopped reporting."""
+TOKEN_REFUSED: Final = "the members refuse the host's token"  # noqa: S105  # a message
+"""The problem of a host whose token has expired, so that it can no longer report."""
 LEAVING: Final = "the host is leaving"
 """The problem of a host that takes no stores, but still sends its blocks to other nodes."""
 SIZES: Final = ("arena_bytes", "used_bytes", "pinned_bytes", "blocks")
@@ -25,6 +27,8 @@ USAGE: Final = ("blocks", "used_bytes", "lookup_hits", "lookup_misses")
 RECENT_MINUTES: Final = 5
 _SLOW_HOLDER: Final = "slow_holder:"
 _SLOW_HOLDERS_MAX: Final = 8
+_ABSENT_HOST: Final = "absent_host:"
+_ABSENT_HOSTS_MAX: Final = 12
 _FAILED_COPIES_MIN: Final = 3
 _FAILED_SHARE_MAX: Final = 0.1
 """As in the alert `KvorumHostCopiesFailing`."""
@@ -42,6 +46,22 @@ def slow_holders(counters: Iterable[str]) -> list[str]:
     """Return the names in `slow_holder_counters`."""
     names = (name for name in counters if name.startswith(_SLOW_HOLDER))
     return sorted(name.removeprefix(_SLOW_HOLDER) for name in names)
+
+
+def absent_host_counters(names: Iterable[str]) -> dict[str, int]:
+    """Return the counters in which a member names some hosts of a lost cluster."""
+    return {_ABSENT_HOST + name: 1 for name in sorted(names)[:_ABSENT_HOSTS_MAX]}
+
+
+def absent_hosts(counters: Iterable[str]) -> list[str]:
+    """Return the names in the `absent_host_counters` of any number of members."""
+    names = (name for name in counters if name.startswith(_ABSENT_HOST))
+    return sorted({name.removeprefix(_ABSENT_HOST) for name in names})
+
+
+def current_problem(reported: str, *, is_up: bool) -> str:
+    """Return why a host does not serve, from the problem in a member's entry for it."""
+    return reported if is_up or reported == TOKEN_REFUSED else NO_RESPONSE
 
 
 def _copy_problem(counters: Mapping[str, int]) -> str | None:

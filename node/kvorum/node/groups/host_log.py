@@ -104,6 +104,7 @@ class HostLog:
         )
         self._silent: dict[str, _Silence] = {}
         registry.roster = lambda: () if groups.control is None else self._machine.host_logs.roster
+        registry.absent = self._absent
 
     @property
     def _machine(self) -> ControlMachine:
@@ -270,8 +271,13 @@ class HostLog:
         has_drives = lease_s > self._longest_lease_s()
         entries = [RosterEntry(name, _FORMER, has_drives) for name in names if name not in roster]
         await self._submit([Enroll(entry) for entry in entries])
+        return sorted(self._absent().intersection(names))
+
+    def _absent(self) -> set[str]:
+        if self._groups.control is None:
+            return set()
         roster = self._machine.host_logs.roster
-        return [name for name in names if name in roster and roster[name].incarnation == _FORMER]
+        return {name for name, host in roster.items() if host.incarnation == _FORMER}
 
     async def leave(self, host: RosterEntry) -> None:
         """Forget a host that has stopped serving, unless its blocks stay on drives."""

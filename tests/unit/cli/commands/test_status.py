@@ -288,7 +288,7 @@ def test_failing_copies_slow_holders_and_single_pins_are_shown() -> None:
         "failing": {"recent_copies": 20, "recent_failed_copies": 8},
     }
     hosts = [HostInfo(name, "a", "h:1", "", 1.0, "1", "", one) for name, one in counters.items()]
-    nodes = [node(zone, 0) for zone in "abc"]
+    nodes = [node(zone, 0, counters={"absent_host:former": 1}) for zone in "abc"]
     value = report(topology(nodes), nodes, hosts=hosts)
     assert [host["state"] for host in value["hosts"]] == ["up"] * 5 + ["copies failing"]
     assert value["host_total"]["failed_copies"] == 50
@@ -297,4 +297,5 @@ def test_failing_copies_slow_holders_and_single_pins_are_shown() -> None:
         ("8 of 20 copies from other hosts failed in 5 minutes", "failing"),
         ("pinned blocks with one copy: 16", "pinning"),
         ("avoids slow holders: gpu-7", "avoiding"),
+        ("has not joined since the restore: give it the new host token, or stop it", "former"),
     ]

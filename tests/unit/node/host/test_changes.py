@@ -21,6 +21,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
+from kvorum.core.status.host_status import absent_hosts
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups import host_log
 from kvorum.node.host import changes
@@ -420,6 +421,7 @@ async def test_a_lost_clusters_hosts_are_unconfirmed_until_they_join_or_their_le
         assert absent == await member.delete(1) == ["late", "lost"]
         async with FakeHost(member, name="late").running():
             assert await member.delete(2) == ["lost"]
+            assert absent_hosts(member.node.control.hosts.counters()) == ["lost"]
     async with asyncio.TaskGroup() as group:
         task = group.create_task(member.log.run())
         await asyncio.sleep(kept_s)

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.status.host_status import absent_host_counters
 from kvorum.core.status.tally import COUNT_MAX
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime.clock import Clock
@@ -89,6 +90,7 @@ class HostRegistry:
         revision: the control revision that hosts must have before they confirm `serial`.
         on_first_host: called when the first host of this run registers.
         roster: returns the names of all hosts that may hold blocks, if this member knows them.
+        absent: likewise, those that are known only from a lost cluster's backup.
         version: changes whenever a host starts or stops serving.
         serving: the number of hosts that serve clients.
         failed_searches: requests of clients that expect a host node, while none served.
@@ -103,6 +105,7 @@ class HostRegistry:
         self.upkeep_calls = 0
         self.revision = 0
         self.roster: Callable[[], Iterable[str]] = tuple
+        self.absent: Callable[[], Iterable[str]] = tuple
         self.on_first_host: Callable[[], None] = lambda: None
         self.version = 0
         self.serving = 0
@@ -140,12 +143,14 @@ class HostRegistry:
 
     def counters(self) -> dict[str, int]:
         """Return counters for the node's status; those of hosts once it has had one."""
-        searches = {"hosts_failed_searches": self.failed_searches} if self.failed_searches else {}
+        missing = absent_host_counters(self.absent())
+        if self.failed_searches:
+            missing["hosts_failed_searches"] = self.failed_searches
         if not self._has_hosts.is_set():
-            return searches
+            return missing
         holders = sum(host.serves_pulls for host in self.hosts.values())
         return {
-            **searches,
+            **missing,
             "hosts_serving": self.serving,
             "hosts_leaving": holders - self.serving,
             "hosts_down": len(self.hosts) - holders,

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Any, Final
 
-from kvorum.core.status.host_status import NO_RESPONSE, USAGE, by_urgency, host_status, host_totals
+from kvorum.core.status.host_status import (
+    USAGE,
+    by_urgency,
+    current_problem,
+    host_status,
+    host_totals,
+)
 from kvorum.core.status.supply import SUPPLY_COUNTS
 from kvorum.node.member.cluster.hosts import HostEntry, HostRegistry
 from kvorum.v1 import cluster_pb2
@@ -55,7 +61,7 @@ class HostActivity:
                 "name": name,
                 "zone": entry.report.host.zone,
                 **host_status(
-                    entry.report.problem if entry.is_up else NO_RESPONSE,
+                    current_problem(entry.report.problem, is_up=entry.is_up),
                     dict(entry.report.counters),
                 ),
             }

@@ -24,7 +24,9 @@ from kvorum.core.errors import (
     OverloadedError,
     PermissionDeniedError,
     ProtocolVersionError,
+    UnauthenticatedError,
 )
+from kvorum.core.status.host_status import TOKEN_REFUSED
 from kvorum.core.validation import check_count
 from kvorum.node.control.auth import presented_token
 from kvorum.node.control.cluster.host_changes import (
@@ -78,6 +80,7 @@ class HostStream:
     async def serve(self, first: host_pb2.AttachRequest) -> None:
         """Serve until the stream or the token ends."""
         request: object = first
+        is_refused = False
         try:
             while isinstance(request, host_pb2.AttachRequest):
                 self._check_token()
@@ -86,12 +89,17 @@ class HostStream:
                     await self._start(call)
                 await self._flush()
                 request = await self._context.read()
+        except UnauthenticatedError:
+            is_refused = True
+            raise
         finally:
             for task in self._tasks:
                 task.cancel()
             entry = self._registry.find(self._host)
             if entry is not None and entry.progress.stream is self:
                 self._registry.mark_down(entry)
+                if is_refused:
+                    entry.report.problem = TOKEN_REFUSED
 
     def _check_token(self) -> None:
         if time.monotonic() >= self._checked_s + _TOKEN_CHECK_S:
