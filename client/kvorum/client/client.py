@@ -371,7 +371,7 @@ class AsyncClient:
             InvalidArgumentError: `tokens` is malformed.
             KvorumError: some block has no reachable replica.
         """
-        return await self.use().pin(token_array(tokens), check_extras(extras), pinned=False)
+        return int(await self.use().pin(token_array(tokens), check_extras(extras), pinned=False))
 
     async def stat(
         self,
