@@ -4,8 +4,8 @@ Add the release's commit to `RELEASES` in `tests/integration/support/release.py`
 
     .venv/bin/python -m tests.compat.pin VERSION
 
-It needs `etcd`, and the packages that `make test-all` installs. The generators in this directory
-follow the current API, so pin a release before the code moves on.
+It needs `etcd`, `helm`, and the packages that `make test-all` installs. The generators in this
+directory follow the current API, so pin a release before the code moves on.
 """
 
 import asyncio
@@ -28,7 +28,15 @@ import numpy as np
 
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamedValues
-from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5, stored_0_6, surface
+from tests.compat import (
+    pin_inputs,
+    stored_0_2,
+    stored_0_3,
+    stored_0_4,
+    stored_0_5,
+    stored_0_6,
+    surface,
+)
 from tests.compat import stored_state as state
 from tests.integration.support.release import RELEASES, REPOSITORY, extract_release
 
@@ -251,6 +259,7 @@ def main(release, source=None):
         environment = os.environ | {"PYTHONPATH": extract_release(Path(directory), release)}
         command = [sys.executable, "-m", __spec__.name, release, Path(directory, "release")]
         subprocess.run(command, cwd=REPOSITORY, env=environment, check=True)
+    pin_inputs.main(release)
 
 
 if __name__ == "__main__":

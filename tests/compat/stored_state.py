@@ -69,7 +69,8 @@ class Cluster:
 
     @property
     def host(self):
-        return f"127.84.{list(RELEASES).index(self.release)}.{VARIANTS.index(self.variant) + 1}"
+        number = 100 if self.variant == "commands" else VARIANTS.index(self.variant) + 1
+        return f"127.84.{list(RELEASES).index(self.release)}.{number}"
 
     @property
     def endpoints(self):
