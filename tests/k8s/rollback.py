@@ -95,14 +95,14 @@ class Rollback(HostNodes):
         self.upgrade()
 
     def add_drives(self) -> None:
-        """With a cold tier, the pins outlast the loss of all hosts and a restart of all members."""
+        """With a cold tier, the pins outlast the loss of all hosts and a crash of all members."""
         self._roll_out(
             partial(self._release.helm, "upgrade", {"node.coldTier.enabled": "true"}, *WAIT)
         )
         self._cluster.until("the hosts have ended their own pins", self._only_members_have_pins)
         for host in list(self._engines):
             self._remove(host)
-        self._kubectl("delete", "pod", *self._release.pods())
+        self._kubectl("delete", "pod", *self._release.pods(), "--force")
         self._release.wait_until_ready(self._shards)
         self._cluster.kubelet.add_host(gpu_host(5))
         self._start_engine(gpu_host(5))
