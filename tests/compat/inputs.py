@@ -28,7 +28,8 @@ def load(program, text):
     """Return the settings of a file for `kvorum PROGRAM`."""
     if program == "autoscale":
         return load_settings(text)
-    return {"node": load_config, "host": host_config}[program]({"name": "n"}, {}, text)
+    flags = {"name": "n", "tls_ca": "ca.pem", "tls_cert": "node.pem", "tls_key": "node.key"}
+    return {"node": load_config, "host": host_config}[program](flags, {}, text)
 
 
 def rendered_nodes(chart, preset, values):

@@ -152,8 +152,7 @@ def _settings(source):
             for text in re.findall(r"(?ms)^```toml\n(.*?)^```", guides.get(name, ""))
         ]
     for program, text in [*files, *_SETTINGS]:
-        # A node's address must be loopback without TLS, whose settings the guide gives as flags.
-        yield {"program": program, "text": re.sub(r"\$NAME\S*:", "127.0.0.1:", text)}
+        yield {"program": program, "text": text.replace("$NAME", "example")}
 
 
 def _documented_values(source, chart):

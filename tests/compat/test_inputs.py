@@ -45,7 +45,9 @@ def parse(command, arguments):
 
 
 @pytest.mark.slow
-def test_the_guides_command_lines_are_accepted(subtests):
+def test_the_guides_command_lines_are_accepted(tmp_path, monkeypatch, subtests):
+    (tmp_path / "prod").mkdir()
+    monkeypatch.chdir(tmp_path)
     for line in sorted(
         {one for release in inputs.SINCE_0_2 for one in cases(release, "documented")}
     ):
