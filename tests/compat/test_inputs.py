@@ -93,6 +93,7 @@ def test_helm_values_give_nodes_that_start_on_the_same_volumes(tmp_path, subtest
             for component, before in case["nodes"].items():
                 after = nodes[component]
                 assert after["claims"] == before["claims"]
-                assert after["clients"] >= min(before["clients"], ENOUGH_CLIENTS)
+                if release != "0.2.0":  # its chart set no memory aside for clients
+                    assert after["clients"] >= min(before["clients"], ENOUGH_CLIENTS)
                 if f"{component}.settings.memory" in case["values"]:
                     assert after["memory"] == before["memory"]
