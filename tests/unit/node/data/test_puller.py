@@ -5,7 +5,7 @@ import hashlib
 import random
 from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -52,7 +52,11 @@ class Link:
             rig.server.one_sided,
             rig.role.incarnation,
         )
-        self.peer = SimpleNamespace(pull_source=lambda: source, pause_pulls=Mock())
+        self.peer = SimpleNamespace(
+            pull_source=lambda: source,
+            has_restarted=AsyncMock(return_value=False),
+            pause_pulls=Mock(),
+        )
         self.driver = PullingDriver(target)
         self.stream = ReplicaStream(self.driver, peer=self.peer)
         self.queue = ReplicationQueue(1_000, 1 << 30, window_bytes=1 << 30)

@@ -103,6 +103,13 @@ class PeerBulk:
         self._pulls_paused_until = time.monotonic() + PULL_PAUSE_S
         _renew_now(self._pool)
 
+    async def has_restarted(self, source: PullSource) -> bool:
+        """Renew the session, and return whether `source` is of an earlier run of the member."""
+        self._start_renewal()
+        if self._renewal is not None:
+            await asyncio.wait((self._renewal,), timeout=_FIRST_S)
+        return self._incarnation != source.incarnation
+
     async def renew(self) -> None:
         """Open or renew the session now; a failure leaves the member to gRPC."""
         self._start_renewal()

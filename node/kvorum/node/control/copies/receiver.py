@@ -270,6 +270,8 @@ class ReplicaStream:
         try:
             replies = await self._driver.apply(PullReplicas(source, tuple(blocks)))
         except KvorumError as error:
+            if await self._peer.has_restarted(source):  # it does not know the earlier session
+                return await self._pull(blocks)
             _LOG.warning("replica pull failed: peer=%s: %s", source.node, error)
             self._peer.pause_pulls()
             raise UnavailableError(f"pull failed: {error}", field="entries.pulled") from error
