@@ -1538,7 +1538,7 @@ class HoldPinsRequest(_message.Message):
 
     @_builtins.property
     def host(self) -> Global___Host:
-        """The caller."""
+        """The node that has the blocks: the caller, or a leaving host whose pins a member forwards."""
 
     @_builtins.property
     def blocks(self) -> _edge_pb2.EdgeBlocks:

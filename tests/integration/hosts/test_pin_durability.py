@@ -63,3 +63,41 @@ def test_a_host_can_pin_more_than_it_keeps_if_the_members_have_room(tmp_path):
             assert engine.pin(prompt.tokens) == 48
             eventually(lambda: not fleet.counter(0, "single_pins"))
         assert (pinned_copies(fleet), pinned_blocks(fleet, 0)) == (240, 128)
+
+
+@pytest.mark.parametrize("has_drives", [False, True])
+def test_a_leaving_host_passes_on_the_pins_that_the_members_have_no_room_for(tmp_path, has_drives):
+    prompt = prompt_of(40, 4)
+    flags = ["--pinned-max=1MiB"]
+    if has_drives:
+        flags += [f"--cold-dir={tmp_path}/drive-{{name}}", "--cold-max=256MiB"]
+    with new_fleet(tmp_path, flags, hosts=2) as fleet:
+        with fleet.engines(0) as (engine,):
+            store(engine, prompt)
+            assert engine.pin(prompt.tokens).single_copy >= 24
+        eventually(lambda: fleet.counter(0, "single_pins") == 24)
+        assert fleet.admin(lambda admin: admin.drain("host-0")) == 0
+        fleet.cluster.kill("host-0")
+        eventually(lambda: fleet.counter(1, "single_pins") == 24)
+        with fleet.engines(1, namespace=engine.namespace) as (engine,):
+            eventually(partial(is_restored, engine, prompt))
+
+
+def test_a_hosts_first_copy_from_a_restarted_member_succeeds(tmp_path):
+    """The host still has its bulk session with the member's earlier run."""
+    with (
+        new_fleet(tmp_path, zones=1, hosts=2) as fleet,
+        fleet.engines(1) as (reader,),
+    ):
+        for number in range(2):
+            prompt = prompt_of(32, 5, number)
+            with fleet.engines(0, namespace=reader.namespace) as (writer,):
+                store(writer, prompt)
+                writer.pin(prompt.tokens)
+                eventually(lambda: not fleet.counter(0, "single_pins"))
+            fleet.cluster.kill("host-0")
+            eventually(partial(is_restored, reader, prompt))
+            assert "replica pull failed" not in (tmp_path / "host-1.log").read_text()
+            fleet.cluster.kill("kvorum-a-0")
+            fleet.cluster.restart("kvorum-a-0")
+            fleet.cluster.restart("host-0")

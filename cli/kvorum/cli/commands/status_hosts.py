@@ -61,6 +61,8 @@ def host_tables(hosts: Sequence[dict[str, Any]], absent: Sequence[str]) -> tuple
 def _problems(host: dict[str, Any]) -> Iterator[str]:
     if host["problem"] and host["state"] != "leaving":
         yield host["problem"]
+        if host["single_pins"]:
+            yield f"it had pinned blocks with one copy: {host['single_pins']}"
         return
     disk = host["disk"]
     if disk and disk["state"] != "ok":

@@ -368,7 +368,12 @@ def _member(members: Sequence[Member], name: str) -> Member:
         if member.name == name:
             return member
     names = ", ".join(member.name for member in members)
-    raise InvalidArgumentError(f"unknown node {name!r}", field=error_fields.NODE, limit=names)
+    raise InvalidArgumentError(
+        f"unknown node {name!r}",
+        field=error_fields.NODE,
+        limit=names,
+        hint="check the name; if the node runs but has not joined, its log gives the reason",
+    )
 
 
 def _info(message: namespace_pb2.Namespace) -> NamespaceInfo:

@@ -78,7 +78,7 @@ class HostDrain:
             await asyncio.sleep(_CHECK_S)
         _LOG.info("host drained: %s", reason or "drain_s has passed")
         if count := self._pins.single_pins:
-            _LOG.warning("stopping with pins that the members have not taken: blocks=%d", count)
+            _LOG.warning("stopping with pins that no other node has taken: blocks=%d", count)
 
     def _end_reason(self) -> str:
         if not self._is_flushed:
@@ -109,11 +109,16 @@ class HostDrain:
         try:
             await self._driver.apply(SetDraining(draining=True))
             flush = self._driver.apply(FlushCold(_FLUSH_S_MAX))
-            await asyncio.gather(flush, self._pins.flush(), self._changes.send_report())
+            await asyncio.gather(flush, self._offer_pins())
         except KvorumError as error:
             _LOG.warning("failed to write the remaining blocks to disk: %s", error)
         await self._count_blocks()
         self._is_flushed = True
+
+    async def _offer_pins(self) -> None:
+        # Members that know of the drain forward the pins for which they have no room.
+        await self._changes.send_report()
+        await self._pins.flush()
 
     async def _count_blocks(self) -> None:
         with contextlib.suppress(KvorumError):  # the node stops if its data process has failed

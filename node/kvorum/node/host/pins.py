@@ -7,6 +7,7 @@ offers them again. Each of its pins is in one of three states:
     held: the members have it in memory. The host may release it to make room for a new pin.
     saved: all its replicas have it on their drives. The host releases it at once.
 
+While the host leaves, members forward its single pins to other hosts, and report them as held.
 Unpins do not travel here, but in the members' logs.
 """
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Final
@@ -175,6 +175,11 @@ class HostStatus(BaseStatus):
             "the host is restoring its drives": self._is_restoring,
             "the host is registering": not self._changes.is_announced,
         }
+
+    def _stop_costs(self) -> Sequence[str]:
+        if count := self._other_counters()["single_pins"]:
+            return (f"{count} pinned blocks have one copy, as the members are unreachable or full",)
+        return ()
 
     def _counters(self, status: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
         remote_hits = status.counters.get("remote_hit_blocks", 0)

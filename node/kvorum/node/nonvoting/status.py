@@ -69,6 +69,10 @@ class BaseStatus(abc.ABC):
         """Return whether each reason applies for which it serves, but is not ready yet."""
         return {}
 
+    def _stop_costs(self) -> Sequence[str]:
+        """Return a sentence for each thing that a stop may lose."""
+        return ()
+
     @abc.abstractmethod
     def _counters(self, status: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:
         """Return the counters to add to a status."""
@@ -121,6 +125,7 @@ class BaseStatus(abc.ABC):
             not_live=checks.not_live,
             not_ready=checks.not_ready,
             not_safe_to_stop=checks.not_safe_to_stop,
+            stop_costs=self._stop_costs(),
         )
 
     async def GetNodeStatus(

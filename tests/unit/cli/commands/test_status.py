@@ -288,13 +288,16 @@ def test_failing_copies_slow_holders_and_single_pins_are_shown() -> None:
         "failing": {"recent_copies": 20, "recent_failed_copies": 8},
     }
     hosts = [HostInfo(name, "a", "h:1", "", 1.0, "1", "", one) for name, one in counters.items()]
+    hosts.append(HostInfo("lost", "a", "h:1", NO_RESPONSE, 9.0, "1", "", {"single_pins": 24}))
     nodes = [node(zone, 0, counters={"absent_host:former": 1}) for zone in "abc"]
     value = report(topology(nodes), nodes, hosts=hosts)
-    assert [host["state"] for host in value["hosts"]] == ["up"] * 5 + ["copies failing"]
+    assert [host["state"] for host in value["hosts"]] == ["up"] * 5 + ["copies failing", "down"]
     assert value["host_total"]["failed_copies"] == 50
     (rows,) = (table.rows for table in tables(value) if table.title == "Problems of host nodes")
     assert rows == [
         ("8 of 20 copies from other hosts failed in 5 minutes", "failing"),
+        (NO_RESPONSE, "lost"),
+        ("it had pinned blocks with one copy: 24", "lost"),
         ("pinned blocks with one copy: 16", "pinning"),
         ("avoids slow holders: gpu-7", "avoiding"),
         ("has not joined since the restore: give it the new host token, or stop it", "former"),

@@ -265,7 +265,10 @@ function hostTotals({ host_total: total, directory_fill: directoryFill }) {
 function hostRow(host) {
   const tokens = Object.keys(SOURCES).reduce((total, source) => total + host[`supplied_${source}_tokens`], 0);
   const head = [host.name, badge(host.state, TONES[host.state]), percent(suppliedShare(tokens, host)), ...hitShares(host)];
-  if (host.state === "down") return [...head, "–", "–", host.problem];
+  if (host.state === "down") {
+    const pins = host.single_pins ? `; it had pinned blocks with one copy: ${host.single_pins}` : "";
+    return [...head, "–", "–", host.problem + pins];
+  }
   const { disk } = host;
   const notes = [
     host.problem, disk && disk.state !== "ok" && `disk: ${disk.state}`, host.copy_problem,

@@ -20,7 +20,7 @@ from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.held_slots import FILE_NAME, HeldSlots
 from kvorum.node.member.service.hosts.log_follower import LogFollower
 from kvorum.node.member.service.hosts.overwrites import Overwrites
-from kvorum.node.member.service.hosts.pin_backup import PinBackup
+from kvorum.node.member.service.hosts.pin_backup import PinBackup, forward_refused
 from kvorum.node.member.service.hosts.reads import HostReads, PeerDirectory
 from kvorum.placement.host_changes import Follower
 from kvorum.v1 import host_pb2
@@ -102,7 +102,9 @@ class MemberHolder:
                 raise NotOwnerError(f"slot {mark.slot} belongs to another shard", field="marks")
         if self._backup is not None:
             self._backup.record_offer(record.id, request)
-        return await hold_pins(request, record, self._node.driver, self._remote)
+        response = await hold_pins(request, record, self._node.driver, self._remote)
+        await forward_refused(self._node.control.hosts, self.reads.peers, request, response)
+        return response
 
     async def _take_legacy_pins(
         self, request: host_pb2.HoldPinsRequest, record: NamespaceRecord

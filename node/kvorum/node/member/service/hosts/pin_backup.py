@@ -1,24 +1,29 @@
-"""Has a host keep each pin of members without drives, so that it outlasts their restart.
+"""Has a host keep each pin that the members could lose, or have no room for.
 
-A host regularly offers the pins that it keeps. A pin that no serving host offers, for example
-because its host is gone, is sent to another one.
+A host regularly offers the pins that it keeps. A member without drives sends a pin that no serving
+host offers, for example because its host is gone, to another one. Any member forwards the pins
+that it cannot take from a leaving host.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum.core.errors import KvorumError
+from kvorum.node.control.blocks.eventual import COPY_SHARE
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.control.copies.fills import FILL_S_MAX
 from kvorum.node.control.holders.peers import HostPeers, as_holder
-from kvorum.node.control.holders.pins import OFFER_S_MAX, pins_request
+from kvorum.node.control.holders.pins import OFFER_S_MAX, part_of, pins_request
+from kvorum.node.control.rpc.interceptor import remaining_s
 from kvorum.node.engine.events import ListPins, NamespaceId, NamespaceRecord, PinMark
+from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.context import ServiceContext
 from kvorum.v1 import host_pb2
 
@@ -113,19 +118,60 @@ class PinBackup:
         return entry is not None and entry.is_serving
 
     async def _send(self, record: NamespaceRecord, slot: int, pins: Sequence[PinMark]) -> None:
-        """All replicas of a slot choose the same hosts, so that one copy results."""
-        entries = self._registry.choose(str(slot), "", _HOSTS_MAX)
-        for entry in sorted(entries, key=lambda one: not one.report.has_drives):
-            host = entry.report.host
-            if not pins or host.name in self._peers.unreachable():
-                continue
+        for host in _candidates(self._registry, self._peers, slot):
             request = await pins_request(self._driver, self._own, record, pins)
-            try:
-                with self._peers.use(host) as peer:
-                    request.context.CopyFrom(peer.context)
-                    response = await peer.rpc.call(peer.rpc.host.HoldPins, request, FILL_S_MAX)
-            except KvorumError:
-                continue
-            refused = set(response.refused)
+            refused = await _offer(self._peers, host, request)
             self._record(record.id, host, (x.key for at, x in enumerate(pins) if at not in refused))
-            pins = [pin for at, pin in enumerate(pins) if at in refused]
+            if not (pins := [pin for at, pin in enumerate(pins) if at in refused]):
+                return
+
+
+async def forward_refused(
+    registry: HostRegistry,
+    peers: HostPeers,
+    request: host_pb2.HoldPinsRequest,
+    response: host_pb2.HoldPinsResponse,
+) -> None:
+    """If the caller is leaving, have other hosts copy the refused pins, and amend the response."""
+    caller = registry.find(request.host)
+    if not response.refused or caller is None or caller.is_serving or not caller.serves_pulls:
+        return
+    refused = set(response.refused)
+
+    async def forward(slot: int) -> None:
+        part = part_of(request, {slot})
+        for host in _candidates(registry, peers, slot):
+            positions = [at for at in sorted(refused) if request.marks[at].slot == slot]
+            if not positions:
+                return
+            part.ClearField("marks")
+            part.marks.extend(request.marks[at] for at in positions)
+            left = await _offer(peers, host, part)
+            refused.difference_update(x for at, x in enumerate(positions) if at not in left)
+
+    with contextlib.suppress(TimeoutError):  # the caller offers the rest again
+        async with asyncio.timeout(COPY_SHARE * remaining_s()):
+            for slot in dict.fromkeys(request.marks[at].slot for at in response.refused):
+                await forward(slot)
+    response.refused[:] = sorted(refused)
+
+
+def _candidates(registry: HostRegistry, peers: HostPeers, slot: int) -> Iterator[host_pb2.Host]:
+    """Yield hosts for a slot's pins. All its replicas choose the same, so that one copy results."""
+    entries = registry.choose(str(slot), "", _HOSTS_MAX)
+    for entry in sorted(entries, key=lambda one: not one.report.has_drives):
+        if entry.report.host.name not in peers.unreachable():
+            yield entry.report.host
+
+
+async def _offer(
+    peers: HostPeers, host: host_pb2.Host, request: host_pb2.HoldPinsRequest
+) -> set[int]:
+    """Call `HoldPins` on a host, and return the positions of the pins that it has not taken."""
+    try:
+        with peers.use(host) as peer:
+            request.context.CopyFrom(peer.context)
+            response = await peer.rpc.call(peer.rpc.host.HoldPins, request, FILL_S_MAX)
+    except KvorumError:
+        return set(range(len(request.marks)))
+    return set(response.refused)
