@@ -67,20 +67,20 @@ def test_a_host_can_pin_more_than_it_keeps_if_the_members_have_room(tmp_path):
 
 @pytest.mark.parametrize("has_drives", [False, True])
 def test_a_leaving_host_passes_on_the_pins_that_the_members_have_no_room_for(tmp_path, has_drives):
-    prompt = prompt_of(40, 4)
+    prompt = prompt_of(320, 4)
     flags = ["--pinned-max=1MiB"]
     if has_drives:
         flags += [f"--cold-dir={tmp_path}/drive-{{name}}", "--cold-max=256MiB"]
-    with new_fleet(tmp_path, flags, hosts=2) as fleet:
+    with new_fleet(tmp_path, flags, memory_bytes=128 * MIB) as fleet:
         with fleet.engines(0) as (engine,):
             store(engine, prompt)
-            assert engine.pin(prompt.tokens).single_copy >= 24
-        eventually(lambda: fleet.counter(0, "single_pins") == 24)
+            assert engine.pin(prompt.tokens).single_copy >= 290
         assert fleet.admin(lambda admin: admin.drain("host-0")) == 0
         fleet.cluster.kill("host-0")
-        eventually(lambda: fleet.counter(1, "single_pins") == 24)
-        with fleet.engines(1, namespace=engine.namespace) as (engine,):
-            eventually(partial(is_restored, engine, prompt))
+        for number in (1, 2):
+            with fleet.engines(number, namespace=engine.namespace) as (engine,):
+                eventually(partial(is_restored, engine, prompt))
+        eventually(lambda: sum(fleet.counter(number, "single_pins") for number in (1, 2)) >= 290)
 
 
 def test_a_hosts_first_copy_from_a_restarted_member_succeeds(tmp_path):

@@ -96,7 +96,7 @@ async def offer_pins(
     drives, ended = Counter[bytes](), dict[bytes, int]()
 
     async def offer(member: Member) -> None:
-        peer, part = channels.peer(member), part_of(request, slots[member])
+        peer, part = channels.peer(member), _part_of(request, slots[member])
         try:
             response = await peer.call(peer.host.HoldPins, part, FILL_S_MAX)
         except KvorumError as error:
@@ -125,8 +125,7 @@ async def offer_pins(
     return Offered(offered - refused - ended.keys(), saved, ended)
 
 
-def part_of(request: host_pb2.HoldPinsRequest, slots: Collection[int]) -> host_pb2.HoldPinsRequest:
-    """Return a request with only the pins and blocks of some slots."""
+def _part_of(request: host_pb2.HoldPinsRequest, slots: Collection[int]) -> host_pb2.HoldPinsRequest:
     blocks = edge_pb2.EdgeBlocks(
         tenant=request.blocks.tenant,
         namespace=request.blocks.namespace,

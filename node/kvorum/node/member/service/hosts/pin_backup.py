@@ -20,7 +20,7 @@ from kvorum.node.control.blocks.eventual import COPY_SHARE
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.control.copies.fills import FILL_S_MAX
 from kvorum.node.control.holders.peers import HostPeers, as_holder
-from kvorum.node.control.holders.pins import OFFER_S_MAX, part_of, pins_request
+from kvorum.node.control.holders.pins import OFFER_S_MAX, pins_request
 from kvorum.node.control.rpc.interceptor import remaining_s
 from kvorum.node.engine.events import ListPins, NamespaceId, NamespaceRecord, PinMark
 from kvorum.node.member.cluster.hosts import HostRegistry
@@ -118,7 +118,7 @@ class PinBackup:
         return entry is not None and entry.is_serving
 
     async def _send(self, record: NamespaceRecord, slot: int, pins: Sequence[PinMark]) -> None:
-        for host in _candidates(self._registry, self._peers, slot):
+        for host in _candidates(self._registry, self._peers, str(slot)):
             request = await pins_request(self._driver, self._own, record, pins)
             refused = await _offer(self._peers, host, request)
             self._record(record.id, host, (x.key for at, x in enumerate(pins) if at not in refused))
@@ -136,29 +136,24 @@ async def forward_refused(
     caller = registry.find(request.host)
     if not response.refused or caller is None or caller.is_serving or not caller.serves_pulls:
         return
-    refused = set(response.refused)
-
-    async def forward(slot: int) -> None:
-        part = part_of(request, {slot})
-        for host in _candidates(registry, peers, slot):
-            positions = [at for at in sorted(refused) if request.marks[at].slot == slot]
-            if not positions:
-                return
-            part.ClearField("marks")
-            part.marks.extend(request.marks[at] for at in positions)
-            left = await _offer(peers, host, part)
-            refused.difference_update(x for at, x in enumerate(positions) if at not in left)
-
+    rest = host_pb2.HoldPinsRequest()
+    rest.CopyFrom(request)
+    # Not by slot: a lookup reads from few hosts, so it would find only the start of a prefix.
+    hosts = _candidates(registry, peers, f"{request.blocks.tenant}/{request.blocks.namespace}")
     with contextlib.suppress(TimeoutError):  # the caller offers the rest again
         async with asyncio.timeout(COPY_SHARE * remaining_s()):
-            for slot in dict.fromkeys(request.marks[at].slot for at in response.refused):
-                await forward(slot)
-    response.refused[:] = sorted(refused)
+            for host in hosts:
+                rest.ClearField("marks")
+                rest.marks.extend(request.marks[at] for at in response.refused)
+                left = await _offer(peers, host, rest)
+                response.refused[:] = [x for at, x in enumerate(response.refused) if at in left]
+                if not response.refused:
+                    return
 
 
-def _candidates(registry: HostRegistry, peers: HostPeers, slot: int) -> Iterator[host_pb2.Host]:
-    """Yield hosts for a slot's pins. All its replicas choose the same, so that one copy results."""
-    entries = registry.choose(str(slot), "", _HOSTS_MAX)
+def _candidates(registry: HostRegistry, peers: HostPeers, seed: str) -> Iterator[host_pb2.Host]:
+    """Yield hosts for some pins. All members choose the same, so that one copy results."""
+    entries = registry.choose(seed, "", _HOSTS_MAX)
     for entry in sorted(entries, key=lambda one: not one.report.has_drives):
         if entry.report.host.name not in peers.unreachable():
             yield entry.report.host
