@@ -13,7 +13,7 @@ from collections import Counter
 from types import SimpleNamespace
 from unittest import mock
 
-from kvorum.client import KeyExtras
+from kvorum.client import Client, ClientSettings, KeyExtras
 from kvorum.client.engines.connector.audit import AuditMode
 from kvorum.client.engines.connector.floats import FORMATS
 from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
@@ -34,7 +34,10 @@ from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
 from kvorum.client.engines.vllm.tier.shares import Share
 from kvorum.client.engines.vllm.tier.worker_movers import ShareWorker, WorkerMovers
+from tests.integration.support.prompts import Prompt
+from tests.integration.support.prompts import store as store_prompt
 from tests.integration.support.settling import eventually
+from tests.integration.support.values import TENSORS
 from tests.integration.vllm import fake_events
 from tests.integration.vllm.fake_offloading import FakeOffloading, FakeReport
 from tests.integration.vllm.fakes import PAGE_TOKENS, FakeRequest, FakeStep, Status, fake_config
@@ -346,16 +349,31 @@ class TierEngine:
 @contextlib.contextmanager
 def engines(endpoints, **defaults):
     """Yield a function that starts an engine. All of them serve one new model."""
-    model = secrets.token_hex(8)
+    model, hosts = secrets.token_hex(8), set()
     with contextlib.ExitStack() as stack:
         for limit in _TIME_LIMITS:
             stack.enter_context(mock.patch(f"kvorum.client.engines.{limit}", 60.0))
 
         def start(host="host-0", **options):
+            for earlier in hosts - {host}:
+                _wait_until_published(endpoints, earlier, host)
+            hosts.add(host)
             engine = TierEngine(endpoints, model, host, **defaults | options)
             return stack.enter_context(contextlib.closing(engine))
 
         yield start
+
+
+def _wait_until_published(endpoints, writer_host, reader_host):
+    """Wait until the reader can find the writer's blocks, which a host publishes in order."""
+    marker = Prompt.draw(1, 0)
+    options = {"namespace": secrets.token_hex(8), "fingerprint": TENSORS}
+    with (
+        Client(endpoints, settings=ClientSettings(host=writer_host), **options) as writer,
+        Client(endpoints, settings=ClientSettings(host=reader_host), **options) as reader,
+    ):
+        store_prompt(writer, marker)
+        eventually(lambda: reader.lookup(marker.tokens).tokens)
 
 
 def _sent(message):
