@@ -19,6 +19,8 @@ NAMESPACE_NAME: Final = "namespace.name"
 NODE: Final = "node"
 """With `InvalidArgumentError`: the cluster has no such node, or not yet. With `UnavailableError`
 from a host node: it has no lease for the namespace."""
+PINNED_MAX: Final = "engine.pinned_bytes_max"
+"""With `OverloadedError`: the node has no room for more pins."""
 
 # Reasons for which a node refuses a strong PUT that it would accept as a call.
 PAYLOAD_MAX: Final = "payload_max"

@@ -18,6 +18,7 @@ def test_the_fields_keep_their_released_texts():
         "NAMESPACE_NAME": "namespace.name",
         "NODE": "node",
         "PAYLOAD_MAX": "payload_max",
+        "PINNED_MAX": "engine.pinned_bytes_max",
         "QUOTA_MARGIN": "quota_margin",
         "STATE_DIR": "state_dir",
     }

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
-from kvorum.core import limits
+from kvorum.core import error_fields, limits
 from kvorum.core.errors import OverloadedError
 from kvorum.core.lookups.block_states import STATE
 from kvorum.core.validation import check_count, check_range
@@ -132,7 +132,7 @@ class HostBlocks(EventualBlocks):
                     record.id, request, pinned=True, ttl_ms=request.ttl_ms
                 )
             except OverloadedError as error:
-                if error.field != "engine.pinned_bytes_max":
+                if error.field != error_fields.PINNED_MAX:
                     raise
                 stats = await self._remote.describe_own(record, keys, 0)
                 needed_bytes = sum(stat.size_bytes for stat in stats if not stat.pinned)

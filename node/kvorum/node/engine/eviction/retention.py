@@ -17,6 +17,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvorum.core import error_fields
 from kvorum.core.errors import InternalError, InvalidArgumentError, OverloadedError
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
@@ -549,7 +550,7 @@ class Retention:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
                 f"cannot pin {more_bytes} more bytes: {self.pinned_bytes} bytes are pinned",
-                field="engine.pinned_bytes_max",
+                field=error_fields.PINNED_MAX,
                 limit=f"{self._pinned_bytes_max} bytes",
                 hint="unpin blocks, or raise the node setting `pinned_max`",
             )
