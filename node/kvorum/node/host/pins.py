@@ -73,6 +73,7 @@ class PinHandoff:
         self._incarnations: dict[str, int] = {}
         self._restarted_s = 0.0  # when it last found that a member has restarted
         self._repeat_s = 0.0
+        self._must_repeat = False  # a pass in progress may still postpone `_repeat_s`
         self._pause_s = _PAUSE_S_MIN
         self._is_due = asyncio.Event()
         self._next_pass = asyncio.Event()
@@ -94,7 +95,7 @@ class PinHandoff:
 
     async def flush(self) -> None:
         """Offer all pins before a stop."""
-        self._repeat_s = 0.0
+        self._must_repeat, self._pause_s = True, _PAUSE_S_MIN
         await self.send_new().wait()
 
     def on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
@@ -154,8 +155,9 @@ class PinHandoff:
         started_s = time.monotonic()
         # A restarted member has forgotten its unpins and deletes, and would accept their pins.
         has_all_changes = self._changes.confirmed_s >= self._restarted_s
-        is_repeat = has_all_changes and started_s >= self._repeat_s
+        is_repeat = has_all_changes and (self._must_repeat or started_s >= self._repeat_s)
         if is_repeat:
+            self._must_repeat = False
             self._repeat_s = started_s + self._pause_s
             self._pause_s = min(2 * self._pause_s, OFFER_S_MAX)
         records = [one for one in self._driver.records() if one.policy.on_hosts and not one.deleted]

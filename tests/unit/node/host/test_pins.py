@@ -92,3 +92,22 @@ async def test_only_the_latest_held_pins_make_room_and_only_if_that_suffices():
         assert shown() == ["Pb", "Pb", "PP"]
         await asyncio.sleep(3 * OFFER_S_MAX)
         assert (site.member.shows("ab"), site.member.shows("xy")) == ("PP", "PP")
+
+
+@timed
+async def test_a_flush_during_a_slow_pass_offers_all_pins_again():
+    site = Site(Holder(), Holder())
+    hold, offers = site.member.hold, []
+
+    async def hold_slowly(method, request, timeout_s):
+        offers.append(len(request.marks))
+        await asyncio.sleep(3)
+        return await hold(method, request, timeout_s)
+
+    async with running(site.handoff):
+        await site.pin("ab")
+        site.member.hold = hold_slowly
+        await asyncio.sleep(4)
+        assert offers == [2]
+        await site.handoff.flush()
+        assert offers == [2, 2]
