@@ -311,7 +311,8 @@ def test_pinned_prefixes_survive_pressure(site: Site) -> None:
     with site.client(namespace="fixed", fingerprint=LARGE) as client:
         store(client, fixed)
         prefix = "--namespace=fixed", f"--tokens={','.join(map(str, fixed.tokens))}"
-        assert site.json("edges", "pin", *prefix, tenant="alpha") == {"blocks": 4, "pinned": True}
+        result = site.json("edges", "pin", *prefix, tenant="alpha")
+        assert result == {"blocks": 4, "pinned": True, "single_copy": 0}
         warm(client, fixed)
         eventually(lambda: edge_status().pinned_bytes == MIB, "the edge pins it")
         for seed in range(24):  # three times the arena

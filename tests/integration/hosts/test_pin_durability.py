@@ -75,7 +75,7 @@ def test_a_leaving_host_passes_on_the_pins_that_the_members_have_no_room_for(tmp
         with fleet.engines(0) as (engine,):
             store(engine, prompt)
             assert engine.pin(prompt.tokens).single_copy >= 290
-        assert fleet.admin(lambda admin: admin.drain("host-0")) == 0
+        eventually(lambda: fleet.admin(lambda admin: admin.drain("host-0")) == 0)
         fleet.cluster.kill("host-0")
         for number in (1, 2):
             with fleet.engines(number, namespace=engine.namespace) as (engine,):

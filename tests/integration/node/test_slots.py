@@ -80,6 +80,9 @@ async def test_running_client_follows_a_slot_reassignment(
         AsyncExitStack() as stack,
     ):
         await client.connect(CALL_S)
+        # The first client may not have opened its stream yet, so it keeps the real method.
+        watcher = client.operations._refresher._watcher
+        monkeypatch.setattr(watcher, "_watch", watcher._watch)
         monkeypatch.setattr(TopologyWatcher, "_watch", silence)
         unnotified = await stack.enter_async_context(
             AsyncClient(endpoints, namespace="named", fingerprint=OPAQUE, policy=STRONG)

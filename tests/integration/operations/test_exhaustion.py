@@ -152,6 +152,7 @@ def test_idle_connections_leave_room_for_probes_and_operators(tmp_path):
             lambda: with_admin(cluster.endpoints, admin_token(cluster), lambda new: new.health()),
             "a new admin client reaches every node",
             holds=lambda nodes: not any(node.not_ready for node in nodes),
+            tolerate=UnavailableError,  # while the nodes are still closing connections
             deadline_s=10,  # before gRPC's handshake timeout closes the idle connections
         )
         store(client, Prompt.draw(2, 1))
