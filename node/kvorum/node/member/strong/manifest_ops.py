@@ -183,6 +183,13 @@ async def read_barrier(context: StrongContext, slots: Collection[int], end: floa
         await asyncio.sleep(POLL_S)
 
 
+async def wait_initialized(context: StrongContext, timeout_s: float) -> None:
+    """Wait until a new shard knows its slots, which it commits shortly after its first election."""
+    end = time.monotonic() + timeout_s
+    while not context.group.machine.ownership.epoch and time.monotonic() < end:  # noqa: ASYNC110  # the state machine has no events
+        await asyncio.sleep(POLL_S)
+
+
 async def wait_writable(context: StrongContext, slots: Collection[int], end: float) -> bool:
     """Wait while writes to `slots` are blocked; return False if `end` passes first."""
     blocks_writes = context.group.machine.slot_ownership.blocks_writes

@@ -210,6 +210,7 @@ class StrongTier:
         Raises:
             KvorumError: nothing was stored.
         """
+        await manifest_ops.wait_initialized(self.context, (end - time.monotonic()) * BARRIER_SHARE)
         await self.quotas.refresh(entry, (end - time.monotonic()) * BARRIER_SHARE)
         put = StrongPut(self.context, self._groups, self.quotas, entry, opening, owned, end)
         in_background = False
@@ -250,7 +251,10 @@ class StrongTier:
         write_id: str = "",
     ) -> list[int]:
         """Delete blocks; see `manifest_ops.delete`."""
-        left_s, write = max(left_s * BARRIER_SHARE, 0.001), manifest_ops.write_of(entry, write_id)
+        write = manifest_ops.write_of(entry, write_id)
+        end = time.monotonic() + left_s * BARRIER_SHARE
+        await manifest_ops.wait_initialized(self.context, end - time.monotonic())
+        left_s = max(end - time.monotonic(), 0.001)
         return await manifest_ops.delete(self.context, entry, refs, left_s, write)
 
     async def resolve(
