@@ -308,7 +308,7 @@ async def test_strong_values_stay_linearizable_during_a_migration(tmp_path: Path
                 await eventually_async(partial(counting.has_reached, goal), deadline_s=TIMEOUT_S)
         machine = rig.nodes[-1]._groups.shard.machine
         assert rig.owned(1) == ()
-        assert len(machine.named) == 0
+        await eventually_async(lambda: len(machine.named) == 0)  # it may be a follower
     assert check(read_histories([history]).by_key).ok
 
 
