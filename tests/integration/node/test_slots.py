@@ -36,6 +36,20 @@ async def silence(*_: object) -> None:
     await asyncio.Event().wait()
 
 
+def hold_refreshes(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Let refreshes take effect only while the event is set. Any failed call can cause one."""
+    own, may_install = client.operations._refresher, asyncio.Event()
+    find = own._find
+
+    async def find_and_wait() -> object:
+        found = await find()
+        await may_install.wait()
+        return found
+
+    monkeypatch.setattr(own, "_find", find_and_wait)
+    return may_install
+
+
 async def give_all(nodes: list[Node], shard: int) -> None:
     """Have the control group give every slot to one shard, and wait until both shards know."""
     control = nodes[0]._groups.control
@@ -64,7 +78,7 @@ async def blocks_at(nodes: list[Node]) -> list[int]:
 async def test_running_client_follows_a_slot_reassignment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(refresher, "_REFRESH_S", 3_600.0)  # it is notified and never polls
+    monkeypatch.setattr(refresher, "_REFRESH_S", 3_600.0)  # neither client polls
     file = with_namespace(local_file(1, 2), 1)
     names = [member.name for member in file.map.members]
     data = memoryview(bytes(range(256)))
@@ -80,7 +94,7 @@ async def test_running_client_follows_a_slot_reassignment(
         AsyncExitStack() as stack,
     ):
         await client.connect(CALL_S)
-        # The first client may not have opened its stream yet, so it keeps the real method.
+        # The first client may have to open its stream again, so it keeps the real method.
         watcher = client.operations._refresher._watcher
         monkeypatch.setattr(watcher, "_watch", watcher._watch)
         monkeypatch.setattr(TopologyWatcher, "_watch", silence)
@@ -89,8 +103,10 @@ async def test_running_client_follows_a_slot_reassignment(
         )
         await unnotified.connect(CALL_S)
         values = AsyncNamedValues(unnotified)
-        asked = client.stats.topology_refreshes
+        hold_refreshes(client, monkeypatch)  # it must rely on notifications alone
+        may_refresh = hold_refreshes(unnotified, monkeypatch)
         for shard in (1, 0):
+            may_refresh.clear()
             before = await blocks_at(nodes)
             await give_all(nodes, shard)
             await eventually_async(partial(routes_to, client, shard))
@@ -99,8 +115,8 @@ async def test_running_client_follows_a_slot_reassignment(
             grown = [now - then for now, then in zip(await blocks_at(nodes), before, strict=True)]
             assert grown == [4 * (shard == 0), 4 * (shard == 1)]
             assert not routes_to(unnotified, shard)
+            may_refresh.set()
             for number in range(8):  # some of them were the other shard's
                 assert (await values.put(f"{shard} {number}", b"value")).applied
             assert routes_to(unnotified, shard)
             assert await unnotified.delete(draw_tokens(16, 1)) == 0
-        assert client.stats.topology_refreshes == asked
