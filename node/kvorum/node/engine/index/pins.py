@@ -274,6 +274,10 @@ class PinTable:
         marks = self._marks.get(namespace.number)
         return () if marks is None else (marks.log[-1].serial, len(marks.by_key))
 
+    def last_serials(self) -> dict[int, int]:
+        """Return the serial of the last change of each namespace that has marks, by its number."""
+        return {number: marks.log[-1].serial for number, marks in self._marks.items()}
+
     def page(self, namespace: Namespace, slots: Collection[int], after: int) -> PinPage:
         """Return the marks in `slots` among the next `PINS_MAX` changes after serial `after`."""
         marks = self._marks.get(namespace.number) or _Marks()
