@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -23,9 +24,9 @@ from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
-from kvorum.node.control.cluster.slot_map import ALL_SLOTS
-from kvorum.node.control.holders.pins import OFFER_S_MAX, offer_pins, pins_request
+from kvorum.node.control.holders.pins import OFFER_S_MAX, PinChanges, offer_pins, pins_request
 from kvorum.node.engine.events import ListPins, MergePins, NamespaceId, NamespaceRecord, PinMark
+from kvorum.node.engine.events.base import host_leases_ms
 from kvorum.node.engine.events.cluster import GetPinRoom, ReleasePins
 from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
@@ -43,15 +44,23 @@ _PAUSE_FACTOR: Final = 10
 
 @dataclass(slots=True)
 class _Pins:
-    """A namespace's pins as of their last offer. `position` is the next one for `ListPins`."""
+    """A namespace's pins as of their last offer, and when they are offered again."""
 
-    position: int = 0
     single: set[bytes] = field(default_factory=set)
     held: dict[bytes, PinMark] = field(default_factory=dict)
+    repeat_s: float = math.inf
+    pause_s: float = _PAUSE_S_MIN
+
+    def repeat_within(self, delay_s: float) -> None:
+        self.pause_s = _PAUSE_S_MIN
+        self.repeat_s = min(self.repeat_s, time.monotonic() + delay_s)
 
 
 class PinHandoff:
-    """Offers new pins at once, and all pins again at growing intervals or when a member returns."""
+    """Offers new pins at once, and all pins again at growing intervals or when a member returns.
+
+    Each namespace has its own intervals, and new pins go ahead of the other namespaces' repeats.
+    """
 
     def __init__(  # its collaborators
         self,
@@ -69,14 +78,13 @@ class PinHandoff:
         self._channels = channels
         self._members = members
         self._changes = changes
-        self._pins: dict[NamespaceId, _Pins] = {}
+        self._pin_changes = PinChanges(node.driver)
+        self._pins: dict[NamespaceId, _Pins] = {}  # only of namespaces that have some
         self._incarnations: dict[str, int] = {}
         self._restarted_s = 0.0  # when it last found that a member has restarted
-        self._repeat_s = 0.0
-        self._must_repeat = False  # a pass in progress may still postpone `_repeat_s`
-        self._pause_s = _PAUSE_S_MIN
         self._is_due = asyncio.Event()
         self._next_pass = asyncio.Event()
+        self._flushed: asyncio.Event | None = None  # while a flush waits for its pass to begin
 
     @property
     def single_pins(self) -> int:
@@ -95,15 +103,17 @@ class PinHandoff:
 
     async def flush(self) -> None:
         """Offer all pins before a stop."""
-        self._must_repeat, self._pause_s = True, _PAUSE_S_MIN
-        await self.send_new().wait()
+        flushed = self._flushed = self._flushed or asyncio.Event()
+        self._is_due.set()
+        await flushed.wait()
 
     def on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
         """Have all pins offered again if a member has restarted."""
         if self._incarnations.get(member.name) != response.answerer.incarnation:
             self._incarnations[member.name] = response.answerer.incarnation
             self._restarted_s = time.monotonic()
-            self._repeat_soon()
+            for pins in self._pins.values():
+                pins.repeat_within(_PAUSE_S_MIN)
 
     async def make_room(self, name: NamespaceId, keys: Collection[bytes], size_bytes: int) -> bool:
         """Release held pins for a new pin of `keys`; return False if that cannot help.
@@ -135,57 +145,84 @@ class PinHandoff:
     async def run(self) -> NoReturn:
         """Offer pins until cancelled, also those that a start has restored."""
         while True:
-            await wait_for_event(self._is_due, _PAUSE_S_MIN)
-            self._is_due.clear()
-            done, self._next_pass = self._next_pass, asyncio.Event()
+            if self._flushed is None:
+                await wait_for_event(self._is_due, _PAUSE_S_MIN)
+            flushed, self._flushed = self._flushed, None
+            on_hosts = host_leases_ms(self._driver.records())
+            self._pins = {name: pins for name, pins in self._pins.items() if name in on_hosts}
+            if flushed is not None:
+                for pins in self._pins.values():
+                    pins.repeat_within(0.0)
             before = self.single_pins
-            await self._offer_due()
-            done.set()
-            if self.single_pins < before:  # a long copy takes several offers
-                self._repeat_soon()
-            if self.single_pins and not before:
+            await self._offer_new()
+            await self._repeat_due()
+            if flushed is not None:
+                flushed.set()
+            if not before and self.single_pins:
                 message = "pins have one copy, as the members are unreachable or full: blocks=%d"
                 _LOG.warning(message, self.single_pins)
 
-    def _repeat_soon(self) -> None:
-        self._pause_s = _PAUSE_S_MIN
-        self._repeat_s = min(self._repeat_s, time.monotonic() + _PAUSE_S_MIN)
-
-    async def _offer_due(self) -> None:
-        started_s = time.monotonic()
-        # A restarted member has forgotten its unpins and deletes, and would accept their pins.
-        has_all_changes = self._changes.confirmed_s >= self._restarted_s
-        is_repeat = has_all_changes and (self._must_repeat or started_s >= self._repeat_s)
-        if is_repeat:
-            self._must_repeat = False
-            self._repeat_s = started_s + self._pause_s
-            self._pause_s = min(2 * self._pause_s, OFFER_S_MAX)
-        records = [one for one in self._driver.records() if one.policy.on_hosts and not one.deleted]
-        self._pins = {one.id: self._pins.get(one.id) or _Pins() for one in records}
-        for record in records:
+    async def _offer_new(self) -> None:
+        self._is_due.clear()
+        done, self._next_pass = self._next_pass, asyncio.Event()
+        await self._pin_changes.collect()
+        unlisted, has_unpins = self._pin_changes.unlisted, False
+        for name, after in list(unlisted.items()):
             try:
-                await self._offer_namespace(record, is_repeat=is_repeat)
+                has_unpins |= await self._offer_namespace(name, after)
             except KvorumError as error:
-                _LOG.debug("cannot list the pins of %s/%s: %s", *record.id, error)
-        if is_repeat:
-            ended_s = time.monotonic()
-            rest_s = min(_PAUSE_FACTOR * (ended_s - started_s), OFFER_S_MAX)
-            self._repeat_s = max(self._repeat_s, ended_s + rest_s)
+                _LOG.debug("cannot list the pins of %s/%s: %s", *name, error)
+            else:
+                del unlisted[name]
+            if name in self._pins:  # members save a new pin soon
+                self._pins[name].repeat_within(_PAUSE_S_MIN)
+        if has_unpins:  # they make room
+            for pins in self._pins.values():
+                if pins.single:
+                    pins.repeat_within(_PAUSE_S_MIN)
+        done.set()
 
-    async def _offer_namespace(self, record: NamespaceRecord, *, is_repeat: bool) -> None:
-        pins = self._pins[record.id]
-        unlisted = pins.single | pins.held.keys() if is_repeat else set()
-        after, more = 0 if unlisted else pins.position, True
+    async def _repeat_due(self) -> None:
+        started_s, resting = time.monotonic(), []
+        for name, pins in [item for item in self._pins.items() if item[1].repeat_s <= started_s]:
+            if self._is_due.is_set():
+                await self._offer_new()
+            # A restarted member has forgotten its unpins and deletes, and would accept their pins.
+            if self._changes.confirmed_s < self._restarted_s:
+                break
+            pins.repeat_s = started_s + pins.pause_s
+            pins.pause_s = min(2 * pins.pause_s, OFFER_S_MAX)
+            before = len(pins.single)
+            try:
+                await self._offer_namespace(name, 0)
+            except KvorumError as error:
+                _LOG.debug("cannot list the pins of %s/%s: %s", *name, error)
+            if len(pins.single) < before:  # a long copy takes several offers
+                pins.repeat_within(_PAUSE_S_MIN)
+            else:
+                resting.append(pins)
+        ended_s = time.monotonic()
+        rest_s = min(_PAUSE_FACTOR * (ended_s - started_s), OFFER_S_MAX)
+        for pins in resting:
+            pins.repeat_s = max(pins.repeat_s, ended_s + rest_s)
+
+    async def _offer_namespace(self, name: NamespaceId, after: int) -> bool:
+        """Offer the pins after a serial, or all for 0; return whether any unpin was among them."""
+        record = self._driver.namespace(name)
+        pins = self._pins.setdefault(name, _Pins())
+        unlisted = set() if after else pins.single | pins.held.keys()
+        has_unpins, more = False, True
         while more:
-            marks, after, more = await self._driver.apply(ListPins(record.id, ALL_SLOTS, after))
+            marks, after, more = await self._driver.apply(ListPins(name, None, after))
             unlisted.difference_update(mark.key for mark in marks)
+            has_unpins |= not all(mark.pinned for mark in marks)
             await self._offer_page(record, pins, marks)
         for key in unlisted:  # its block was dropped
             pins.single.discard(key)
             pins.held.pop(key, None)
-        if after > pins.position:  # members save a new pin soon, and an unpin makes room
-            pins.position = after
-            self._repeat_soon()
+        if not pins.single and not pins.held:
+            del self._pins[name]
+        return has_unpins
 
     async def _offer_page(
         self, record: NamespaceRecord, pins: _Pins, marks: Sequence[PinMark]

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from collections import Counter
 from types import SimpleNamespace
 from unittest import mock
 
@@ -12,19 +13,16 @@ from kvorum.node.engine.events.cluster import FindSavedPins
 from kvorum.node.host.pins import PinHandoff
 from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.v1 import host_pb2
-from tests.unit.node.engine.prompts import key_of
+from tests.unit.node.engine.prompts import key_of, record, slot
 from tests.unit.node.engine.steps import put
-from tests.unit.node.member.replication.test_pins import DIGEST, SPACE, Node
+from tests.unit.node.member.replication.test_pins import DIGEST, Node
 
 MEMBER = Member("a0", "a", 0, "127.0.0.1:1")
 MAP = ClusterMap("test", 1, (MEMBER,), SlotMap.even(1))
 WORDS = {key_of(word): word for word in ("a", "ab", "abc", "x", "xy", "p", "pq")}
-RECORD = SimpleNamespace(
-    id=SPACE,
-    created=Node().namespace(SPACE).created,
-    deleted=False,
-    policy=SimpleNamespace(on_hosts=True, replicas=1),
-)
+ON_HOSTS = events.Policy(replicas=1, on_hosts=True)
+RECORD = record("chat", policy=ON_HOSTS, revision=2)
+SPACE = RECORD.id
 
 
 class Holder(Node):
@@ -33,30 +31,43 @@ class Holder(Node):
     def __init__(self, *, has_drives=False, **limit):
         super().__init__(**limit)
         self.has_drives, self.copied = has_drives, []
+        self.requests = Counter()
+        self.handle(events.ApplyNamespace(RECORD))
 
     def records(self):
-        return [RECORD]
+        return self.engine.namespaces()
+
+    def pin_in(self, name, *, pinned=True):
+        """Create another namespace, and pin or unpin "a" there."""
+        other = record(name, policy=ON_HOSTS)
+        self.handle(events.ApplyNamespace(other))
+        put(self.engine, name, "a", now_ms=self.now_ms())
+        self.handle(events.Pin(other.id, DIGEST, (key_of("a"),), pinned, (slot("a"),)))
 
     async def apply(self, event):
+        self.requests[type(event)] += 1
         if self.has_drives and isinstance(event, FindSavedPins):
-            stats = await self.describe_own(RECORD, [mark.key for mark in event.marks], 0)
+            known = self.namespace(event.namespace)
+            stats = await self.describe_own(known, [mark.key for mark in event.marks], 0)
             return [at for at, stat in enumerate(stats) if stat.pinned]
         return self.handle(event)
 
     async def apply_all(self, batch):
         return [self.handle(event) for event in batch]
 
-    async def describe_own(self, _record, keys, _lease_ms):
-        return self.handle(events.Stat(SPACE, DIGEST, tuple(keys)))
+    async def describe_own(self, known, keys, _lease_ms):
+        return self.handle(events.Stat(known.id, DIGEST, tuple(keys)))
 
-    async def copy(self, _record, slots, _source):
+    async def copy(self, known, slots, _source):
         for key in slots:
             self.copied.append(WORDS[key])
-            put(self.engine, "chat", WORDS[key], now_ms=self.now_ms())
+            put(self.engine, known.id.name, WORDS[key], now_ms=self.now_ms())
 
     async def hold(self, _method, request, _timeout_s):
         with mock.patch.object(pins, "remaining_s", return_value=8.0):
-            return await pins.hold_pins(request, RECORD, self, self)
+            name = events.NamespaceId(request.blocks.tenant, request.blocks.namespace)
+            self.handle(events.ApplyNamespace(record(name.name, policy=ON_HOSTS)))
+            return await pins.hold_pins(request, self.namespace(name), self, self)
 
     def stub(self):
         return SimpleNamespace(call=self.hold, host=SimpleNamespace(HoldPins=None))

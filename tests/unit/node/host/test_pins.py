@@ -2,11 +2,13 @@
 
 import asyncio
 
+from kvorum.core.errors import OverloadedError
 from kvorum.node.control.holders.pins import OFFER_S_MAX
 from kvorum.node.engine import events
+from kvorum.node.engine.events.cluster import ListChangedPins
 from tests.unit.client.virtual import timed
-from tests.unit.node.engine.prompts import PAGE, key_of, slot
-from tests.unit.node.host.pin_holders import DIGEST, SPACE, Holder, Site, running
+from tests.unit.node.engine.prompts import PAGE, key_of, record, slot
+from tests.unit.node.host.pin_holders import DIGEST, ON_HOSTS, SPACE, Holder, Site, running
 
 
 @timed
@@ -111,3 +113,103 @@ async def test_a_flush_during_a_slow_pass_offers_all_pins_again():
         assert offers == [2]
         await site.handoff.flush()
         assert offers == [2, 2]
+
+
+def offers_to(site, delay_s=0.0):
+    """Return a list that receives the namespace of each further offer."""
+    hold, offers = site.member.hold, []
+
+    async def record_and_hold(method, request, timeout_s):
+        offers.append(request.blocks.namespace)
+        await asyncio.sleep(delay_s)
+        return await hold(method, request, timeout_s)
+
+    site.member.hold = record_and_hold
+    return offers
+
+
+@timed
+async def test_only_changed_namespaces_are_listed():
+    site = Site(Holder(), Holder(has_drives=True))
+    for number in range(4):
+        site.host.handle(events.ApplyNamespace(record(f"empty-{number}", policy=ON_HOSTS)))
+        site.host.pin_in(f"saved-{number}")
+        site.host.pin_in(f"unpinned-{number}", pinned=False)
+    async with running(site.handoff):
+        await asyncio.sleep(3)
+        site.host.requests.clear()
+        await asyncio.sleep(3 * OFFER_S_MAX)
+        assert site.host.requests.keys() == {ListChangedPins}
+        await site.pin("ab")
+        await asyncio.sleep(3 * OFFER_S_MAX)
+        assert (site.host.requests[events.ListPins], site.member.shows("ab")) == (1, "PP")
+
+
+@timed
+async def test_a_new_pin_does_not_hasten_the_repeats_of_other_namespaces():
+    site = Site(Holder(), Holder())
+    site.host.pin_in("other")
+    async with running(site.handoff):
+        await asyncio.sleep(3 * OFFER_S_MAX)
+        offers = offers_to(site)
+        await site.pin("ab")
+        await asyncio.sleep(OFFER_S_MAX)
+        assert offers.count("other") == 1 < offers.count("chat")
+
+
+@timed
+async def test_a_new_pin_goes_ahead_of_the_repeats_of_other_namespaces():
+    site = Site(Holder(), Holder())
+    for number in range(4):
+        site.host.pin_in(f"other-{number}")
+    async with running(site.handoff):
+        await site.handoff.send_new().wait()
+        offers = offers_to(site, delay_s=1)
+        await asyncio.sleep(2.5)
+        await site.pin("ab")
+        assert offers[:2] == ["other-0", "chat"]
+        await asyncio.sleep(8)
+        assert len(set(offers)) == 5
+
+
+@timed
+async def test_an_unpin_hastens_the_single_pins_of_other_namespaces():
+    site = Site(Holder(), Holder(pinned_bytes_max=PAGE))
+    async with running(site.handoff):
+        await site.pin("x")
+        site.host.pin_in("other")
+        await asyncio.sleep(OFFER_S_MAX + 10)
+        assert site.handoff.single_pins == 1
+        site.host.unpin("x")
+        site.member.unpin("x")
+        await asyncio.sleep(5)
+        assert not site.handoff.single_pins
+
+
+@timed
+async def test_a_pin_is_offered_after_a_failed_listing():
+    site = Site(Holder(), Holder())
+    apply, failing = site.host.apply, {ListChangedPins, events.ListPins}
+
+    async def fail_once(event):
+        if type(event) in failing:
+            failing.remove(type(event))
+            raise OverloadedError("IPC queue is full")
+        return await apply(event)
+
+    site.host.apply = fail_once
+    async with running(site.handoff):
+        await site.pin("ab")
+        await asyncio.sleep(5)
+        assert (failing, site.member.shows("ab")) == (set(), "PP")
+
+
+@timed
+async def test_the_pins_of_a_deleted_namespace_are_no_longer_single():
+    site = Site(Holder(), None)
+    async with running(site.handoff):
+        await site.pin("ab")
+        assert site.handoff.single_pins == 2
+        site.host.handle(events.ApplyNamespace(record("chat", revision=3, deleted=True)))
+        await asyncio.sleep(3)
+        assert not site.handoff.single_pins

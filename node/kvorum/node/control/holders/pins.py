@@ -7,7 +7,7 @@ import contextlib
 import logging
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -24,11 +24,13 @@ from kvorum.node.engine.events import (
     PINS_MAX,
     ListPrefixes,
     MergePins,
+    NamespaceId,
     NamespaceRecord,
     PinMark,
     PinResults,
 )
-from kvorum.node.engine.events.cluster import FindSavedPins, GetPinRoom
+from kvorum.node.engine.events.base import host_leases_ms
+from kvorum.node.engine.events.cluster import FindSavedPins, GetPinRoom, ListChangedPins
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement import ClusterMap, Member
 from kvorum.v1 import edge_pb2, host_pb2, replication_pb2
@@ -52,6 +54,36 @@ class Offered(NamedTuple):
     held: set[bytes]
     saved: set[bytes]
     ended: dict[bytes, int]
+
+
+class PinChanges:
+    """Finds the host namespaces whose pins have changed, with one request for all of them.
+
+    Attributes:
+        unlisted: the serial after which each has changes. Callers remove what they have handled.
+    """
+
+    def __init__(self, driver: EngineClient) -> None:
+        self.unlisted: dict[NamespaceId, int] = {}
+        self._driver = driver
+        self._after = 0
+        self._on_hosts: Mapping[NamespaceId, int] = {}
+
+    async def collect(self) -> None:
+        """Add the changes since the last call. If the request fails, the next call adds them."""
+        try:
+            names, last = await self._driver.apply(ListChangedPins(self._after))
+        except KvorumError as error:
+            _LOG.debug("cannot list the changed pins: %s", error)
+            return
+        on_hosts = host_leases_ms(self._driver.records())
+        if on_hosts is not self._on_hosts:
+            self.unlisted = {name: at for name, at in self.unlisted.items() if name in on_hosts}
+            if self._after:  # a namespace can have pins from when it had another locality
+                self.unlisted |= dict.fromkeys(on_hosts.keys() - self._on_hosts.keys(), 0)
+        for name in filter(on_hosts.__contains__, names):
+            self.unlisted.setdefault(name, self._after)
+        self._after, self._on_hosts = last, on_hosts
 
 
 def replicas_of(cluster_map: ClusterMap, record: NamespaceRecord, slot: int) -> tuple[Member, ...]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import enum
+import functools
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -10,6 +12,7 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.lookups.miss_reason import MissReason
 
 ReplyT_co = TypeVar("ReplyT_co", covariant=True)
+_ValueT = TypeVar("_ValueT")
 Miss: TypeAlias = MissReason
 
 
@@ -66,6 +69,41 @@ class NamespaceRecord:
     revision: int
     deleted: bool = False
     created: int = 1
+
+
+Records: TypeAlias = tuple[NamespaceRecord, ...]
+"""All records of a node. The engine and its drivers return the same tuple until one changes."""
+
+
+def cached_by_records(compute: Callable[[Records], _ValueT]) -> Callable[[Records], _ValueT]:
+    """Make a function of all records repeat its last result until it gets another tuple.
+
+    `functools.cache` would hash every record in each call.
+    """
+    last: tuple[Records, _ValueT] | None = None
+
+    @functools.wraps(compute)
+    def cached(records: Records) -> _ValueT:
+        nonlocal last
+        known = last
+        if known is None or known[0] is not records:
+            known = last = records, compute(records)
+        return known[1]
+
+    return cached
+
+
+@cached_by_records
+def host_leases_ms(records: Records) -> Mapping[NamespaceId, int]:
+    """Return the `host_lease_ms` of each live namespace with the locality `host`."""
+    live = (one for one in records if one.policy.on_hosts and not one.deleted)
+    return {one.id: one.policy.host_lease_ms for one in live}
+
+
+@cached_by_records
+def longest_host_lease_ms(records: Records) -> int:
+    """Return the greatest of `host_leases_ms`; 0 if there is none."""
+    return max(host_leases_ms(records).values(), default=0)
 
 
 class BlockView(NamedTuple):

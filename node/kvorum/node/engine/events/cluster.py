@@ -212,10 +212,20 @@ class PinResults(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ListPins(Event[PinPage]):
-    """Return a page of the pins and unpins in some slots; `after` is 0 for the first."""
+    """Return a page of the pins and unpins in some slots, or in all for None.
+
+    `after` is 0 for the first page. Serials count the changes of all namespaces.
+    """
 
     namespace: NamespaceId
-    slots: tuple[int, ...]
+    slots: tuple[int, ...] | None
+    after: int
+
+
+@dataclass(frozen=True, slots=True)
+class ListChangedPins(Event["tuple[list[NamespaceId], int]"]):
+    """Return the namespaces with a pin or unpin after serial `after`, and the next `after`."""
+
     after: int
 
 

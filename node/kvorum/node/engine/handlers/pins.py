@@ -5,13 +5,27 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
+from typing import Final
 
 import numpy as np
 
 from kvorum.core import limits
 from kvorum.core.validation import check_range
-from kvorum.node.engine.events import PINS_MAX, ListPins, MergePins, PinMark, PinPage, PinResults
-from kvorum.node.engine.events.cluster import FindSavedPins, GetPinRoom, ReleasePins
+from kvorum.node.engine.events import (
+    PINS_MAX,
+    ListPins,
+    MergePins,
+    NamespaceId,
+    PinMark,
+    PinPage,
+    PinResults,
+)
+from kvorum.node.engine.events.cluster import (
+    FindSavedPins,
+    GetPinRoom,
+    ListChangedPins,
+    ReleasePins,
+)
 from kvorum.node.engine.events.load import GetPinnedBytes
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
@@ -19,6 +33,8 @@ from kvorum.node.engine.index.pins import RestorePins
 from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE
 from kvorum.node.engine.memory.quotas import Quota
 from kvorum.node.engine.state import State
+
+_ALL_SLOTS: Final = frozenset(range(limits.SLOTS))
 
 
 class PinHandler:
@@ -52,7 +68,18 @@ class PinHandler:
     def page(self, event: ListPins) -> PinPage:
         """Return the next pins and unpins."""
         namespace = self._namespaces.get(event.namespace)
-        return self._pins.page(namespace, event.slots, event.after)
+        slots = _ALL_SLOTS if event.slots is None else event.slots
+        return self._pins.page(namespace, slots, event.after)
+
+    def changed(self, event: ListChangedPins) -> tuple[list[NamespaceId], int]:
+        """Return the live namespaces whose marks have changed, and the last serial."""
+        names, last = [], event.after
+        for number, serial in self._pins.last_serials().items():
+            if serial > event.after:
+                last = max(last, serial)
+                if (namespace := self._namespaces.with_number(number)) is not None:
+                    names.append(namespace.record.id)
+        return names, last
 
     def merge(self, event: MergePins) -> PinResults:
         """Apply a peer's pins and unpins."""

@@ -212,14 +212,20 @@ class Namespaces:
         self._deleted: OrderedDict[NamespaceId, NamespaceRecord] = OrderedDict()
         self._serial = 0
         self._by_number: dict[int, Namespace] = {}
+        self._all_live: tuple[Namespace, ...] | None = None
+        self._all_records: tuple[NamespaceRecord, ...] | None = None
 
     def live(self) -> tuple[Namespace, ...]:
-        """Return all live namespaces."""
-        return tuple(self._live.values())
+        """Return all live namespaces; the same tuple until a record changes."""
+        if self._all_live is None:
+            self._all_live = tuple(self._live.values())
+        return self._all_live
 
     def records(self) -> tuple[NamespaceRecord, ...]:
-        """Return all records, including tombstones."""
-        return (*(one.record for one in self._live.values()), *self._deleted.values())
+        """Return all records, including tombstones; the same tuple until one changes."""
+        if self._all_records is None:
+            self._all_records = (*(one.record for one in self.live()), *self._deleted.values())
+        return self._all_records
 
     def find(self, name: NamespaceId) -> Namespace | None:
         """Return a namespace, or None if it does not exist."""
@@ -285,6 +291,7 @@ class Namespaces:
         known = self.record(record.id)
         if known is not None and precedence(known) >= precedence(record):
             return False, None
+        self._all_live = self._all_records = None
         old = self._live.get(record.id)
         if record.deleted:
             self._live.pop(record.id, None)

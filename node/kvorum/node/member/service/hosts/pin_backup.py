@@ -13,16 +13,17 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, NoReturn
+from dataclasses import dataclass
+from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.blocks.eventual import COPY_SHARE
-from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.control.copies.fills import FILL_S_MAX
 from kvorum.node.control.holders.peers import HostPeers, as_holder
-from kvorum.node.control.holders.pins import OFFER_S_MAX, pins_request
+from kvorum.node.control.holders.pins import OFFER_S_MAX, PinChanges, pins_request
 from kvorum.node.control.rpc.interceptor import remaining_s
 from kvorum.node.engine.events import ListPins, NamespaceId, NamespaceRecord, PinMark
+from kvorum.node.engine.events.base import host_leases_ms
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.context import ServiceContext
 from kvorum.v1 import host_pb2
@@ -40,7 +41,8 @@ _HOSTS_MAX: Final = 3
 """Hosts that are offered one pin in a pass."""
 
 
-class _Keeper(NamedTuple):
+@dataclass(frozen=True, slots=True, eq=False)  # the pins of one offer share an instance
+class _Keeper:
     """The run of a host that keeps a pin, if one is known, and until when that is assumed."""
 
     host: host_pb2.Host | None
@@ -56,6 +58,7 @@ class PinBackup:
         self._own = as_holder(node.lifecycle.identity.member)
         self._lifecycle = node.lifecycle
         self._peers = peers
+        self._pin_changes = PinChanges(node.driver)
         self._keepers = defaultdict[NamespaceId, dict[bytes, _Keeper]](dict)
 
     def record_offer(self, name: NamespaceId, request: host_pb2.HoldPinsRequest) -> None:
@@ -81,22 +84,29 @@ class PinBackup:
             await asyncio.sleep(min(_PAUSE_FACTOR * (time.monotonic() - started_s), OFFER_S_MAX))
 
     async def _check_all(self) -> None:
-        records = [one for one in self._driver.records() if one.policy.on_hosts and not one.deleted]
-        for name in self._keepers.keys() - {record.id for record in records}:
+        """Check the namespaces whose pins have changed, or include one that no host keeps."""
+        await self._pin_changes.collect()
+        on_hosts = host_leases_ms(self._driver.records())
+        for name in [x for x, keepers in self._keepers.items() if not keepers or x not in on_hosts]:
             del self._keepers[name]
         if not self._registry.serving or self._lifecycle.draining:
             return
-        for record in records:
+        changed = self._pin_changes.unlisted
+        for name in [*changed, *(self._keepers.keys() - changed.keys())]:
+            if name not in changed and all(map(self._is_kept, set(self._keepers[name].values()))):
+                continue
             try:
-                await self._check(record)
+                await self._check(self._driver.namespace(name))
             except KvorumError as error:
-                _LOG.debug("cannot list the pins of %s/%s: %s", *record.id, error)
+                _LOG.debug("cannot list the pins of %s/%s: %s", *name, error)
+            else:
+                changed.pop(name, None)
 
     async def _check(self, record: NamespaceRecord) -> None:
         keepers = self._keepers[record.id]
         unlisted, after, more = dict(keepers), 0, True
         while more:
-            marks, after, more = await self._driver.apply(ListPins(record.id, ALL_SLOTS, after))
+            marks, after, more = await self._driver.apply(ListPins(record.id, None, after))
             by_slot = defaultdict[int, list[PinMark]](list)
             unknown = _Keeper(None, time.monotonic() + _UNKNOWN_S)
             for pin in (mark for mark in marks if mark.pinned):

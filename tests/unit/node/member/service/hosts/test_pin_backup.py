@@ -5,12 +5,13 @@ import contextlib
 from types import SimpleNamespace
 
 from kvorum.node.engine import events
+from kvorum.node.engine.events.cluster import ListChangedPins
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.service.hosts.pin_backup import PinBackup
 from kvorum.v1 import common_pb2, host_pb2
 from tests.unit.client.virtual import timed
-from tests.unit.node.engine.prompts import PAGE, key_of
-from tests.unit.node.host.pin_holders import MEMBER, RECORD, SPACE, Holder, running
+from tests.unit.node.engine.prompts import PAGE, key_of, record
+from tests.unit.node.host.pin_holders import MEMBER, ON_HOSTS, RECORD, SPACE, Holder, running
 from tests.unit.node.member.replication.test_pins import SLOTS
 
 
@@ -89,3 +90,33 @@ async def test_a_host_takes_back_what_it_has_passed_on_in_0_6_but_not_what_was_u
     async with running(site.backup):
         await asyncio.sleep(30)
         assert site.shown() == ["Pb"]
+
+
+@timed
+async def test_only_namespaces_with_a_change_or_an_unkept_pin_are_listed():
+    site = Site(only=Holder())
+    for number in range(4):
+        site.member.handle(events.ApplyNamespace(record(f"empty-{number}", policy=ON_HOSTS)))
+        site.member.pin_in(f"unpinned-{number}", pinned=False)
+    async with running(site.backup):
+        site.offer("only")
+        await asyncio.sleep(5)
+        site.member.requests.clear()
+        await asyncio.sleep(30)
+        assert site.member.requests.keys() == {ListChangedPins}
+        site.member.pin_in("new")
+        await asyncio.sleep(40)
+        assert site.member.requests[events.ListPins] == 2  # found, and sent as no host offers it
+        assert site.hosts["only"].copied == ["a"]
+
+
+@timed
+async def test_earlier_pins_are_sent_once_their_namespace_is_on_hosts():
+    site = Site(only=Holder())
+    site.member.handle(events.ApplyNamespace(record("chat", revision=3)))
+    async with running(site.backup):
+        await asyncio.sleep(30)
+        assert site.shown() == [".."]
+        site.member.handle(events.ApplyNamespace(record("chat", revision=4, policy=ON_HOSTS)))
+        await asyncio.sleep(30)
+        assert site.shown() == ["PP"]
