@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, islice
 from typing import Final
@@ -28,6 +28,7 @@ from kvorum.node.engine.events import (
     Stat,
     Touch,
 )
+from kvorum.node.engine.events.base import Records, cached_by_records
 from kvorum.node.engine.events.cluster import DropOlder, SetMirroredSlots
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import Namespace
@@ -75,7 +76,7 @@ class HostEngine(LeasedEngine):
 
     def __init__(self, settings: EngineSettings) -> None:
         super().__init__(settings)
-        self._granted_ms: dict[NamespaceId, int] = {}  # `host_lease_ms` at the last renewal
+        self._granted_ms: Mapping[NamespaceId, int] = {}  # `host_lease_ms` at the last renewal
         # A host sees all deletes of the cluster, whose watermarks would soon reject any old block.
         self._state.tombstones.watermark_ttl_ms = _COPY_DELAY_MS_MAX
         self._handlers |= {
@@ -99,8 +100,7 @@ class HostEngine(LeasedEngine):
 
     def _set_lease(self, event: SetMirroredSlots) -> None:
         super()._set_lease(event)
-        records = (namespace.record for namespace in self._state.namespaces.live())
-        self._granted_ms = {record.id: record.policy.host_lease_ms for record in records}
+        self._granted_ms = _leases_ms(self.namespaces())
 
     def _add_tally(self, event: AddTally) -> None:
         # An edge counts the tokens that it finds, but the holder of a remote hit does not.
@@ -212,3 +212,8 @@ class LocationLog:
 
 def _ids(namespace: Namespace, keys: Sequence[bytes]) -> list[int]:
     return location_ids(*namespace.record.id, namespace.record.created, keys)
+
+
+@cached_by_records
+def _leases_ms(records: Records) -> Mapping[NamespaceId, int]:
+    return {one.id: one.policy.host_lease_ms for one in records if not one.deleted}

@@ -36,6 +36,7 @@ from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.group import CONTROL_SHARD, require_control
 from kvorum.node.control.cluster.host_changes import change_messages, page_of, position_message
 from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import Records, cached_by_records
 from kvorum.node.groups.groups import Groups
 from kvorum.node.groups.replica import CoalescedCall
 from kvorum.node.groups.reports import ReleaseGate
@@ -312,8 +313,12 @@ class HostLog:
         return departed
 
     def _longest_lease_s(self) -> float:
-        leases_s = [one.policy.host_lease_ms / 1000 for one in self._driver.records()]
-        return max([FORGET_AFTER_S, *leases_s])
+        return max(FORGET_AFTER_S, _longest_lease_ms(self._driver.records()) / 1000)
 
     def _running_s(self) -> float:
         return self._driver.clock.running_ms() / 1000
+
+
+@cached_by_records
+def _longest_lease_ms(records: Records) -> int:
+    return max((one.policy.host_lease_ms for one in records), default=0)

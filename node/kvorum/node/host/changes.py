@@ -23,6 +23,7 @@ from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.host_changes import page_of, position_message
 from kvorum.node.engine.events import SetSkew
+from kvorum.node.engine.events.base import longest_host_lease_ms
 from kvorum.node.host import upgrade
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.change_messages import BeginRestore
@@ -95,8 +96,7 @@ class ChangeFollower:
     @property
     def lease_s(self) -> float:
         """Seconds for which the host may serve some namespace without a renewal; 0 for none."""
-        policies = [one.policy for one in self._driver.records() if not one.deleted]
-        longest_ms = max((one.host_lease_ms for one in policies if one.on_hosts), default=0)
+        longest_ms = longest_host_lease_ms(self._driver.records())
         return max(self.state.confirmed_s + lease_s(longest_ms) - time.monotonic(), 0.0)
 
     @property

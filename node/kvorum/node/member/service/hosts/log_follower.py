@@ -17,6 +17,7 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events import ApplyTombstone, NamespaceId
+from kvorum.node.engine.events.base import host_leases_ms
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.runtime.process import wait_for_event
@@ -32,7 +33,7 @@ _WAIT_S: Final = 1.0
 
 def has_host_namespace(node: ServiceContext) -> bool:
     """Return whether any namespace has the locality `host`."""
-    return any(one.policy.on_hosts and not one.deleted for one in node.driver.records())
+    return bool(host_leases_ms(node.driver.records()))
 
 
 class LogFollower:
