@@ -115,6 +115,9 @@ class DirectDriver:
     async def status(self) -> EngineStatus:
         return self._driver.engine.status()
 
+    async def totals(self) -> EngineStatus:
+        return self._driver.engine.totals()
+
 
 @dataclass(slots=True)
 class FakeNode:

@@ -33,6 +33,7 @@ from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
+from kvorum.node.engine.events.base import Records, cached_by_records
 from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.driver import Driver
@@ -447,7 +448,7 @@ class BulkServer:
 
         A former tenant counts while its namespaces remain: its blocks can return from a cold tier.
         """
-        owners = {record.id.tenant for record in self._driver.engine.namespaces()}
+        owners = _tenants_of(self._driver.engine.namespaces())
         return len(owners.union(self.tenants)) > 1
 
     def _reject(self, context: ServerContext, connection: socket.socket, limit: int) -> None:
@@ -493,3 +494,8 @@ def _log_peer(connection: socket.socket) -> None:
     if _LOG.isEnabledFor(logging.DEBUG) and hasattr(socket, "SO_PEERCRED"):
         data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
         _LOG.debug("Unix socket peer: pid=%d uid=%d gid=%d", *_CREDENTIALS.unpack(data))
+
+
+@cached_by_records
+def _tenants_of(records: Records) -> frozenset[str]:
+    return frozenset(record.id.tenant for record in records)

@@ -57,9 +57,9 @@ class LeasedEngine(Engine):
             )
         return super().handle(event, now_ms)
 
-    def status(self) -> EngineStatus:
-        """See `Engine.status`."""
-        status = super().status()
+    def totals(self) -> EngineStatus:
+        """See `Engine.totals`."""
+        status = super().totals()
         return replace(status, counters={**status.counters, **self._own_counters})
 
     def find(

@@ -247,7 +247,7 @@ class DataProcess:
     def _handlers(self) -> Handlers:
         sessions = self._sessions
         return {
-            GetStatus: lambda _: self._status(),
+            GetStatus: self._status,
             GetTimings: lambda _: DataTimings(
                 time.process_time(),
                 {} if self._bulk is None else self._bulk.durations(),
@@ -360,10 +360,10 @@ class DataProcess:
             return digest._replace(has_room=False, room_bytes=0)
         return digest
 
-    def _versions(self, _: ListVersions) -> tuple[NamespaceVersion, ...]:
+    def _versions(self, request: ListVersions) -> tuple[NamespaceVersion, ...]:
         tiers = self._tiers
         disk_state = () if tiers is None else (tiers.is_full, tiers.repair_room_bytes > 0)
-        return self._driver.apply(ListVersions(disk_state))
+        return self._driver.apply(replace(request, disk_state=disk_state))
 
     async def _fetch_cold(self, request: PromoteCold) -> None:
         if self._tiers is not None:
@@ -507,8 +507,9 @@ class DataProcess:
         if self._locations is not None:
             self._locations.add_overwrite(write)
 
-    def _status(self) -> EngineStatus:
-        status = self._driver.engine.status()
+    def _status(self, request: GetStatus) -> EngineStatus:
+        engine = self._driver.engine
+        status = engine.status() if request.has_namespaces else engine.totals()
         counts = {"effects_lost": 0 if self._ipc is None else self._ipc.lost}
         counts |= {
             "tuning_compact": int(self._tuning.compact),

@@ -13,6 +13,7 @@ has the same outcome.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from kvorum.core.errors import InternalError
@@ -72,7 +73,7 @@ from kvorum.node.engine.index.pins import RestorePins, TakePinChanges
 from kvorum.node.engine.memory.allocator import ArenaCopy, GenerationTable
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.state import State
-from kvorum.node.engine.status import EngineStatus, NamespaceUsage
+from kvorum.node.engine.status import EngineStatus, ListUsage, NamespaceUsage
 
 ReplyT = TypeVar("ReplyT")
 
@@ -274,10 +275,13 @@ class Engine:
 
     def status(self) -> EngineStatus:
         """Return current usage and counters."""
+        return replace(self.totals(), namespaces=tuple(map(_usage, self._state.namespaces.live())))
+
+    def totals(self) -> EngineStatus:
+        """Return the status without its namespaces, which take long to list if there are many."""
         self.catch_up()
         state, counters, store = self._state, self._state.counters, self._state.store
         recent_reads, recent_slots = state.slot_reads.total()
-        namespaces = state.namespaces.live()
         return EngineStatus(
             arena_bytes=self.settings.capacity_bytes,
             used_bytes=state.parts.allocator.used_bytes,
@@ -286,7 +290,7 @@ class Engine:
             staged_bytes=state.reservations.staged_bytes,
             draining_bytes=store.draining_bytes,
             index_bytes=state.reservations.index_bytes_total,
-            blocks=sum(len(one.rows) for one in namespaces),
+            blocks=store.blocks - state.sweeper.purging_blocks,
             cold_blocks=store.copies.cold_blocks,
             candidates=state.retention.candidates,
             open_reads=len(self._reads),
@@ -305,8 +309,15 @@ class Engine:
             hot_slots=state.slot_reads.hottest(),
             recent_reads=recent_reads,
             recent_slots=recent_slots,
-            namespaces=tuple(_usage(one) for one in namespaces),
+            namespaces=(),
         )
+
+    def _list_usage(self, event: ListUsage) -> list[NamespaceUsage]:
+        namespaces = self._state.namespaces
+        found = namespaces.live() if event.namespace is None else (namespaces.get(event.namespace),)
+        used = [one for one in found if one.rows or one.lookup_hits or one.lookup_misses]
+        used.sort(key=lambda one: -len(one.rows))
+        return [_usage(one) for one in used[: event.count_max]]
 
     def _build_handlers(
         self,
@@ -398,6 +409,7 @@ class Engine:
             events.SetEviction: self._eviction.set,
             events.ListPopular: self._warming.list_popular,
             events.MakeRoom: self._warming.make_room,
+            ListUsage: self._list_usage,
             events.Tick: self._tick,
         }
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from kvorum.node.engine.events import Miss, NamespaceId
+from kvorum.node.engine.events import Event, Miss, NamespaceId
 
 
 @dataclass(slots=True)
@@ -148,6 +148,17 @@ class NamespaceUsage:
 
 
 @dataclass(frozen=True, slots=True)
+class ListUsage(Event["list[NamespaceUsage]"]):
+    """Return the usage of up to `count_max` namespaces with blocks or lookups, the largest first.
+
+    With `namespace`, no other one is considered.
+    """
+
+    count_max: int
+    namespace: NamespaceId | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class EngineStatus:
     """A snapshot of the engine's usage and counters.
 
@@ -169,6 +180,7 @@ class EngineStatus:
         hot_slots: (slot, decayed read count) of the most read slots.
         recent_reads: decayed read count of all slots.
         recent_slots: number of slots with recent reads.
+        namespaces: the usage of each; empty in `totals`.
     """
 
     arena_bytes: int

@@ -75,6 +75,7 @@ class _Progress:
     rounds: int = 0
     part: int = 0
     deleted_part: int = 0
+    compared: tuple[int, int] | None = None  # control revision and shard index of `_set_namespaces`
     barrier_terms: dict[str, int] = field(default_factory=dict)
 
 
@@ -237,6 +238,9 @@ class Housekeeper:
 
     async def _set_namespaces(self, shard: Group[ShardMachine]) -> None:
         """Apply any namespace generations and quotas that the shard has missed."""
+        versions = self._groups.view.revision, shard.machine.applied
+        if versions == self._progress.compared:
+            return
         for entry in list(self._groups.view.namespaces.values()):
             wanted = entry.generation, entry.policy.quota_bytes
             machine = shard.machine
@@ -246,6 +250,7 @@ class Housekeeper:
                 await shard.submit(
                     Kind.SET_NAMESPACE, set_namespace(entry.number, *wanted), _CALL_S
                 )
+        self._progress.compared = versions
 
     async def _remove_deleted(self, shard: Group[ShardMachine]) -> None:
         """Make the data of deleted namespaces unreadable, so that the sweeps remove it."""

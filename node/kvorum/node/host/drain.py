@@ -122,6 +122,6 @@ class HostDrain:
 
     async def _count_blocks(self) -> None:
         with contextlib.suppress(KvorumError):  # the node stops if its data process has failed
-            status = await self._driver.status()
+            status = await self._driver.totals()
             self._has_blocks = status.blocks > 0
             self._unwritten_blocks = status.counters.get("cold_unwritten_blocks", 0)

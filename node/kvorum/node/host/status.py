@@ -23,7 +23,7 @@ from kvorum.core.status.host_status import (
 from kvorum.node.control.reporting.catalog import SHARED_METRICS, Snapshot
 from kvorum.node.control.reporting.scrape import block_tokens_of, cold_disk_bytes, scrape
 from kvorum.node.control.reporting.status import namespace_status
-from kvorum.node.engine.status import NamespaceUsage
+from kvorum.node.engine.status import ListUsage, NamespaceUsage
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.http import Request, Response
 from kvorum.node.ipc.messages import GetTimings
@@ -39,6 +39,7 @@ _NAMESPACES_BYTES_MAX: Final = 8 << 10
 """Half of what a member accepts as a report."""
 _USAGE_BYTES: Final = 56
 """The most that one namespace adds to a report, besides its name."""
+_NAMESPACES_MAX: Final = _NAMESPACES_BYTES_MAX // _USAGE_BYTES
 _REPORTED: Final = (*COUNTS, "single_pins")
 _metric: Final = partial(status_metric, "kvorum_host_")
 
@@ -100,7 +101,7 @@ class HostStatus(BaseStatus):
         if time.monotonic() >= self._reported_s + _REPORT_S:
             self._reported_s = time.monotonic()
             status = await self._status()
-            self._report_namespaces((await self._driver.status()).namespaces)
+            self._report_namespaces(await self._driver.apply(ListUsage(_NAMESPACES_MAX)))
             await self._report_load(status.counters)
             self._report.version = status.version
             self._report.http_url = status.http_url
@@ -128,8 +129,7 @@ class HostStatus(BaseStatus):
     def _report_namespaces(self, uses: Iterable[NamespaceUsage]) -> None:
         self._report.namespaces.clear()
         left_bytes = _NAMESPACES_BYTES_MAX
-        used = [use for use in uses if use.blocks or use.lookup_hits or use.lookup_misses]
-        for use in sorted(used, key=lambda use: -use.blocks):
+        for use in uses:
             name = f"{use.id.tenant}/{use.id.name}"
             left_bytes -= len(name) + _USAGE_BYTES
             if left_bytes < 0:
@@ -164,7 +164,7 @@ class HostStatus(BaseStatus):
     async def refresh(self) -> None:
         """See `BaseStatus`."""
         if self._is_restoring:
-            self._is_restoring = bool((await self._driver.status()).counters.get("cold_restoring"))
+            self._is_restoring = bool((await self._driver.totals()).counters.get("cold_restoring"))
 
     def _problems(self) -> Mapping[str, bool]:
         reason = self._changes.problem or "too few members have responded"

@@ -279,6 +279,11 @@ class RemoteDriver(asyncio.Protocol):
         """Return the engine's current status."""
         return with_offload_counts(await self.apply(GetStatus()), self.offloader)
 
+    async def totals(self) -> EngineStatus:
+        """Return the status without its namespaces."""
+        status = await self.apply(GetStatus(has_namespaces=False))
+        return with_offload_counts(status, self.offloader)
+
     @property
     def silent_s(self) -> float:
         """Time since the data process last responded, in whole ticks of `watch`."""

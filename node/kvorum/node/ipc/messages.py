@@ -36,6 +36,7 @@ from kvorum.node.engine.events.cluster import (
     ReleasePins,
 )
 from kvorum.node.engine.events.load import AddTally, GetPinnedBytes
+from kvorum.node.engine.status import ListUsage
 from kvorum.node.ipc import change_messages, host_messages
 from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.ipc.calls import CallInput, CallOutput
@@ -66,6 +67,8 @@ class Ping(Event[None]):
 @dataclass(frozen=True, slots=True)
 class GetStatus(Event[EngineStatus]):
     """Return the engine's status, with the bulk and tier counters added to `counters`."""
+
+    has_namespaces: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +258,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     Boot,
     Ping,
     GetStatus,
+    ListUsage,
     GetTimings,
     GetOneSided,
     ListMostUsed,

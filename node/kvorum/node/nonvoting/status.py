@@ -136,7 +136,7 @@ class BaseStatus(abc.ABC):
         return await self._status()
 
     async def _status(self) -> cluster_pb2.GetNodeStatusResponse:
-        lifecycle, engine, checks = self._node.lifecycle, await self._driver.status(), self.checks()
+        lifecycle, engine, checks = self._node.lifecycle, await self._driver.totals(), self.checks()
         status = cluster_pb2.GetNodeStatusResponse(
             answerer=lifecycle.answerer(),
             state=cluster_pb2.MEMBER_STATE_UP,

@@ -85,7 +85,7 @@ class EngineClient(Protocol):
         """Return a namespace's latest record, which is a tombstone if it was deleted."""
 
     def records(self) -> tuple[NamespaceRecord, ...]:
-        """Return all namespace records, including tombstones."""
+        """Return all records, tombstones included; the same tuple until one changes."""
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         """Open a whole block for replication, or return the miss reason. Close with `EndRead`.
@@ -96,6 +96,9 @@ class EngineClient(Protocol):
 
     async def status(self) -> EngineStatus:
         """Return the engine's current status and counters."""
+
+    async def totals(self) -> EngineStatus:
+        """Return the status without its namespaces, for whatever runs regularly."""
 
 
 class Driver:

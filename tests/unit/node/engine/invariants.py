@@ -97,6 +97,12 @@ def _check_memory(engine: Engine, blocks: list[Block]) -> None:
     for namespace in state.namespaces.live():
         used = sum(Block(state, row).arena_bytes for row in namespace.rows.values())
         assert namespace.used_bytes == used
+        tenant = namespace.record.id.tenant
+        siblings = [one for one in state.namespaces.live() if one.record.id.tenant == tenant]
+        for name in ("used_bytes", "staged_bytes", "disk_bytes"):
+            total = sum(getattr(one, name) for one in siblings)
+            assert getattr(namespace.tenant_usage, name) == total
+    assert engine.totals().blocks == sum(len(one.rows) for one in state.namespaces.live())
     for block in blocks:
         assert len(block.runs) == block.namespace.parts
         assert all(runs.owner[run] == block.row for run in block.runs)

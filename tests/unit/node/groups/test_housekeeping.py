@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 
@@ -177,3 +178,22 @@ async def test_new_leader_does_not_create_a_namespace_whose_tombstone_may_be_pur
     )  # fmt: skip
     await housekeeper._bootstrap()
     assert (Kind.CREATE_NAMESPACE in kinds) != is_purged
+
+
+async def test_namespaces_are_compared_with_the_shard_only_after_a_change(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(housekeeping, "INTERVAL_S", 0.0)
+    log = Shard(ShardMachine())
+    log.own()
+    leader, listing = Leader(log), mock.Mock(return_value=[])
+    view = SimpleNamespace(namespaces=SimpleNamespace(values=listing), deleted={}, revision=1)
+    async with _housekeeping(leader, view):
+        await _wait_rounds(leader, 8)
+        assert listing.call_count == 1
+        view.revision = 2
+        await _wait_rounds(leader, 8)
+        assert listing.call_count == 2
+        log.namespace(2)
+        await _wait_rounds(leader, 8)
+        assert listing.call_count == 3

@@ -31,7 +31,7 @@ class LoadMeter:
         `own_calls` of the calls in progress are for this report, and are not counted.
         """
         driver, admission, calls = self._driver, self._admission, self._admission.stats
-        status, reuse = await driver.status(), await driver.apply(GetReuse())
+        status, reuse = await driver.totals(), await driver.apply(GetReuse())
         timings = await driver.apply(GetTimings())
         requests, resp = calls.requests(), calls.resp
 

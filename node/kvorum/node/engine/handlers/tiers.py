@@ -247,7 +247,7 @@ class RecodeHandler:
         new = parts.join(runs, row)
         before, after = parts.arena_bytes(old), parts.arena_bytes(new)
         self._store.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
-        namespace.used_bytes += after - before
+        namespace.add_used(after - before)
         self._retention.grow(row, after - before)
         self._close(event.id)
         self._rows.run[row] = new

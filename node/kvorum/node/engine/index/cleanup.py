@@ -32,6 +32,11 @@ class Sweeper:
         """Whether `reclaim` has work left."""
         return bool(self._deleted)
 
+    @property
+    def purging_blocks(self) -> int:
+        """The blocks of deleted namespaces that `reclaim` has not dropped yet."""
+        return sum(len(namespace.rows) for namespace in self._deleted)
+
     def add_deleted(self, namespace: Namespace) -> None:
         """Queue a deleted namespace, whose memory `reclaim` frees later."""
         self._rechecks.pop(namespace, None)

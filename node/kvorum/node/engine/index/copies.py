@@ -60,7 +60,7 @@ class ColdCopies:
         self._by_handle.update(zip(handles, rows, strict=True))
         table = self._rows
         namespace = self._namespaces.numbered(table.ns_id[rows[0]])
-        namespace.disk_bytes += self._parts.disk_bytes(gather(table.run, rows))
+        namespace.add_disk(self._parts.disk_bytes(gather(table.run, rows)))
         start = len(namespace.copied_rows)
         scatter(table.copied_at, rows, range(start, start + len(rows)))
         namespace.copied_rows.fromlist(rows)
@@ -70,7 +70,7 @@ class ColdCopies:
         table = self._rows
         table.flags[row] &= ~HAS_COPY
         namespace = self._namespaces.numbered(table.ns_id[row])
-        namespace.disk_bytes -= self._parts.disk_bytes([table.run[row]])
+        namespace.add_disk(-self._parts.disk_bytes([table.run[row]]))
         last = namespace.copied_rows.pop()
         if last != row:
             table.copied_at[last] = table.copied_at[row]

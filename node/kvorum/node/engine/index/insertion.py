@@ -140,7 +140,7 @@ class BlockInserter:
             store.copies.add_cold(rows, batch.handles)
             return
         sizes_bytes = scaled(self._parts.runs.size, batch.runs, GRANULE_BYTES)
-        namespace.used_bytes += sum(sizes_bytes)
+        namespace.add_used(sum(sizes_bytes))
         sizes_bytes = group_sums(sizes_bytes, namespace.parts)
         self._reuse.add_many(keys, batch.slots, sizes_bytes, batch.stored_ms, self._clock.now_ms)
 

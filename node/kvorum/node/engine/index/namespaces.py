@@ -7,6 +7,7 @@ import struct
 from array import array
 from collections import OrderedDict, deque
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
@@ -88,6 +89,15 @@ def block_hashes(keys: Sequence[bytes], groups: NDArray[np.uint64]) -> NDArray[n
     return mixed ^ (mixed >> np.uint64(32))
 
 
+@dataclass(slots=True)
+class TenantUsage:
+    """The sums of these attributes of a tenant's live namespaces."""
+
+    used_bytes: int = 0
+    staged_bytes: int = 0
+    disk_bytes: int = 0
+
+
 class Namespace:
     """A live namespace and its blocks.
 
@@ -115,6 +125,7 @@ class Namespace:
         copied_rows: the rows that have a cold copy, in no order.
         disk_bytes: what those copies take in the cold tier.
         staged_bytes: arena bytes of writes in progress.
+        tenant_usage: shared with the tenant's other namespaces until this one is deleted.
         deletes: how many tombstones it has received.
     """
 
@@ -145,6 +156,7 @@ class Namespace:
         "staged_bytes",
         "sums",
         "tag",
+        "tenant_usage",
         "used_bytes",
     )
 
@@ -168,6 +180,7 @@ class Namespace:
         self.copied_rows = array("i")
         self.disk_bytes = 0
         self.staged_bytes = 0
+        self.tenant_usage = TenantUsage()
         self.deletes = 0
         self.lookup_hits = 0
         self.lookup_misses = 0
@@ -185,6 +198,29 @@ class Namespace:
         is_keyed = record.fingerprint.adapter.startswith(KEYED_ADAPTER)
         self.is_keyed_per_zone = is_keyed and (policy.at_writer or policy.on_hosts)
         self.adaptive = policy.adaptive_ttl and policy.ttl_ms > 0 and policy.idle_ttl_ms > 0
+
+    def add_used(self, size_bytes: int) -> None:
+        """Change `used_bytes`."""
+        self.used_bytes += size_bytes
+        self.tenant_usage.used_bytes += size_bytes
+
+    def add_staged(self, size_bytes: int) -> None:
+        """Change `staged_bytes`."""
+        self.staged_bytes += size_bytes
+        self.tenant_usage.staged_bytes += size_bytes
+
+    def add_disk(self, size_bytes: int) -> None:
+        """Change `disk_bytes`."""
+        self.disk_bytes += size_bytes
+        self.tenant_usage.disk_bytes += size_bytes
+
+    def end(self) -> None:
+        """Mark it as deleted. Its remaining blocks no longer count for its tenant."""
+        self.deleted = True
+        usage, self.tenant_usage = self.tenant_usage, TenantUsage()
+        usage.used_bytes -= self.used_bytes
+        usage.staged_bytes -= self.staged_bytes
+        usage.disk_bytes -= self.disk_bytes
 
     def expires_ms(self, stored_ms: int, used_ms: int) -> int:
         """Return a block's expiry time; 0 for never."""
@@ -302,7 +338,7 @@ class Namespaces:
         else:
             self._add(record)
         if old is not None:
-            old.deleted = True
+            old.end()
         return True, old
 
     def _add(self, record: NamespaceRecord) -> None:
@@ -315,6 +351,10 @@ class Namespaces:
         self._deleted.pop(record.id, None)
         self._serial += 1
         namespace = Namespace(record, self._serial)
+        for name, other in self._live.items():
+            if name.tenant == record.id.tenant:
+                namespace.tenant_usage = other.tenant_usage
+                break
         self._live[record.id] = self._by_number[self._serial] = namespace
 
     def _add_tombstone(self, record: NamespaceRecord) -> None:

@@ -150,7 +150,7 @@ class BlockStore:
         old = rows.run[row]
         new = rows.run[row] = parts.join(payload.runs, row)
         growth = parts.arena_bytes(new) - parts.arena_bytes(old)
-        namespace.used_bytes += growth
+        namespace.add_used(growth)
         self._retention.grow(row, growth)
         self.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
         self._free(self._leave_to_readers([row], [old]))
@@ -173,7 +173,7 @@ class BlockStore:
         rows = self.rows
         rows.run[row] = self.parts.promote(rows.run[row], runs)
         arena_bytes = self.arena_bytes(row)
-        self._namespaces.numbered(rows.ns_id[row]).used_bytes += arena_bytes
+        self._namespaces.numbered(rows.ns_id[row]).add_used(arena_bytes)
         self._retention.grow(row, arena_bytes)
         self._reuse.add(rows.key[row], rows.slot[row], arena_bytes, is_fresh=False)
         self._mark_resident(row)
@@ -321,7 +321,7 @@ class BlockStore:
         runs = gather(table.run, rows)
         namespace = self._namespaces.numbered(table.ns_id[top])
         part_runs = self.parts.runs_of_many(runs)
-        namespace.used_bytes -= self.parts.arena_bytes_of_many(part_runs)
+        namespace.add_used(-self.parts.arena_bytes_of_many(part_runs))
         self._retention.untrack(rows)
         if table.pins[top]:
             for row in rows:
@@ -342,7 +342,7 @@ class BlockStore:
         runs = gather(table.run, rows)
         part_runs = self.parts.runs_of_many(runs)
         size_bytes = self.parts.arena_bytes_of_many(part_runs)
-        namespace.used_bytes -= size_bytes
+        namespace.add_used(-size_bytes)
         self.index_bytes -= self.parts.cost_of_many(part_runs)
         self.blocks -= len(rows)
 

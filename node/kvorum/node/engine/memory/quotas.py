@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass
+from operator import attrgetter
 
 from kvorum.core.errors import QuotaError
 from kvorum.node.engine.events import SetQuota
 from kvorum.node.engine.events.tiers import SetColdCapacity
-from kvorum.node.engine.index.namespaces import Namespace, Namespaces
+from kvorum.node.engine.index.namespaces import Namespace, Namespaces, TenantUsage
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +21,8 @@ class Quota:
         field: the setting that defines the limit.
         disk_limit_bytes: the same share of the cold tier as `limit_bytes` is of the arena; 0 if
             there is no cold tier, or the share is all of it.
-        namespaces: the namespaces covered, in eviction order.
+        namespaces: the namespaces covered.
+        usage: what they take together.
     """
 
     scope: str
@@ -28,6 +30,11 @@ class Quota:
     limit_bytes: int
     disk_limit_bytes: int
     namespaces: tuple[Namespace, ...]
+    usage: Namespace | TenantUsage
+
+    def largest_first(self) -> list[Namespace]:
+        """Return the namespaces in eviction order."""
+        return sorted(self.namespaces, key=attrgetter("used_bytes"), reverse=True)
 
     @property
     def owner(self) -> tuple[str, str]:
@@ -38,7 +45,7 @@ class Quota:
     @property
     def disk_bytes(self) -> int:
         """What the namespaces take in the cold tier."""
-        return sum(one.disk_bytes for one in self.namespaces)
+        return self.usage.disk_bytes
 
     def disk_excess_bytes(self, need: int) -> int:
         """Return what must leave the cold tier for `need` more bytes to fit."""
@@ -52,8 +59,7 @@ class Quota:
 
     def could_fit(self, need: int) -> bool:
         """Whether `need` more bytes would fit after evicting all visible blocks."""
-        staged = sum(one.staged_bytes for one in self.namespaces)
-        return staged + need <= self.limit_bytes
+        return self.usage.staged_bytes + need <= self.limit_bytes
 
     def error(self, need: int) -> QuotaError:
         """Return the error for a rejected request of `need` bytes."""
@@ -65,7 +71,7 @@ class Quota:
         )
 
     def _held_bytes(self) -> int:
-        return sum(one.used_bytes + one.staged_bytes for one in self.namespaces)
+        return self.usage.used_bytes + self.usage.staged_bytes
 
 
 class Quotas:
@@ -76,14 +82,19 @@ class Quotas:
         self._tenants: dict[str, int] = {}
         self._arena_bytes = arena_bytes
         self.disk_capacity_bytes = 0
+        self._built_for: tuple[Namespace, ...] | None = None  # None after a change of a limit
+        self._all: tuple[Quota, ...] = ()
+        self._by_tenant: dict[str, Quota] = {}
 
     def set_cold_capacity(self, event: SetColdCapacity) -> None:
         """Set the size of the cold tier."""
-        self.disk_capacity_bytes = event.capacity_bytes
+        if event.capacity_bytes != self.disk_capacity_bytes:
+            self.disk_capacity_bytes, self._built_for = event.capacity_bytes, None
 
     def set(self, event: SetQuota) -> None:
         """Set or clear a tenant's quota."""
-        self._tenants.pop(event.tenant, None)
+        if event.quota_bytes != self._tenants.pop(event.tenant, 0):
+            self._built_for = None
         if event.quota_bytes:
             self._tenants[event.tenant] = event.quota_bytes
 
@@ -94,30 +105,40 @@ class Quotas:
             found.append(self._of_namespace(namespace))
         tenant = namespace.record.id.tenant
         if tenant in self._tenants:
-            covered = [one for one in self._namespaces.live() if one.record.id.tenant == tenant]
-            found.append(self._of_tenant(tenant, covered))
+            self._build()
+            if tenant in self._by_tenant:  # otherwise all its namespaces are deleted
+                found.append(self._by_tenant[tenant])
         return found
 
-    def all(self) -> list[Quota]:
-        """Return every quota that covers a namespace, those of tenants last."""
-        found = []
-        by_tenant = defaultdict(list)
-        for namespace in self._namespaces.live():
+    def all(self) -> tuple[Quota, ...]:
+        """Return every quota that covers a namespace, those of tenants last.
+
+        It is the same tuple until a namespace's record or a limit changes.
+        """
+        self._build()
+        return self._all
+
+    def _build(self) -> None:
+        live = self._namespaces.live()
+        if live is self._built_for:
+            return
+        own, covered = [], defaultdict(list)
+        for namespace in live:
             if namespace.record.policy.quota_bytes:
-                found.append(self._of_namespace(namespace))
+                own.append(self._of_namespace(namespace))
             if namespace.record.id.tenant in self._tenants:
-                by_tenant[namespace.record.id.tenant].append(namespace)
-        return found + [self._of_tenant(tenant, covered) for tenant, covered in by_tenant.items()]
+                covered[namespace.record.id.tenant].append(namespace)
+        self._by_tenant = {name: self._of_tenant(name, (*x,)) for name, x in covered.items()}
+        self._all, self._built_for = (*own, *self._by_tenant.values()), live
 
     def _of_namespace(self, namespace: Namespace) -> Quota:
         limit = namespace.record.policy.quota_bytes
         field = "namespace.policy.quota_bytes"
-        return Quota("namespace", field, limit, self._disk_share(limit), (namespace,))
+        return Quota("namespace", field, limit, self._disk_share(limit), (namespace,), namespace)
 
-    def _of_tenant(self, tenant: str, covered: list[Namespace]) -> Quota:
-        limit = self._tenants[tenant]
-        covered.sort(key=lambda one: one.used_bytes, reverse=True)
-        return Quota("tenant", "tenant.quota_bytes", limit, self._disk_share(limit), tuple(covered))
+    def _of_tenant(self, tenant: str, covered: tuple[Namespace, ...]) -> Quota:
+        limit, usage = self._tenants[tenant], covered[0].tenant_usage
+        return Quota("tenant", "tenant.quota_bytes", limit, self._disk_share(limit), covered, usage)
 
     def _disk_share(self, limit_bytes: int) -> int:
         if limit_bytes >= self._arena_bytes:

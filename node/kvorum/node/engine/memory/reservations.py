@@ -151,7 +151,7 @@ class Reservations:
         self._parts.describe(run, frame_sizes, checksums, codec)
         self.staged_bytes += need
         self.index_bytes += index_cost
-        namespace.staged_bytes += need
+        namespace.add_staged(need)
         return run
 
     def stage_many(
@@ -196,7 +196,7 @@ class Reservations:
             runs = sorted_by(self._parts.runs.start, runs)
         self.staged_bytes += need
         self.index_bytes += index_cost
-        namespace.staged_bytes += need
+        namespace.add_staged(need)
         return runs
 
     def _runs_for_all(self, sizes: Sequence[int]) -> list[int]:
@@ -269,7 +269,7 @@ class Reservations:
         need = sum(gather(self._parts.runs.size, runs)) * GRANULE_BYTES
         self.staged_bytes -= need
         self.index_bytes -= self._parts.cost_of_many(runs)
-        namespace.staged_bytes -= need
+        namespace.add_staged(-need)
 
     def check_new_group(self) -> None:
         """Keep an eighth of `staged_bytes_max` for parts that complete a block.
@@ -297,7 +297,7 @@ class Reservations:
             need = sizes[run] * GRANULE_BYTES
             self.staged_bytes -= need
             self.index_bytes -= self._parts.cost_of(run)
-            namespace.staged_bytes -= need
+            namespace.add_staged(-need)
 
     def release(self, namespace: Namespace, staged: Iterable[int]) -> None:
         """Free staged runs."""
@@ -324,7 +324,9 @@ class Reservations:
 
     def _evict_for_quota(self, namespace: Namespace, need: int) -> None:
         for quota in self.quotas.of(namespace):
-            victims = chain.from_iterable(map(self._victims, quota.namespaces))
+            if quota.has_room(need):
+                continue
+            victims = chain.from_iterable(map(self._victims, quota.largest_first()))
             while not quota.has_room(need):
                 victim = next(victims, None) if quota.could_fit(need) else None
                 if victim is None:

@@ -68,6 +68,8 @@ class DiskQuotas:
         self._quotas = quotas
         self._victims: dict[tuple[str, str], _Victims] = {}
         self._lowest_limits: dict[tuple[str, str], int] = {}
+        self._known_quotas: tuple[Quota, ...] | None = None  # as of the last `trim`
+        self._known_capacity_bytes = 0
         self._steps_left = 0
 
     def admit(self, namespace: Namespace, row: int) -> bool:
@@ -93,17 +95,20 @@ class DiskQuotas:
 
     def trim(self, count_max: int) -> int:
         """Evict at most `count_max` copies that exceed a quota; return the steps taken."""
-        quotas = self._quotas.all() if self._quotas.disk_capacity_bytes else []
-        self._rewrite_after_growth(quotas)
-        for owner in self._victims.keys() - {quota.owner for quota in quotas}:
-            del self._victims[owner]
+        capacity_bytes = self._quotas.disk_capacity_bytes
+        quotas = self._quotas.all() if capacity_bytes else ()
+        if quotas is not self._known_quotas or capacity_bytes != self._known_capacity_bytes:
+            self._known_quotas, self._known_capacity_bytes = quotas, capacity_bytes
+            self._rewrite_after_growth(quotas)
+            for owner in self._victims.keys() - {quota.owner for quota in quotas}:
+                del self._victims[owner]
         self._steps_left = count_max
         for quota in quotas:
             if need := quota.disk_excess_bytes(0):
                 self._evict(quota, need, NO_ROW)
         return count_max - self._steps_left
 
-    def _rewrite_after_growth(self, quotas: list[Quota]) -> None:
+    def _rewrite_after_growth(self, quotas: tuple[Quota, ...]) -> None:
         """Let displaced blocks be written again once the disk or a share of it has grown."""
         capacity_bytes = self._quotas.disk_capacity_bytes
         limits = {quota.owner: quota.disk_limit_bytes or capacity_bytes for quota in quotas}

@@ -145,7 +145,7 @@ class HealthMonitor:
             policies = (entry.policy for entry in node.groups.view.namespaces.values())
             growth = 1 / len(sizes) if any(one.replicas == 1 for one in policies) else 0
             with contextlib.suppress(KvorumError):
-                used_bytes = (await node.driver.status()).used_bytes
+                used_bytes = (await node.driver.totals()).used_bytes
                 self._needed_bytes = int(used_bytes * (1 + growth) / _USABLE_SHARE)
         return ready
 

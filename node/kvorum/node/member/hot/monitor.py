@@ -81,7 +81,7 @@ class HotSlotMonitor:
 
     async def _measure(self) -> None:
         hot, known = self._hot, self._hot.own
-        status = await self._driver.status()
+        status = await self._driver.totals()
         hot.measure(status.hot_slots, status.recent_reads, status.recent_slots)
         if hot.own != known:
             _LOG.info("hot slots: %s", ", ".join(map(str, sorted(hot.own))) or "none")

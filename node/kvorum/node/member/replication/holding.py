@@ -55,7 +55,7 @@ class HeldBlocks:
         digest = driver.namespace(namespace).fingerprint.digest()
         infos, status = (
             await driver.apply(Stat(namespace, digest, tuple(sizes))),
-            await driver.status(),
+            await driver.totals(),
         )
         room = _FILL_MAX * status.arena_bytes - status.used_bytes
         held = self._held[peer].setdefault(namespace, {})

@@ -204,7 +204,7 @@ class Backfill:
                 staying = await asyncio.gather(*map(self._announce_drain, self._streams))
                 names = [name for name, stays in zip(self._streams, staying, strict=True) if stays]
                 away = {self._lifecycle.identity.member.name, *self._streams} - set(names)
-                status = await self._driver.status()
+                status = await self._driver.totals()
                 if not names:
                     return status.blocks
                 lost, has_disk = 0, bool(status.counters.get("cold_capacity_bytes"))
@@ -349,7 +349,7 @@ class Refill:
         """Clear `Lifecycle.restoring` once the disk's blocks are in the index."""
         while self._lifecycle.restoring:
             with contextlib.suppress(KvorumError):
-                counters = (await self._driver.status()).counters
+                counters = (await self._driver.totals()).counters
                 self._lifecycle.restoring = bool(counters.get("cold_restoring"))
             await asyncio.sleep(_RETRY_S)
 
@@ -390,7 +390,7 @@ class Refill:
     async def _disk_room_bytes(self) -> int:
         if not self._config.cold_dir:
             return 0
-        return (await self._driver.status()).counters.get("cold_room_bytes", 0)
+        return (await self._driver.totals()).counters.get("cold_room_bytes", 0)
 
     async def _wait_for_repair(self, peer: Member) -> None:
         """Wait for the periodic repair of a peer whose release has no `Refill`.

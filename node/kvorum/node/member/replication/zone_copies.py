@@ -15,6 +15,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Refetch, Replicate, Stat
 from kvorum.node.engine.events.cluster import ListMostUsed
+from kvorum.node.engine.status import ListUsage
 from kvorum.node.groups.prices import ClusterPrices
 from kvorum.node.member.replication.comparison import ReplicaComparer
 from kvorum.node.member.replication.replicator import Replicator
@@ -42,6 +43,7 @@ class ZoneCopies:
         self._refused_pins = 0
         # At the last complete offer to a peer: its incarnation, and the lookup hits here.
         self._offered: dict[NamespaceId, dict[str, tuple[int, int]]] = {}
+        self._records: tuple[NamespaceRecord, ...] = ()  # when `_offered` was last pruned
 
     def counters(self) -> dict[str, int]:
         """Return the bytes charged to the budget, and the pinned blocks that did not fit in it."""
@@ -79,7 +81,7 @@ class ZoneCopies:
         Raises:
             KvorumError: the comparison failed.
         """
-        status = await self._driver.status()
+        status = await self._driver.totals()
         self._budget.earn(restored_bytes(status.counters), self._prices.current)
 
         async def send(block: Replicate, *, is_pinned: bool) -> bool:
@@ -93,10 +95,9 @@ class ZoneCopies:
             for block in pinned:
                 lacks_pinned = True
                 self._refused_pins += not await send(block, is_pinned=True)
-        hits = {one.id: one.lookup_hits for one in status.namespaces}
-        self._offered = {name: self._offered.get(name, {}) for name in hits}
-        offered = self._offered.get(record.id, {})
-        state = stream.peer_incarnation, hits.get(record.id, 0)
+        uses = await self._driver.apply(ListUsage(1, record.id))
+        offered = self._offered_of(record.id)
+        state = stream.peer_incarnation, sum(use.lookup_hits for use in uses)
         if offered.get(stream.peer.name) == state:
             return not lacks_pinned  # a full peer evicts copies, and would get them in every round
         used = await self._driver.apply(ListMostUsed(record.id))
@@ -109,6 +110,13 @@ class ZoneCopies:
                     return False
             offered[stream.peer.name] = state
         return not lacks_pinned and not used
+
+    def _offered_of(self, name: NamespaceId) -> dict[str, tuple[int, int]]:
+        if (records := self._driver.records()) is not self._records:
+            self._records = records
+            live = {record.id for record in records if not record.deleted}
+            self._offered = {x: offered for x, offered in self._offered.items() if x in live}
+        return self._offered.setdefault(name, {})
 
     def _charge(self, size_bytes: int) -> None:
         self._budget.spend(size_bytes)

@@ -149,7 +149,7 @@ class Monitor:
             before = totals
 
     async def _totals(self) -> _Totals:
-        status, timings = await self._driver.status(), await self._driver.apply(GetTimings())
+        status, timings = await self._driver.totals(), await self._driver.apply(GetTimings())
         calls = self._calls
         return _Totals(
             status.lookup_hits + calls.hit_blocks,

@@ -486,7 +486,7 @@ class Session:
         await self._reply(Bulk(request.value(1)) if request.words[1:] else "PONG")
 
     async def _info(self, request: Request) -> None:
-        lifecycle, status = self._node.lifecycle, await self._node.driver.status()
+        lifecycle, status = self._node.lifecycle, await self._node.driver.totals()
         sections: dict[str, dict[str, object]] = {
             "Server": {
                 "redis_version": REDIS_VERSION,

@@ -137,13 +137,19 @@ class StrongQuotas:
         return strong_usage(self._group.machine, entry).size_bytes + self._reserved[entry.number]
 
     def _tenant_bytes(self, tenant: str) -> int:
-        return sum(self._used_bytes(one) for one in self._namespaces() if one.tenant == tenant)
+        return sum(self._used_bytes(one) for one in self._in_use() if one.tenant == tenant)
+
+    def _in_use(self) -> list[NamespaceEntry]:
+        """Return the namespaces that have strong data in this shard, or a write in flight."""
+        machine = self._group.machine
+        numbers = {*machine.manifests.namespaces(), *machine.named.namespaces(), *self._reserved}
+        return [one for one in self._namespaces() if one.number in numbers] if numbers else []
 
     def arena_quotas(self) -> dict[str, int]:
         """Return what the strong tier leaves of each quota; at least 1, because 0 is no limit."""
         quotas = self._quotas()
         used = Counter[str]()
-        for entry in self._namespaces():
+        for entry in self._in_use() if quotas else ():
             if entry.tenant in quotas:
                 used[entry.tenant] += self._used_bytes(entry)
         return {tenant: max(quota - used[tenant], 1) for tenant, quota in quotas.items()}

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvorum.core.errors import QuotaError
 from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import NamespaceId, Pin, Policy, SetQuota, WriteReply
+from kvorum.node.engine.events import (
+    ApplyNamespace,
+    NamespaceId,
+    Pin,
+    Policy,
+    SetQuota,
+    Tick,
+    WriteReply,
+)
 from tests.unit.node.engine.invariants import check_invariants
-from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of
+from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, record
 from tests.unit.node.engine.steps import define, put
 
 
@@ -67,3 +77,26 @@ def test_quota_applies_only_to_its_tenant_and_zero_removes_it() -> None:
     engine.handle(SetQuota("t", 0), 0)
     fill(engine, "one", "ef")
     assert blocks(engine) == {"one": 3}
+
+
+@pytest.mark.parametrize("change", [{"deleted": True}, {"model": "another"}])
+def test_blocks_of_an_ended_namespace_no_longer_count_for_its_tenant(change) -> None:
+    engine = arena("ended", "kept")
+    engine.handle(SetQuota("t", 3 * PAGE), 0)
+    fill(engine, "ended", "ab")
+    engine.handle(ApplyNamespace(record("ended", revision=2, **change)), 0)
+    fill(engine, "kept", "cde")
+    assert blocks(engine)["kept"] == engine.totals().blocks == 3
+    engine.handle(Tick(), 10)
+    fill(engine, "kept", "f")
+    assert blocks(engine)["kept"] == 3
+    check_invariants(engine)
+
+
+def test_a_namespace_created_later_is_covered_by_its_tenants_quota() -> None:
+    engine = arena("first")
+    engine.handle(SetQuota("t", 2 * PAGE), 0)
+    fill(engine, "first", "a")
+    define(engine, "later")
+    fill(engine, "later", "bcdef")
+    assert blocks(engine) == {"first": 0, "later": 2}
