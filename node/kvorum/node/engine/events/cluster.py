@@ -79,9 +79,13 @@ class NamespaceVersion(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ListVersions(Event["tuple[NamespaceVersion, ...]"]):
-    """Return the version of every namespace. `disk_state` changes with the cold tier's room."""
+    """Return the version of every namespace. `disk_state` changes with the cold tier's room.
+
+    With `wanted`, the reply may lack the empty namespaces that are not among those.
+    """
 
     disk_state: tuple[bool, ...] = ()
+    wanted: tuple[NamespaceId, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)

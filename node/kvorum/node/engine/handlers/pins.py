@@ -100,7 +100,12 @@ class PinHandler:
                 found.lacking.append(at)
             elif (unpinned := self._pins.unpinned_at(namespace, mark.key)) >= mark.clock:
                 found.unpinned[at] = unpinned
-        return found._replace(lacking=self._within_quotas(namespace, event.marks, found.lacking))
+            elif self._pins.held_at(namespace, mark.key) < mark.clock:
+                namespace.has_refused_pins = True
+        lacking = self._within_quotas(namespace, event.marks, found.lacking)
+        if len(lacking) < len(found.lacking):
+            namespace.has_refused_pins = True
+        return found._replace(lacking=lacking)
 
     def find_saved(self, event: FindSavedPins) -> list[int]:
         """Return the positions of the held pins whose blocks and ancestors have cold copies."""

@@ -126,6 +126,7 @@ class Namespace:
         disk_bytes: what those copies take in the cold tier.
         staged_bytes: arena bytes of writes in progress.
         tenant_usage: shared with the tenant's other namespaces until this one is deleted.
+        has_refused_pins: whether it has ever not taken a peer's pin, as for lack of room.
         deletes: how many tombstones it has received.
     """
 
@@ -140,6 +141,7 @@ class Namespace:
         "frame_sizes",
         "had_ttl",
         "has_fast_path",
+        "has_refused_pins",
         "has_ttl",
         "is_keyed_per_zone",
         "lookup_hits",
@@ -181,6 +183,7 @@ class Namespace:
         self.disk_bytes = 0
         self.staged_bytes = 0
         self.tenant_usage = TenantUsage()
+        self.has_refused_pins = False
         self.deletes = 0
         self.lookup_hits = 0
         self.lookup_misses = 0

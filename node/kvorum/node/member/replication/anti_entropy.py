@@ -179,13 +179,13 @@ class AntiEntropy:
         """Return the versions of the namespaces that have anything to send, with the placement."""
         served = self._served_slots
         placement = served.map.epoch, served.unserved(), self._absences.names, self._hot.slots
-        listed = await self._driver.apply(ListVersions())
+        listed = await self._driver.apply(ListVersions(wanted=()))
         return {one.namespace: (one.version, placement) for one in listed if not one.is_empty}
 
     async def _versions_with(self, peer: _Peer) -> Versions:
         """Like `_own_versions`, combined with a peer's."""
         ours = await self._own_versions()
-        theirs = await peer.comparer.versions() if ours and peer.stream.connected else {}
+        theirs = await peer.comparer.versions(ours) if ours and peer.stream.connected else {}
         return {name: (ours[name], theirs[name]) if name in theirs else None for name in ours}
 
     async def _hand_off(self) -> None:

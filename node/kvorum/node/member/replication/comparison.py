@@ -228,9 +228,11 @@ class ReplicaComparer:
         ours = (await self._driver.apply(GetDigest(namespace))).sums
         return {at for at in range(BUCKETS) if theirs[at] not in (0, ours[at])}
 
-    async def versions(self) -> dict[NamespaceId, tuple[int, int]]:
-        """Return the peer's run and version for each namespace; none if its release has none."""
+    async def versions(self, names: Collection[NamespaceId]) -> dict[NamespaceId, tuple[int, int]]:
+        """Return the peer's run and version for these namespaces; none if its release has none."""
         request = replication_pb2.ListVersionsRequest(context=self._request_context)
+        if 2 * len(names) < len(self._driver.records()):  # otherwise all take less time
+            request.namespaces.extend(f"{name.tenant}/{name.name}" for name in names)
         try:
             response = await self._peer.call(self._service.ListVersions, request, CALL_S)
         except ProtocolVersionError:

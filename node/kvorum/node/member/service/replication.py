@@ -116,10 +116,13 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
     ) -> replication_pb2.ListVersionsResponse:
         """Return the version of each namespace."""
         self._node.authorizer.peer(request.context, context)
+        check_count(request.namespaces, limits.NAMESPACES_MAX, "namespaces", low=0)
+        names = (name.partition("/") for name in request.namespaces)
+        wanted = tuple(NamespaceId(tenant, name) for tenant, _, name in names) or None
         lifecycle = self._node.lifecycle
         response = replication_pb2.ListVersionsResponse(incarnation=lifecycle.identity.incarnation)
         if not lifecycle.restoring:  # `Digest` reports no room meanwhile
-            for name, version, _ in await self._node.driver.apply(ListVersions()):
+            for name, version, _ in await self._node.driver.apply(ListVersions(wanted=wanted)):
                 response.versions.add(tenant=name.tenant, namespace=name.name, version=version)
         return response
 

@@ -34,7 +34,7 @@ class EndlessComparer:
         """Compare nothing."""
         self.pins = SimpleNamespace(retain=lambda _: None, is_midway=lambda _: False)
 
-    async def versions(self):
+    async def versions(self, _names):
         return {}
 
     async def missing(self, *_: object, **__: object) -> AsyncIterator[tuple[()]]:
