@@ -157,7 +157,7 @@ class AsyncNamedValues:
         self, *, is_write: bool = False
     ) -> tuple[NamedValueOps, ClusterMetadata, float, NamedValueRecorder]:
         operations = self._client.use()
-        meta, deadline = await operations.begin(is_write=is_write)
+        meta, deadline = await operations.begin(is_write=is_write, confirms_absence=not is_write)
         return (
             NamedValueOps(operations.rpc, operations.hangs),
             meta,

@@ -906,6 +906,16 @@ class DeleteResponse(_message.Message):
     ANSWERER_FIELD_NUMBER: _builtins.int
     DELETED_BLOCKS_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_HOSTS_FIELD_NUMBER: _builtins.int
+    MAY_BE_STALE_FIELD_NUMBER: _builtins.int
+    ZONES_FIELD_NUMBER: _builtins.int
+    may_be_stale: _builtins.bool
+    """Eventual tier: the member has deleted its own copies, but cannot reach a quorum of the control
+    group. So the blocks may be on nodes that it does not know of.
+    """
+    zones: _builtins.int
+    """Eventual tier: the number of zones whose members must get the request, by the current policy.
+    0 with `may_be_stale`, and from releases up to 0.6.0.
+    """
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -916,7 +926,9 @@ class DeleteResponse(_message.Message):
 
     @_builtins.property
     def unconfirmed_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Host nodes that have not applied the delete yet, and may still hold the blocks."""
+        """Host nodes that have not applied the delete yet, and may still hold the blocks. With
+        `may_be_stale` it also names the responding member, for clients that do not know that field.
+        """
 
     def __init__(
         self,
@@ -924,10 +936,12 @@ class DeleteResponse(_message.Message):
         answerer: _common_pb2.Answerer | None = ...,
         deleted_blocks: _abc.Iterable[_builtins.int] | None = ...,
         unconfirmed_hosts: _abc.Iterable[_builtins.str] | None = ...,
+        may_be_stale: _builtins.bool = ...,
+        zones: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "deleted_blocks", b"deleted_blocks", "unconfirmed_hosts", b"unconfirmed_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "deleted_blocks", b"deleted_blocks", "may_be_stale", b"may_be_stale", "unconfirmed_hosts", b"unconfirmed_hosts", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1135,6 +1149,12 @@ class UnpinResponse(_message.Message):
 
     ANSWERER_FIELD_NUMBER: _builtins.int
     MISSES_FIELD_NUMBER: _builtins.int
+    MAY_BE_STALE_FIELD_NUMBER: _builtins.int
+    ZONES_FIELD_NUMBER: _builtins.int
+    may_be_stale: _builtins.bool
+    """As in `DeleteResponse`."""
+    zones: _builtins.int
+    """As in `DeleteResponse`."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -1148,10 +1168,12 @@ class UnpinResponse(_message.Message):
         *,
         answerer: _common_pb2.Answerer | None = ...,
         misses: _abc.Iterable[_common_pb2.MissReason.ValueType] | None = ...,
+        may_be_stale: _builtins.bool = ...,
+        zones: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "misses", b"misses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "may_be_stale", b"may_be_stale", "misses", b"misses", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

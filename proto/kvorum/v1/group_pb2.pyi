@@ -301,8 +301,13 @@ class SettleRequest(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    BARRIER_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The revision."""
+    barrier: _builtins.bool
+    """Also pass a read barrier, which only a member of the control group can. Releases up to 0.6.0
+    ignore it.
+    """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -312,10 +317,11 @@ class SettleRequest(_message.Message):
         *,
         context: _common_pb2.RequestContext | None = ...,
         revision: _builtins.int = ...,
+        barrier: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["barrier", b"barrier", "context", b"context", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -328,16 +334,20 @@ class SettleResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
+    COMMITTED_REVISION_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """Its current revision."""
+    committed_revision: _builtins.int
+    """With `barrier`, a revision that includes all changes committed before the call; else 0."""
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
+        committed_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed_revision", b"committed_revision", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

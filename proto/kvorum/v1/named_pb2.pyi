@@ -381,8 +381,13 @@ class ListNamedResponse(_message.Message):
     ANSWERER_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """Revision of the shard's state: a watch from here misses nothing."""
+    slots: _builtins.bytes
+    """The slots whose values the page covers: 2,048 bytes, with slot i in bit i % 8 of byte i / 8.
+    A list is complete if its shards cover all slots. Empty for all, and from releases up to 0.6.0.
+    """
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -397,10 +402,11 @@ class ListNamedResponse(_message.Message):
         answerer: _common_pb2.Answerer | None = ...,
         entries: _abc.Iterable[Global___NamedEntry] | None = ...,
         revision: _builtins.int = ...,
+        slots: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "entries", b"entries", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "entries", b"entries", "revision", b"revision", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,17 +25,17 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19kvorum/v1/namespace.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x9d\x02\n\x0b\x46ingerprint\x12\r\n\x05model\x18\x01 \x01(\t\x12\x18\n\x10weights_revision\x18\x02 \x01(\t\x12\x11\n\ttokenizer\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x61pter\x18\x04 \x01(\t\x12\x10\n\x08kv_dtype\x18\x05 \x01(\t\x12\x0e\n\x06layout\x18\x06 \x01(\t\x12\x0e\n\x06layers\x18\x07 \x01(\r\x12\x10\n\x08kv_heads\x18\x08 \x01(\r\x12\x11\n\thead_size\x18\t \x01(\r\x12\x0c\n\x04rope\x18\n \x01(\t\x12\x0f\n\x07tp_size\x18\x0b \x01(\r\x12\x0f\n\x07pp_size\x18\x0c \x01(\r\x12\x0f\n\x07\x63p_size\x18\r \x01(\r\x12\x14\n\x0c\x62lock_tokens\x18\x0e \x01(\r\x12\x13\n\x0b\x63odec_class\x18\x0f \x01(\t\"\xc7\x02\n\x0fNamespacePolicy\x12\x1d\n\x04tier\x18\x01 \x01(\x0e\x32\x0f.kvorum.v1.Tier\x12\x10\n\x08replicas\x18\x02 \x01(\r\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\x13\n\x0bidle_ttl_ms\x18\x04 \x01(\x04\x12\x13\n\x0bquota_bytes\x18\x05 \x01(\x04\x12%\n\x05\x63odec\x18\x06 \x01(\x0e\x32\x16.kvorum.v1.CodecPolicy\x12\x14\n\x0c\x61\x64\x61ptive_ttl\x18\x07 \x01(\x08\x12%\n\x08locality\x18\x08 \x01(\x0e\x32\x13.kvorum.v1.Locality\x12\r\n\x05local\x18\t \x01(\x08\x12\x16\n\x0eprefer_latency\x18\n \x01(\x08\x12\x15\n\rauto_locality\x18\x0b \x01(\x08\x12\x10\n\x08on_hosts\x18\x0c \x01(\x08\x12\x15\n\rhost_lease_ms\x18\r \x01(\r\"\x81\x02\n\tNamespace\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\x0b\x66ingerprint\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.Fingerprint\x12*\n\x06policy\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.NamespacePolicy\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x10\n\x08key_salt\x18\x06 \x01(\x0c\x12\x0f\n\x07\x63reated\x18\x07 \x01(\x04\x12\x1a\n\x12\x66ingerprint_digest\x18\x08 \x01(\x0c\x12\x11\n\tzone_only\x18\t \x01(\x08\x12\x19\n\x11\x63luster_has_hosts\x18\n \x01(\x08\"m\n\x16\x43reateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\'\n\tnamespace\x18\x02 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"S\n\x17\x43reateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\"_\n\x13GetNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\"?\n\x14GetNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"S\n\x15ListNamespacesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\"B\n\x16ListNamespacesResponse\x12(\n\nnamespaces\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.Namespace\"\xa3\x01\n\x16UpdateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12*\n\x06policy\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.NamespacePolicy\x12\x13\n\x0bif_revision\x18\x04 \x01(\x04\x12\x0e\n\x06tenant\x18\x05 \x01(\t\"B\n\x17UpdateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"R\n\x16\x44\x65leteNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\"*\n\x17\x44\x65leteNamespaceResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\"m\n\x1aInvalidateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\rif_generation\x18\x03 \x01(\r\"j\n\x1bInvalidateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\x12\x12\n\ngeneration\x18\x02 \x01(\r\x12\x0e\n\x06\x62\x65hind\x18\x03 \x03(\t\",\n\x05Quota\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x02 \x01(\x04\"^\n\x0fSetQuotaRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1f\n\x05quota\x18\x02 \x01(\x0b\x32\x10.kvorum.v1.Quota\"\"\n\x10SetQuotaResponse\x12\x0e\n\x06\x62\x65hind\x18\x01 \x03(\t\"?\n\x11ListQuotasRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"6\n\x12ListQuotasResponse\x12 \n\x06quotas\x18\x01 \x03(\x0b\x32\x10.kvorum.v1.Quota*\xb8\x01\n\x0b\x43odecPolicy\x12\x1c\n\x18\x43ODEC_POLICY_UNSPECIFIED\x10\x00\x12\x14\n\x10\x43ODEC_POLICY_RAW\x10\x01\x12\x19\n\x15\x43ODEC_POLICY_LOSSLESS\x10\x02\x12\x15\n\x11\x43ODEC_POLICY_AUTO\x10\x03\x12\x15\n\x11\x43ODEC_POLICY_INT8\x10\x04\x12\x16\n\x12\x43ODEC_POLICY_MIXED\x10\x05\x12\x14\n\x10\x43ODEC_POLICY_FP8\x10\x06*N\n\x08Locality\x12\x18\n\x14LOCALITY_UNSPECIFIED\x10\x00\x12\x13\n\x0fLOCALITY_SPREAD\x10\x01\x12\x13\n\x0fLOCALITY_WRITER\x10\x02\x32\xbe\x05\n\x10NamespaceService\x12X\n\x0f\x43reateNamespace\x12!.kvorum.v1.CreateNamespaceRequest\x1a\".kvorum.v1.CreateNamespaceResponse\x12O\n\x0cGetNamespace\x12\x1e.kvorum.v1.GetNamespaceRequest\x1a\x1f.kvorum.v1.GetNamespaceResponse\x12U\n\x0eListNamespaces\x12 .kvorum.v1.ListNamespacesRequest\x1a!.kvorum.v1.ListNamespacesResponse\x12X\n\x0fUpdateNamespace\x12!.kvorum.v1.UpdateNamespaceRequest\x1a\".kvorum.v1.UpdateNamespaceResponse\x12X\n\x0f\x44\x65leteNamespace\x12!.kvorum.v1.DeleteNamespaceRequest\x1a\".kvorum.v1.DeleteNamespaceResponse\x12\x64\n\x13InvalidateNamespace\x12%.kvorum.v1.InvalidateNamespaceRequest\x1a&.kvorum.v1.InvalidateNamespaceResponse\x12\x43\n\x08SetQuota\x12\x1a.kvorum.v1.SetQuotaRequest\x1a\x1b.kvorum.v1.SetQuotaResponse\x12I\n\nListQuotas\x12\x1c.kvorum.v1.ListQuotasRequest\x1a\x1d.kvorum.v1.ListQuotasResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19kvorum/v1/namespace.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x9d\x02\n\x0b\x46ingerprint\x12\r\n\x05model\x18\x01 \x01(\t\x12\x18\n\x10weights_revision\x18\x02 \x01(\t\x12\x11\n\ttokenizer\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x61pter\x18\x04 \x01(\t\x12\x10\n\x08kv_dtype\x18\x05 \x01(\t\x12\x0e\n\x06layout\x18\x06 \x01(\t\x12\x0e\n\x06layers\x18\x07 \x01(\r\x12\x10\n\x08kv_heads\x18\x08 \x01(\r\x12\x11\n\thead_size\x18\t \x01(\r\x12\x0c\n\x04rope\x18\n \x01(\t\x12\x0f\n\x07tp_size\x18\x0b \x01(\r\x12\x0f\n\x07pp_size\x18\x0c \x01(\r\x12\x0f\n\x07\x63p_size\x18\r \x01(\r\x12\x14\n\x0c\x62lock_tokens\x18\x0e \x01(\r\x12\x13\n\x0b\x63odec_class\x18\x0f \x01(\t\"\xc7\x02\n\x0fNamespacePolicy\x12\x1d\n\x04tier\x18\x01 \x01(\x0e\x32\x0f.kvorum.v1.Tier\x12\x10\n\x08replicas\x18\x02 \x01(\r\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\x13\n\x0bidle_ttl_ms\x18\x04 \x01(\x04\x12\x13\n\x0bquota_bytes\x18\x05 \x01(\x04\x12%\n\x05\x63odec\x18\x06 \x01(\x0e\x32\x16.kvorum.v1.CodecPolicy\x12\x14\n\x0c\x61\x64\x61ptive_ttl\x18\x07 \x01(\x08\x12%\n\x08locality\x18\x08 \x01(\x0e\x32\x13.kvorum.v1.Locality\x12\r\n\x05local\x18\t \x01(\x08\x12\x16\n\x0eprefer_latency\x18\n \x01(\x08\x12\x15\n\rauto_locality\x18\x0b \x01(\x08\x12\x10\n\x08on_hosts\x18\x0c \x01(\x08\x12\x15\n\rhost_lease_ms\x18\r \x01(\r\"\x81\x02\n\tNamespace\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\x0b\x66ingerprint\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.Fingerprint\x12*\n\x06policy\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.NamespacePolicy\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x10\n\x08key_salt\x18\x06 \x01(\x0c\x12\x0f\n\x07\x63reated\x18\x07 \x01(\x04\x12\x1a\n\x12\x66ingerprint_digest\x18\x08 \x01(\x0c\x12\x11\n\tzone_only\x18\t \x01(\x08\x12\x19\n\x11\x63luster_has_hosts\x18\n \x01(\x08\"m\n\x16\x43reateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\'\n\tnamespace\x18\x02 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"S\n\x17\x43reateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\"u\n\x13GetNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x14\n\x0clinearizable\x18\x04 \x01(\x08\"?\n\x14GetNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"\x84\x01\n\x15ListNamespacesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12/\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x1a.kvorum.v1.ReadConsistency\"B\n\x16ListNamespacesResponse\x12(\n\nnamespaces\x18\x01 \x03(\x0b\x32\x14.kvorum.v1.Namespace\"\xa3\x01\n\x16UpdateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12*\n\x06policy\x18\x03 \x01(\x0b\x32\x1a.kvorum.v1.NamespacePolicy\x12\x13\n\x0bif_revision\x18\x04 \x01(\x04\x12\x0e\n\x06tenant\x18\x05 \x01(\t\"B\n\x17UpdateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\"R\n\x16\x44\x65leteNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\"*\n\x17\x44\x65leteNamespaceResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\"m\n\x1aInvalidateNamespaceRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\rif_generation\x18\x03 \x01(\r\"j\n\x1bInvalidateNamespaceResponse\x12\'\n\tnamespace\x18\x01 \x01(\x0b\x32\x14.kvorum.v1.Namespace\x12\x12\n\ngeneration\x18\x02 \x01(\r\x12\x0e\n\x06\x62\x65hind\x18\x03 \x03(\t\",\n\x05Quota\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x02 \x01(\x04\"^\n\x0fSetQuotaRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1f\n\x05quota\x18\x02 \x01(\x0b\x32\x10.kvorum.v1.Quota\"\"\n\x10SetQuotaResponse\x12\x0e\n\x06\x62\x65hind\x18\x01 \x03(\t\"?\n\x11ListQuotasRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"6\n\x12ListQuotasResponse\x12 \n\x06quotas\x18\x01 \x03(\x0b\x32\x10.kvorum.v1.Quota*\xb8\x01\n\x0b\x43odecPolicy\x12\x1c\n\x18\x43ODEC_POLICY_UNSPECIFIED\x10\x00\x12\x14\n\x10\x43ODEC_POLICY_RAW\x10\x01\x12\x19\n\x15\x43ODEC_POLICY_LOSSLESS\x10\x02\x12\x15\n\x11\x43ODEC_POLICY_AUTO\x10\x03\x12\x15\n\x11\x43ODEC_POLICY_INT8\x10\x04\x12\x16\n\x12\x43ODEC_POLICY_MIXED\x10\x05\x12\x14\n\x10\x43ODEC_POLICY_FP8\x10\x06*N\n\x08Locality\x12\x18\n\x14LOCALITY_UNSPECIFIED\x10\x00\x12\x13\n\x0fLOCALITY_SPREAD\x10\x01\x12\x13\n\x0fLOCALITY_WRITER\x10\x02\x32\xbe\x05\n\x10NamespaceService\x12X\n\x0f\x43reateNamespace\x12!.kvorum.v1.CreateNamespaceRequest\x1a\".kvorum.v1.CreateNamespaceResponse\x12O\n\x0cGetNamespace\x12\x1e.kvorum.v1.GetNamespaceRequest\x1a\x1f.kvorum.v1.GetNamespaceResponse\x12U\n\x0eListNamespaces\x12 .kvorum.v1.ListNamespacesRequest\x1a!.kvorum.v1.ListNamespacesResponse\x12X\n\x0fUpdateNamespace\x12!.kvorum.v1.UpdateNamespaceRequest\x1a\".kvorum.v1.UpdateNamespaceResponse\x12X\n\x0f\x44\x65leteNamespace\x12!.kvorum.v1.DeleteNamespaceRequest\x1a\".kvorum.v1.DeleteNamespaceResponse\x12\x64\n\x13InvalidateNamespace\x12%.kvorum.v1.InvalidateNamespaceRequest\x1a&.kvorum.v1.InvalidateNamespaceResponse\x12\x43\n\x08SetQuota\x12\x1a.kvorum.v1.SetQuotaRequest\x1a\x1b.kvorum.v1.SetQuotaResponse\x12I\n\nListQuotas\x12\x1c.kvorum.v1.ListQuotasRequest\x1a\x1d.kvorum.v1.ListQuotasResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorum.v1.namespace_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CODECPOLICY']._serialized_start=2334
-  _globals['_CODECPOLICY']._serialized_end=2518
-  _globals['_LOCALITY']._serialized_start=2520
-  _globals['_LOCALITY']._serialized_end=2598
+  _globals['_CODECPOLICY']._serialized_start=2406
+  _globals['_CODECPOLICY']._serialized_end=2590
+  _globals['_LOCALITY']._serialized_start=2592
+  _globals['_LOCALITY']._serialized_end=2670
   _globals['_FINGERPRINT']._serialized_start=65
   _globals['_FINGERPRINT']._serialized_end=350
   _globals['_NAMESPACEPOLICY']._serialized_start=353
@@ -47,35 +47,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATENAMESPACERESPONSE']._serialized_start=1053
   _globals['_CREATENAMESPACERESPONSE']._serialized_end=1136
   _globals['_GETNAMESPACEREQUEST']._serialized_start=1138
-  _globals['_GETNAMESPACEREQUEST']._serialized_end=1233
-  _globals['_GETNAMESPACERESPONSE']._serialized_start=1235
-  _globals['_GETNAMESPACERESPONSE']._serialized_end=1298
-  _globals['_LISTNAMESPACESREQUEST']._serialized_start=1300
-  _globals['_LISTNAMESPACESREQUEST']._serialized_end=1383
-  _globals['_LISTNAMESPACESRESPONSE']._serialized_start=1385
-  _globals['_LISTNAMESPACESRESPONSE']._serialized_end=1451
-  _globals['_UPDATENAMESPACEREQUEST']._serialized_start=1454
-  _globals['_UPDATENAMESPACEREQUEST']._serialized_end=1617
-  _globals['_UPDATENAMESPACERESPONSE']._serialized_start=1619
-  _globals['_UPDATENAMESPACERESPONSE']._serialized_end=1685
-  _globals['_DELETENAMESPACEREQUEST']._serialized_start=1687
-  _globals['_DELETENAMESPACEREQUEST']._serialized_end=1769
-  _globals['_DELETENAMESPACERESPONSE']._serialized_start=1771
-  _globals['_DELETENAMESPACERESPONSE']._serialized_end=1813
-  _globals['_INVALIDATENAMESPACEREQUEST']._serialized_start=1815
-  _globals['_INVALIDATENAMESPACEREQUEST']._serialized_end=1924
-  _globals['_INVALIDATENAMESPACERESPONSE']._serialized_start=1926
-  _globals['_INVALIDATENAMESPACERESPONSE']._serialized_end=2032
-  _globals['_QUOTA']._serialized_start=2034
-  _globals['_QUOTA']._serialized_end=2078
-  _globals['_SETQUOTAREQUEST']._serialized_start=2080
-  _globals['_SETQUOTAREQUEST']._serialized_end=2174
-  _globals['_SETQUOTARESPONSE']._serialized_start=2176
-  _globals['_SETQUOTARESPONSE']._serialized_end=2210
-  _globals['_LISTQUOTASREQUEST']._serialized_start=2212
-  _globals['_LISTQUOTASREQUEST']._serialized_end=2275
-  _globals['_LISTQUOTASRESPONSE']._serialized_start=2277
-  _globals['_LISTQUOTASRESPONSE']._serialized_end=2331
-  _globals['_NAMESPACESERVICE']._serialized_start=2601
-  _globals['_NAMESPACESERVICE']._serialized_end=3303
+  _globals['_GETNAMESPACEREQUEST']._serialized_end=1255
+  _globals['_GETNAMESPACERESPONSE']._serialized_start=1257
+  _globals['_GETNAMESPACERESPONSE']._serialized_end=1320
+  _globals['_LISTNAMESPACESREQUEST']._serialized_start=1323
+  _globals['_LISTNAMESPACESREQUEST']._serialized_end=1455
+  _globals['_LISTNAMESPACESRESPONSE']._serialized_start=1457
+  _globals['_LISTNAMESPACESRESPONSE']._serialized_end=1523
+  _globals['_UPDATENAMESPACEREQUEST']._serialized_start=1526
+  _globals['_UPDATENAMESPACEREQUEST']._serialized_end=1689
+  _globals['_UPDATENAMESPACERESPONSE']._serialized_start=1691
+  _globals['_UPDATENAMESPACERESPONSE']._serialized_end=1757
+  _globals['_DELETENAMESPACEREQUEST']._serialized_start=1759
+  _globals['_DELETENAMESPACEREQUEST']._serialized_end=1841
+  _globals['_DELETENAMESPACERESPONSE']._serialized_start=1843
+  _globals['_DELETENAMESPACERESPONSE']._serialized_end=1885
+  _globals['_INVALIDATENAMESPACEREQUEST']._serialized_start=1887
+  _globals['_INVALIDATENAMESPACEREQUEST']._serialized_end=1996
+  _globals['_INVALIDATENAMESPACERESPONSE']._serialized_start=1998
+  _globals['_INVALIDATENAMESPACERESPONSE']._serialized_end=2104
+  _globals['_QUOTA']._serialized_start=2106
+  _globals['_QUOTA']._serialized_end=2150
+  _globals['_SETQUOTAREQUEST']._serialized_start=2152
+  _globals['_SETQUOTAREQUEST']._serialized_end=2246
+  _globals['_SETQUOTARESPONSE']._serialized_start=2248
+  _globals['_SETQUOTARESPONSE']._serialized_end=2282
+  _globals['_LISTQUOTASREQUEST']._serialized_start=2284
+  _globals['_LISTQUOTASREQUEST']._serialized_end=2347
+  _globals['_LISTQUOTASRESPONSE']._serialized_start=2349
+  _globals['_LISTQUOTASRESPONSE']._serialized_end=2403
+  _globals['_NAMESPACESERVICE']._serialized_start=2673
+  _globals['_NAMESPACESERVICE']._serialized_end=3375
 # @@protoc_insertion_point(module_scope)

@@ -380,10 +380,15 @@ class GetNamespaceRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the namespace."""
     tenant: _builtins.str
     """The tenant for which an operator acts. Needs the admin token; empty with a tenant's token."""
+    linearizable: _builtins.bool
+    """Return the current state, which needs a quorum of the control group. Otherwise the member's own
+    copy may be outdated, and only NAMESPACE_NOT_FOUND needs a quorum.
+    """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -394,10 +399,11 @@ class GetNamespaceRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         name: _builtins.str = ...,
         tenant: _builtins.str = ...,
+        linearizable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "name", b"name", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "linearizable", b"linearizable", "name", b"name", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -435,8 +441,13 @@ class ListNamespacesRequest(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant for which an operator acts. Needs the admin token; empty with a tenant's token."""
+    consistency: _common_pb2.ReadConsistency.ValueType
+    """If unspecified, the list is complete, which needs a quorum of the control group. REPLICA
+    returns the member's own copy, which may be outdated.
+    """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -446,10 +457,11 @@ class ListNamespacesRequest(_message.Message):
         *,
         context: _common_pb2.RequestContext | None = ...,
         tenant: _builtins.str = ...,
+        consistency: _common_pb2.ReadConsistency.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

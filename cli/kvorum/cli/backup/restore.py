@@ -20,9 +20,9 @@ from kvorum.cli.backup.format import (
 from kvorum.cli.backup.retry import retried
 from kvorum.cli.backup.storage import Storage
 from kvorum.cli.errors import ConflictError
-from kvorum.client import AsyncAdmin
+from kvorum.client import AsyncAdmin, Consistency
 from kvorum.core import limits
-from kvorum.core.errors import ProtocolVersionError
+from kvorum.core.errors import ProtocolVersionError, UnavailableError
 from kvorum.placement.credentials import ANONYMOUS, Credential, Token
 from kvorum.v1 import backup_pb2, membership_pb2, namespace_pb2
 
@@ -119,14 +119,19 @@ class RestoreRun:
             if tenant.principal not in tenants and (tokens := _tokens(tenant)):
                 await self._admin.credentials.put(Credential(tenant.principal, tokens))
                 self.counts["tenants"] += 1
-        for name, one in _by_name(saved).items():
-            if name not in namespaces:
-                wanted = namespace_pb2.Namespace()
-                wanted.CopyFrom(one.namespace)
-                wanted.policy.quota_bytes = 0
-                wanted.policy.replicas = min(wanted.policy.replicas, zones)
-                await backups.create_namespace(wanted)
-                self.counts["namespaces"] += 1
+        missing = {name: one for name, one in _by_name(saved).items() if name not in namespaces}
+        for one in missing.values():
+            wanted = namespace_pb2.Namespace()
+            wanted.CopyFrom(one.namespace)
+            wanted.policy.quota_bytes = 0
+            wanted.policy.replicas = min(wanted.policy.replicas, zones)
+            await backups.create_namespace(wanted)
+            self.counts["namespaces"] += 1
+        # A member that has missed the deletion of a namespace reports it as existing.
+        absent = missing.keys() - _by_name(await backups.catalog())
+        if absent:
+            self.counts["namespaces"] -= len(absent)
+            raise UnavailableError(f"namespace {'/'.join(min(absent))} was not created")
 
     async def _import_hosts(self, saved: backup_pb2.Catalog) -> None:
         """Make deletes name the lost cluster's hosts, which may still serve under its leases."""
@@ -179,7 +184,9 @@ class RestoreRun:
                 await self._admin.set_quota(quota.tenant, quota.quota_bytes)
         for (tenant, name), one in _by_name(saved).items():
             if quota_bytes := one.namespace.policy.quota_bytes:
-                known = await self._admin.namespace(name, tenant=tenant)
+                known = await self._admin.namespace(
+                    name, tenant=tenant, consistency=Consistency.LINEARIZABLE
+                )
                 if not known.policy.quota_bytes:
                     policy = replace(known.policy, quota_bytes=quota_bytes)
                     await self._admin.update(name, policy, tenant=tenant)

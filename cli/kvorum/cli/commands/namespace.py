@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict, replace
@@ -21,10 +22,10 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import Table, format_size, print_result
 from kvorum.cli.parameters import SIZE, duration
-from kvorum.client import AsyncAdmin, Locality, NamespaceInfo, NamespacePolicy
+from kvorum.client import AsyncAdmin, Consistency, Locality, NamespaceInfo, NamespacePolicy
 from kvorum.core.config.codec_policy import codec_policy_of
 from kvorum.core.config.setting_scopes import SCOPES
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.limits import (
     HOST_LEASE_S_DEFAULT,
     HOST_LEASE_S_MAX,
@@ -45,8 +46,26 @@ def command() -> None:
 @tenant_options
 @common_options
 def list_all(*, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
-    """List the tenant's namespaces."""
-    found = run_admin(connection, lambda admin: admin.namespaces(tenant=tenant))
+    """List the tenant's namespaces.
+
+    Without a quorum it fails, after it has printed one member's list to standard error.
+    """
+
+    async def work(admin: AsyncAdmin) -> list[NamespaceInfo]:
+        try:
+            return await admin.namespaces(tenant=tenant)
+        except UnavailableError:
+            if not as_json:
+                with contextlib.suppress(KvorumError):
+                    known = await admin.namespaces(tenant=tenant, consistency=Consistency.REPLICA)
+                    click.echo(f"warning: this list may be outdated\n{_listing(known)}", err=True)
+            raise
+
+    found = run_admin(connection, work)
+    print_result(as_json, {"namespaces": [_value(one) for one in found]}, _listing(found))
+
+
+def _listing(found: list[NamespaceInfo]) -> str:
     table = Table(
         "Namespaces",
         (
@@ -64,8 +83,7 @@ def list_all(*, tenant: str, connection: ConnectionOptions, as_json: bool) -> No
         [_row(one) for one in found],
         ("namespace", "tier", "model", "dtype", "codec", "locality"),
     )
-    text = table.plain() if found else "there are no namespaces"
-    print_result(as_json, {"namespaces": [_value(one) for one in found]}, text)
+    return table.plain() if found else "there are no namespaces"
 
 
 @command.command("show")
@@ -152,7 +170,7 @@ def update(
         raise UsageError("no policy flag was given", field="--ttl", limit="at least one change")
 
     async def work(admin: AsyncAdmin) -> NamespaceInfo:
-        before = await admin.namespace(name, tenant=tenant)
+        before = await admin.namespace(name, tenant=tenant, consistency=Consistency.LINEARIZABLE)
         policy = _updated(before.policy, given)
         return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 

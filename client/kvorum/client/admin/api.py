@@ -25,7 +25,7 @@ from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.load import LoadReports
 from kvorum.client.cluster.status import node_statuses
 from kvorum.client.ops import calls
-from kvorum.client.policy import NamespacePolicy
+from kvorum.client.policy import Consistency, NamespacePolicy, check_consistency
 from kvorum.client.settings import ClientSettings, Tls, call_metadata
 from kvorum.client.stats import ClientStats
 from kvorum.client.topology import NodeStatus
@@ -152,16 +152,29 @@ class AsyncAdmin:
         """Close all connections."""
         await self._rpc.pool.close()
 
-    async def namespaces(self, *, tenant: str = "") -> list[NamespaceInfo]:
-        """Return the tenant's namespaces, sorted by name. An operator names the `tenant`."""
-        request = namespace_pb2.ListNamespacesRequest(tenant=tenant)
+    async def namespaces(
+        self, *, tenant: str = "", consistency: Consistency | str = Consistency.LINEARIZABLE
+    ) -> list[NamespaceInfo]:
+        """Return the tenant's namespaces, sorted by name. An operator names the `tenant`.
+
+        The list needs a quorum. With the `consistency` "replica" it does not, but may be outdated.
+        """
+        level = check_consistency(consistency).number
+        request = namespace_pb2.ListNamespacesRequest(tenant=tenant, consistency=level)
         response = await self._call(lambda stub: stub.ListNamespaces, request)
         return [_info(one) for one in response.namespaces]
 
-    async def namespace(self, name: str, *, tenant: str = "") -> NamespaceInfo:
-        """Return one namespace; raises `NamespaceNotFoundError` if it does not exist."""
+    async def namespace(
+        self, name: str, *, tenant: str = "", consistency: Consistency | str = Consistency.REPLICA
+    ) -> NamespaceInfo:
+        """Return one namespace. It may be outdated, unless the `consistency` is "linearizable".
+
+        Raises:
+            NamespaceNotFoundError: it does not exist, which a quorum has confirmed.
+        """
         check_name(name, "name")
         request = namespace_pb2.GetNamespaceRequest(name=name, tenant=tenant)
+        request.linearizable = check_consistency(consistency) is Consistency.LINEARIZABLE
         response = await self._call(lambda stub: stub.GetNamespace, request)
         return _info(response.namespace)
 

@@ -389,6 +389,11 @@ class Bootstrap:
         get = namespace_pb2.GetNamespaceRequest(context=context, name=self._target.namespace)
         attempts = [partial(self._get_namespace, member, get) for member in members]
         try:
+            found = await first_success(attempts, _STAGGER_S)
+            fingerprint = self._target.fingerprint
+            if found.fingerprint in map(fingerprint_message, (fingerprint, fingerprint.alias())):
+                return found
+            get.linearizable = True  # that may be an earlier creation
             return await first_success(attempts, _STAGGER_S)
         except NamespaceNotFoundError:
             if not self.should_create:
@@ -410,6 +415,7 @@ class Bootstrap:
         except NamespaceConflictError:
             # Another client created it first. A different policy is fine; `find` rejects a
             # different fingerprint.
+            get.linearizable = True
             return await first_success(attempts, _STAGGER_S)
 
     async def _get_namespace(

@@ -326,6 +326,8 @@ class MetadataRefresher:
         self._closed = False
         self._find_timeout: asyncio.Timeout | None = None
         self._may_interrupt = True
+        self._started_finds = 0
+        self._finished_finds = 0
         self._latest_incarnation = 0
         rpc.on_cluster_incarnation = self._on_cluster_incarnation
         rpc.health.on_unreachable = partial(self._call_soon, self._on_unreachable)
@@ -400,6 +402,20 @@ class MetadataRefresher:
             self._skip_backoff.set()
         await self._wait(timeout_s)
 
+    async def confirm_absence(self, deadline: float) -> None:
+        """If the namespace was missing, wait for a refresh that starts after this call.
+
+        Raises:
+            DeadlineError: none has ended in time.
+        """
+        started = self._started_finds
+        while isinstance(self.error, NamespaceNotFoundError) and self._finished_finds <= started:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0 or self._crash is not None:
+                raise DeadlineError(f"timed out looking for namespace {self._target.namespace}")
+            self._skip_backoff.set()
+            await self._wait(left_s)
+
     async def connect(self, timeout_s: float) -> ClusterMetadata:
         """Like `get`, but wait through retries until a permanent error or the timeout."""
         self.start()
@@ -431,16 +447,20 @@ class MetadataRefresher:
         """Run `attempt`, repeating it with newer metadata while its slot has another owner.
 
         It is also repeated on a node that has not applied a new namespace yet. If the namespace
-        was deleted, the refresh reports that or, for a write, creates it again.
+        was deleted, the refresh reports that or, for a write, creates it again. So
+        `NamespaceNotFoundError` never rests on the word of one node.
         """
-        for retry in range(_REDIRECTS_MAX):
+        retry = 0
+        while True:
             try:
                 return await attempt(meta)
-            except (NotOwnerError, NamespaceNotFoundError):
-                if time.monotonic() >= deadline:
+            except (NotOwnerError, NamespaceNotFoundError) as error:
+                if retry == _REDIRECTS_MAX or time.monotonic() >= deadline:
+                    if isinstance(error, NamespaceNotFoundError) and self.meta is not None:
+                        raise UnavailableError(f"a node may be behind: {error.message}") from error
                     raise
                 meta = await self._newer_metadata(meta, deadline, retry, is_write=is_write)
-        return await attempt(meta)
+            retry += 1
 
     async def refresh_for_retry(
         self, meta: ClusterMetadata, deadline: float, retry: int, *, is_write: bool = False
@@ -556,6 +576,7 @@ class MetadataRefresher:
                 self._record_error(error)
                 await self._return_home()
             self._may_interrupt = True
+            self._finished_finds = self._started_finds
             async with self._attempted:
                 self._attempted.notify_all()
             # The backoff limits the refresh rate, however many errors arrive.
@@ -570,6 +591,7 @@ class MetadataRefresher:
             self._refresh_requested.clear()
             self._skip_backoff.clear()
             self._stats.topology_refreshes += 1
+            self._started_finds += 1
             try:
                 async with asyncio.timeout(None) as self._find_timeout:
                     return await self._bootstrap.find(self.last_meta)

@@ -453,7 +453,7 @@ class AsyncDriver:
     ) -> int:
         """Delete a prompt's blocks from `first_block` on; see `BlockOps.delete`."""
         with self.unless_deleted():
-            meta, deadline = await self.begin()
+            meta, deadline = await self.begin(confirms_absence=True)
             chain = meta.chain(tokens, extras)
             self.planner.record_change(meta, chain, time.monotonic())
             with self.recording.record_delete(meta, chain.keys[first_block:]):
@@ -483,13 +483,14 @@ class AsyncDriver:
         pinned: bool,
         first_block: int = 0,
         ttl_ms: int = 0,
+        needs_quorum: bool = False,
     ) -> Pinned:
         """Pin or unpin a prompt's blocks from `first_block` on; return how many are present.
 
-        The nodes end the pins after `ttl_ms`, unless that is 0.
+        The nodes end the pins after `ttl_ms`, unless that is 0. See also `BlockOps.pin`.
         """
         with self.unless_deleted():
-            meta, deadline = await self.begin()
+            meta, deadline = await self.begin(confirms_absence=not pinned)
             return await self.with_redirects(
                 meta,
                 deadline,
@@ -499,6 +500,7 @@ class AsyncDriver:
                     deadline,
                     pinned=pinned,
                     ttl_ms=ttl_ms,
+                    needs_quorum=needs_quorum,
                 ),
             )
         return Pinned(0)
@@ -557,8 +559,15 @@ class AsyncDriver:
         errors = (NamespaceNotFoundError,) if self._target.create else ()
         return contextlib.suppress(*errors)
 
-    async def begin(self, *, is_write: bool = False) -> tuple[ClusterMetadata, float]:
-        """Return the metadata and the deadline for a call that starts now."""
+    async def begin(
+        self, *, is_write: bool = False, confirms_absence: bool = False
+    ) -> tuple[ClusterMetadata, float]:
+        """Return the metadata and the deadline for a call that starts now.
+
+        With `confirms_absence`, a namespace that was missing earlier is looked up again.
+        """
         deadline_s = self._settings.call_deadline_s
         deadline = time.monotonic() + deadline_s
+        if confirms_absence:
+            await self._refresher.confirm_absence(deadline)
         return await self._refresher.get(deadline_s, is_write=is_write), deadline

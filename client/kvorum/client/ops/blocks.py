@@ -4,6 +4,9 @@ On the eventual tier they go to every replica, and return without a hung one onc
 responded. Its pins and touches stay in flight, in case it resumes. Its deletes are cancelled: one
 that it applied late would remove blocks stored since. It gets the other replicas' tombstones, which
 have the right timestamp.
+
+A delete or an unpin is confirmed only if a replica with a quorum's view of the control state has
+applied it, because the client's metadata may be outdated as well.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -19,6 +22,7 @@ from operator import attrgetter
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.cluster.hangs import HangDetector, cancel_all, hung_error
+from kvorum.client.cluster.refresher import STALE_MAP_ERRORS
 from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
 from kvorum.client.metadata import ClusterMetadata, Prompt
 from kvorum.client.ops.outcomes import OutcomeResolver
@@ -29,7 +33,7 @@ from kvorum.client.transport.bulk.stream import CHECK_S
 from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref, request_context
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
+from kvorum.core.errors import KvorumError, NotOwnerError, OutcomeUnknownError, UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement import Member
@@ -39,7 +43,6 @@ T = TypeVar("T")
 
 _LEASE_MS: Final = round(limits.LEASE_S_DEFAULT * 1000)
 _MISSES: Final = attrgetter("misses")
-_DELETED: Final = attrgetter("deleted_blocks")
 
 BuildRequest: TypeAlias = "Callable[[NodeStubs, dict[str, Any]], tuple[Any, Any]]"
 """Builds (method, request) from a node's stubs and the common request fields."""
@@ -91,6 +94,70 @@ class _NotSentError(UnavailableError):
     """The request was not sent because the node's breaker is open."""
 
 
+class _Removal:
+    """What the responses to a delete or an unpin say about the nodes that it must reach.
+
+    Attributes:
+        hosts: the host nodes that have not applied it.
+        stale: the members that may be behind the control group.
+        zones: the zones that hold a block under the current policy; 0 if no member has said.
+    """
+
+    def __init__(self) -> None:
+        self.hosts: set[str] = set()
+        self.stale: set[str] = set()
+        self.zones = 0
+
+    def deleted(self, response: cache_pb2.DeleteResponse) -> Sequence[int]:
+        """Record a response and return its counts."""
+        self._record(response)
+        self.hosts.update(set(response.unconfirmed_hosts) - self.stale)
+        return response.deleted_blocks
+
+    def unpinned(self, response: cache_pb2.UnpinResponse) -> Sequence[int]:
+        """Record a response and return its misses; raises if it lacks a block's slot."""
+        if common_pb2.MISS_REASON_STALE_EPOCH in response.misses:
+            raise NotOwnerError(f"a block's slot has left the shard of {response.answerer.node}")
+        self._record(response)
+        return response.misses
+
+    def _record(self, response: cache_pb2.DeleteResponse | cache_pb2.UnpinResponse) -> None:
+        self.zones = max(self.zones, response.zones)
+        if response.may_be_stale:
+            self.stale.add(response.answerer.node)
+
+    async def send(
+        self,
+        meta: ClusterMetadata,
+        call: Callable[[ClusterMetadata], Awaitable[list[ReplicaResponses[int]]]],
+    ) -> list[ReplicaResponses[int]]:
+        """Call the members, and again if the namespace now has more replicas than `meta` says."""
+        meta = meta.without_home()
+        results = await call(meta)
+        if self.zones <= (0 if meta.strong else meta.replicas):
+            return results
+        repeated = await call(replace(meta, replicas=self.zones, strong=False))
+        return [
+            replace(second, responses=first.responses + second.responses)
+            for first, second in zip(results, repeated, strict=True)
+        ]
+
+    def doubtful(self, results: Sequence[ReplicaResponses[int]]) -> set[str]:
+        """Return the members that responded for a block for which no current member did.
+
+        Raises:
+            KvorumError: a block has no response, or another replica says that it is elsewhere.
+        """
+        names: set[str] = set()
+        for result in results:
+            responders = {member.name for member, _ in result.require()}
+            if responders <= self.stale:
+                if isinstance(result.error, STALE_MAP_ERRORS):
+                    raise result.error
+                names |= responders
+        return names
+
+
 class BlockOps:
     """Sends block operations to the replicas and combines their responses."""
 
@@ -114,29 +181,27 @@ class BlockOps:
 
         The names of the replicas and host nodes that did not confirm are added to `unconfirmed`.
         """
-
-        def counts(response: cache_pb2.DeleteResponse) -> Sequence[int]:
-            if unconfirmed is not None:
-                unconfirmed.update(response.unconfirmed_hosts)
-            return response.deleted_blocks
-
-        present = 0
+        removal, present = _Removal(), 0
         # A zone without the blocks also sends tombstones, which may reach their holder first.
         # With host nodes, the members have no blocks to count.
         if meta.local or meta.home is not None:
             present = await self._count_present(meta, blocks, deadline)
-        block_results = await self._call_replicas(
-            meta.without_home(),
-            blocks,
-            lambda link, common: (link.cache.Delete, cache_pb2.DeleteRequest(**common)),
-            counts,
-            deadline,
-            writes=True,
-            hot_copies=True,
+        block_results = await removal.send(
+            meta,
+            lambda meta: self._call_replicas(
+                meta,
+                blocks,
+                lambda link, common: (link.cache.Delete, cache_pb2.DeleteRequest(**common)),
+                removal.deleted,
+                deadline,
+                writes=True,
+                hot_copies=True,
+            ),
         )
-        deleted: int = sum(max(count for _, count in one.require()) for one in block_results)
+        doubtful = removal.doubtful(block_results)
         if unconfirmed is not None:
-            unconfirmed.update(name for one in block_results for name in one.failed)
+            unconfirmed.update(removal.hosts, doubtful, *(one.failed for one in block_results))
+        deleted = sum(max(count for _, count in one.responses) for one in block_results)
         return max(deleted, present)
 
     async def _count_present(
@@ -207,32 +272,58 @@ class BlockOps:
         *,
         pinned: bool,
         ttl_ms: int = 0,
+        needs_quorum: bool = False,
     ) -> Pinned:
-        """Pin or unpin blocks; return how many are present on at least one replica."""
+        """Pin or unpin blocks; return how many are present on at least one replica.
+
+        With `needs_quorum`, an unpin raises if only members that may be behind have applied it.
+        """
+        if not pinned:
+            return Pinned(await self._unpin(meta, blocks, deadline, needs_quorum=needs_quorum))
         single_copy = 0
 
         def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
-            if pinned:
-                return link.cache.Pin, cache_pb2.PinRequest(**common, ttl_ms=ttl_ms)
-            return link.cache.Unpin, cache_pb2.UnpinRequest(**common)
+            return link.cache.Pin, cache_pb2.PinRequest(**common, ttl_ms=ttl_ms)
 
-        def misses(response: cache_pb2.PinResponse | cache_pb2.UnpinResponse) -> Sequence[int]:
+        def misses(response: cache_pb2.PinResponse) -> Sequence[int]:
             nonlocal single_copy
-            if isinstance(response, cache_pb2.PinResponse):
-                single_copy += len(response.single_copy)
+            single_copy += len(response.single_copy)
             return response.misses
 
-        if meta.home is not None and not pinned:  # the members pass it on to all hosts
-            present = await self._count_present(meta, blocks, deadline)
-            return Pinned(
-                max(present, await self.pin(meta.without_home(), blocks, deadline, pinned=False))
-            )
         # A replica that has not received a recent store yet says nothing about the one that has.
         block_results = await self._call_replicas(
             meta, blocks, build, misses, deadline, is_conclusive=lambda miss: not miss
         )
         count = sum(any(not miss for _, miss in result.require()) for result in block_results)
         return Pinned(count, single_copy)
+
+    async def _unpin(
+        self,
+        meta: ClusterMetadata,
+        blocks: Sequence[BlockId],
+        deadline: float,
+        *,
+        needs_quorum: bool,
+    ) -> int:
+        removal, present = _Removal(), 0
+        if meta.home is not None:  # the members pass it on to all hosts
+            present = await self._count_present(meta, blocks, deadline)
+        block_results = await removal.send(
+            meta,
+            lambda meta: self._call_replicas(
+                meta,
+                blocks,
+                lambda link, common: (link.cache.Unpin, cache_pb2.UnpinRequest(**common)),
+                removal.unpinned,
+                deadline,
+                is_conclusive=lambda miss: not miss,
+            ),
+        )
+        if (doubtful := removal.doubtful(block_results)) and needs_quorum:
+            names = ", ".join(sorted(doubtful))
+            raise UnavailableError(f"the unpin has reached only members without a quorum: {names}")
+        count = sum(any(not miss for _, miss in one.responses) for one in block_results)
+        return max(count, present)
 
     async def stat(
         self,
@@ -356,7 +447,7 @@ class BlockOps:
                     self._call_node, meta, blocks=names, build=build, items_of=items_of
                 )
                 if writes:
-                    call = partial(self._delete_at, meta, names, deadline)
+                    call = partial(self._delete_at, meta, names, items_of, deadline)
                 member, items = await _first_response(
                     self._hangs, replicas, call, deadline, writes=writes
                 )
@@ -369,6 +460,7 @@ class BlockOps:
         self,
         meta: ClusterMetadata,
         blocks: Sequence[BlockId],
+        counts_of: Callable[[Any], Sequence[Any]],
         final_deadline: float,
         member: Member,
         deadline: float,
@@ -384,7 +476,7 @@ class BlockOps:
 
             try:
                 deadline = deadline if write_id else final_deadline
-                return await self._call_node(meta, member, blocks, build, _DELETED, deadline)
+                return await self._call_node(meta, member, blocks, build, counts_of, deadline)
             except KvorumError as error:
                 ids.observe(error)
                 unknown = grpc_write_error(error, error.__cause__, member.name)

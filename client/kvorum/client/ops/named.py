@@ -33,6 +33,7 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
     NamespaceNotFoundError,
+    NotOwnerError,
     OutcomeUnknownError,
     UnavailableError,
 )
@@ -48,6 +49,7 @@ NAME_BYTES_MAX: Final = 512
 VALUE_BYTES_MAX: Final = 64 << 20
 _PIECE_BYTES: Final = limits.FRAME_BYTES
 _PAGE: Final = 1_000
+_ALL_SLOTS: Final = (1 << limits.SLOTS) - 1
 _PUT: Final = "/kvorum.v1.NamedService/PutNamed"
 _GET: Final = "/kvorum.v1.NamedService/GetNamed"
 _FAILOVER_CODES: Final = frozenset(
@@ -320,7 +322,11 @@ class NamedValueOps:
         deadline: float,
         limit: int,
     ) -> list[NamedEntry]:
-        """Return the first `limit` entries of all shards whose names start with `prefix`."""
+        """Return the first `limit` entries of all shards whose names start with `prefix`.
+
+        Raises:
+            NotOwnerError: a linearizable list lacks slots, which another shard has by now.
+        """
         shards = [
             self._list_shard(
                 replicas,
@@ -336,10 +342,15 @@ class NamedValueOps:
             for replicas in _shards(meta, meta.map.slots.counts())
         ]
         found: list[NamedEntry] = []
-        for entries in await asyncio.gather(*shards, return_exceptions=True):
-            if isinstance(entries, BaseException):
-                raise entries
+        missing = _ALL_SLOTS
+        for listed in await asyncio.gather(*shards, return_exceptions=True):
+            if isinstance(listed, BaseException):
+                raise listed
+            entries, slots = listed
             found += entries
+            missing &= ~slots
+        if missing and consistency is Consistency.LINEARIZABLE:
+            raise NotOwnerError(f"the list lacks {missing.bit_count()} slots that have moved")
         return sorted(found, key=lambda entry: entry.name)[:limit]
 
     async def _list_shard(
@@ -348,7 +359,9 @@ class NamedValueOps:
         request: named_pb2.ListNamedRequest,
         deadline: float,
         limit: int,
-    ) -> Sequence[NamedEntry]:
+    ) -> tuple[Sequence[NamedEntry], int]:
+        """Return a shard's entries, and the bit set of the slots that all their pages cover."""
+
         async def attempt(member: Member, timeout_s: float) -> named_pb2.ListNamedResponse:
             response: named_pb2.ListNamedResponse = await self._stub(member).ListNamed(
                 request, timeout=timeout_s, metadata=self._rpc.metadata
@@ -356,12 +369,15 @@ class NamedValueOps:
             return response
 
         found: list[NamedEntry] = []
+        slots = _ALL_SLOTS
         while True:
             request.count = min(limit - len(found), _PAGE)
             page = await self._with_failover(replicas, attempt, deadline, writes=False)
             found += [NamedEntry(one.name, one.version, one.size_bytes) for one in page.entries]
+            if page.slots:
+                slots &= int.from_bytes(page.slots, "little")
             if len(page.entries) < _PAGE or len(found) >= limit:
-                return found
+                return found, slots
             request.after = page.entries[-1].name
 
     async def watch(

@@ -76,7 +76,11 @@ class ChainOps:
     def unpin(self, keys: Sequence[bytes], first_block: int) -> None:
         """Unpin the blocks from `first_block` on."""
         known = self._known(keys)
-        self._run(lambda driver: driver.pin(known, None, pinned=False, first_block=first_block))
+        self._run(
+            lambda driver: driver.pin(
+                known, None, pinned=False, first_block=first_block, needs_quorum=True
+            )
+        )
 
     def delete(self, keys: Sequence[bytes], first_block: int, unconfirmed: set[str]) -> int:
         """Delete the blocks from `first_block` on; see `BlockOps.delete`."""

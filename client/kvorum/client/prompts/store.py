@@ -19,7 +19,7 @@ from typing import Final, ParamSpec, Self, TypeVar
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.client.forks import ForkState, reset_after_fork
 from kvorum.client.named import AsyncNamedValues
-from kvorum.client.policy import NamespacePolicy, Tier
+from kvorum.client.policy import Consistency, NamespacePolicy, Tier
 from kvorum.client.results import NamedEntry, NamedValue, NamedWrite
 from kvorum.client.settings import Tls, call_metadata
 from kvorum.client.sync import Client
@@ -143,7 +143,7 @@ class PromptStore:
         """Check the connection, and open the features' namespaces; raises `KvorumError`."""
         clients = [*self._clients, *(table.client for table in list(self._tables.values()))]
         if not clients:
-            self._call_admin(AsyncAdmin.namespaces)
+            self._call_admin(lambda admin: admin.namespaces(consistency=Consistency.REPLICA))
         for client in clients:
             client.connect(timeout_s)
 
@@ -153,7 +153,7 @@ class PromptStore:
         Raises:
             KvorumError: the namespace does not exist, or the cluster is unreachable.
         """
-        client = self.temporary_client(namespace)
+        client = self._open_existing(namespace, Consistency.REPLICA)  # also without a quorum
         with self._lock:
             if self._closed:
                 client.close()
@@ -162,12 +162,15 @@ class PromptStore:
         return client
 
     def temporary_client(self, namespace: str) -> Client:
-        """Internal: like `client`, but the caller closes it."""
-        found = self._call_admin(lambda admin: admin.namespace(namespace)).fingerprint
-        return self._open(namespace=namespace, fingerprint=found, create=False)
+        """Internal: like `client`, but it needs a quorum, and the caller closes it."""
+        return self._open_existing(namespace, Consistency.LINEARIZABLE)
+
+    def _open_existing(self, namespace: str, consistency: Consistency) -> Client:
+        found = self._call_admin(lambda admin: admin.namespace(namespace, consistency=consistency))
+        return self._open(namespace=namespace, fingerprint=found.fingerprint, create=False)
 
     def namespaces(self) -> list[str]:
-        """Internal: return the names of the tenant's namespaces; raises `KvorumError`."""
+        """Internal: return the names of all the tenant's namespaces; raises `KvorumError`."""
         return [namespace.name for namespace in self._call_admin(AsyncAdmin.namespaces)]
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

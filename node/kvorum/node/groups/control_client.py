@@ -1,4 +1,8 @@
-"""Submits commands to the control group from any node and waits for nodes to apply them."""
+"""Submits commands to the control group from any member, and waits for nodes to apply them.
+
+It also confirms that the member's copy of the control state is current. That must precede any
+response that calls something absent, complete or done.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,8 @@ from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableErro
 from kvorum.node.control.cluster.group import CONTROL, CONTROL_SHARD, members_of, shard_group
 from kvorum.node.groups.groups import Groups
 from kvorum.node.groups.member_changes import MemberChange
+from kvorum.node.groups.replica import ROUND_S, CoalescedCall
 from kvorum.node.member.cluster.hosts import HostRegistry
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import Member
 
 _LOG: Final = logging.getLogger(__name__)
@@ -25,7 +29,11 @@ APPLY_WAIT_S: Final = 1.0
 """How long a response waits for other nodes to apply a change."""
 
 SYNC_TIMEOUT_S: Final = 3.0
-"""How long a request waits for a newly started node to sync with the control group."""
+"""How long a request waits for this node to sync with the control group; covers an election."""
+
+_OUTAGE_WAIT_S: Final = 0.25
+"""Replaces it in `is_current` after a failure, so that an outage does not slow down every call."""
+_RETRY_S: Final = 0.05
 
 
 class ControlClient:
@@ -40,6 +48,8 @@ class ControlClient:
         self._groups = groups
         self._map_store = groups.map_store
         self._controllers = self._names(CONTROL_SHARD)
+        self._syncs = CoalescedCall(self._sync)
+        self._is_cut_off = False
 
     @property
     def others(self) -> tuple[str, ...]:
@@ -87,9 +97,56 @@ class ControlClient:
                     await view.wait_applied(1)
         return view.revision > 0
 
-    async def wait_caught_up(self, deadline_s: float) -> None:
-        """Wait briefly for `ControlView.caught_up`."""
-        await wait_for_event(self._groups.view.caught_up, min(deadline_s / 2, SYNC_TIMEOUT_S))
+    async def require_current(self, deadline_s: float) -> None:
+        """Wait until this node has applied all that the control group committed before the call.
+
+        It takes at most half of `deadline_s`, so that the caller can try another member.
+
+        Raises:
+            UnavailableError: no quorum has confirmed that.
+        """
+        try:
+            async with asyncio.timeout(min(deadline_s / 2, SYNC_TIMEOUT_S)):
+                await self._syncs.join()
+        except (KvorumError, TimeoutError) as error:
+            self._is_cut_off = True
+            raise UnavailableError(
+                f"{self._map_store.member.name} has not synced with a quorum of the control group",
+                field=error_fields.GROUP,
+                hint="retry, or use another member",
+                retry_after_s=0.5,
+            ) from error
+
+    async def is_current(self, deadline_s: float) -> bool:
+        """Like `require_current`, for a call that also works without a quorum."""
+        if self._is_cut_off:
+            deadline_s = min(deadline_s, 2 * _OUTAGE_WAIT_S)
+        try:
+            await self.require_current(deadline_s)
+        except UnavailableError:
+            return False
+        return True
+
+    async def _sync(self) -> int:
+        view = self._groups.view
+        async with asyncio.timeout(SYNC_TIMEOUT_S):
+            revision = await self._committed_revision()
+            await view.wait_applied(max(revision, 1))
+        view.caught_up.set()
+        self._is_cut_off = False
+        return revision
+
+    async def _committed_revision(self) -> int:
+        """Pass a read barrier here or at a member of the control group; retry until cancelled."""
+        if self._groups.control is not None:
+            return (await self._groups.read_control(SYNC_TIMEOUT_S)).revision
+        while True:
+            name = self._controllers[0]
+            try:
+                return await self._groups.client.committed_revision(name, ROUND_S)
+            except KvorumError:
+                self._controllers.sort(key=name.__eq__)  # try the others first
+                await asyncio.sleep(_RETRY_S)
 
     async def update_shards(self, command: tuple[int, int, int], deadline_s: float) -> None:
         """Apply a namespace's (number, generation, quota in bytes) in the shards' groups.

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 import grpc.aio
 
+from kvorum.consensus.machines import Kind
 from kvorum.core import error_fields
 from kvorum.core.errors import (
     DeadlineError,
@@ -15,6 +16,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
+from kvorum.node.control.cluster.group import CONTROL
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.v1 import group_pb2, group_pb2_grpc, status
@@ -129,6 +131,23 @@ class GroupClient:
             await self._stub(name).Settle(
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
+
+    async def committed_revision(self, name: str, timeout_s: float) -> int:
+        """Return a control revision that includes all changes committed before the call.
+
+        Raises:
+            KvorumError: the control group's member `name` has no quorum or did not respond.
+        """
+        request = group_pb2.SettleRequest(context=self._request_context, barrier=True)
+        with rpc_errors(name):
+            response = await self._stub(name).Settle(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        if response.committed_revision:
+            return response.committed_revision
+        # Releases up to 0.6.0 ignore the field. An empty command orders a read as well.
+        _, revision = await self.submit(name, CONTROL, (Kind.TICK, b""), timeout_s)
+        return revision
 
     async def follow(self, name: str, revision: int) -> AsyncIterator[group_pb2.FollowResponse]:
         """Yield the control updates after `revision` as `name` applies them.

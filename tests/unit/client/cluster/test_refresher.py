@@ -15,7 +15,12 @@ from kvorum.client.cluster.refresher import TopologyWatcher, needs_refresh
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.results import StoredBlock, StoreOutcome
 from kvorum.core import limits
-from kvorum.core.errors import InternalError, NotOwnerError
+from kvorum.core.errors import (
+    InternalError,
+    NamespaceNotFoundError,
+    NotOwnerError,
+    UnavailableError,
+)
 from kvorum.core.keys import SALT_BYTES
 from kvorum.v1 import cluster_pb2
 from tests.integration.support.settling import eventually_async
@@ -57,6 +62,44 @@ class FakeFind:
     async def __call__(self, _known: ClusterMetadata | None) -> ClusterMetadata:
         self.times += 1
         return view_at(1)
+
+
+async def test_one_node_that_lacks_the_namespace_does_not_make_a_delete_succeed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def not_found(*_: object) -> int:
+        raise NamespaceNotFoundError("namespace n not found")
+
+    monkeypatch.setattr(Bootstrap, "find", FakeFind())
+    monkeypatch.setattr("kvorum.client.ops.blocks.BlockOps.delete", not_found)
+    settings = ClientSettings(call_deadline_s=0.1)
+    async with AsyncClient(
+        "127.0.0.1:9", namespace="n", fingerprint=build(), settings=settings
+    ) as client:
+        with pytest.raises(UnavailableError, match="may be behind"):
+            await client.delete(draw_tokens(256, 1))
+
+
+async def test_a_delete_looks_again_for_a_namespace_that_was_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    missing = [NamespaceNotFoundError("namespace n not found")]
+
+    async def find(*_: object) -> ClusterMetadata:
+        if missing:
+            raise missing.pop()
+        return view_at(1)
+
+    async def delete(*_: object) -> int:
+        return 2
+
+    monkeypatch.setattr(Bootstrap, "find", find)
+    monkeypatch.setattr("kvorum.client.ops.blocks.BlockOps.delete", delete)
+    settings = ClientSettings(backoff_min_s=60.0, backoff_max_s=60.0)
+    async with AsyncClient(
+        "127.0.0.1:9", namespace="n", fingerprint=build(), settings=settings
+    ) as client:
+        assert await client.delete(draw_tokens(256, 1)) == 2
 
 
 def view_at(epoch: int) -> ClusterMetadata:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.client import Fingerprint, KeyExtras, MediaHash, environment
+from kvorum.client import Consistency, Fingerprint, KeyExtras, MediaHash, environment
 from kvorum.client.engines.connector.keyed import keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import ranks, releases, weights
@@ -132,9 +132,11 @@ def stored_fingerprints(
 
     async def list_namespaces() -> list[Fingerprint]:
         async with settings.open_admin(_LIST_S) as admin:
+            # An engine must also find its namespace while the members have no quorum.
+            namespaces = await admin.namespaces(consistency=Consistency.REPLICA)
             return [
                 namespace.fingerprint
-                for namespace in await admin.namespaces()
+                for namespace in namespaces
                 if settings.namespace in (None, namespace.name)
                 and namespace.fingerprint.model == vllm_config.model_config.architecture
                 and namespace.fingerprint.rope.startswith(prefix)

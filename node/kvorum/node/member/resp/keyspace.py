@@ -33,7 +33,15 @@ from kvorum.node.engine.events import NamespaceId, NamespaceRecord
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.resp.forwarding import Forwarder
-from kvorum.node.member.resp.operations import CURSOR_BITS, Action, Batch, Operation, Option, Result
+from kvorum.node.member.resp.operations import (
+    CURSOR_BITS,
+    WRITES,
+    Action,
+    Batch,
+    Operation,
+    Option,
+    Result,
+)
 from kvorum.node.member.resp.store import KeyStore
 from kvorum.node.member.strong.tier import TIER_STRONG
 from kvorum.placement import ClusterMap, Member
@@ -159,9 +167,12 @@ class Keyspace:
             await self._submit(Kind.BUMP_GENERATION, bump_generation(name.tenant, name.name, 0))
 
     async def exists(self, name: NamespaceId) -> bool:
-        """Return whether a database has been used."""
-        if not await self._node.control.wait_synced(RETRY_S_MAX):
-            raise UnavailableError("this node has not synced with the control group yet")
+        """Return whether a database has been used. Only "no" needs a quorum."""
+        if not self._is_known(name):
+            await self._node.control.require_current(RETRY_S_MAX)
+        return self._is_known(name)
+
+    def _is_known(self, name: NamespaceId) -> bool:
         record = self._node.driver.record(name)
         return record is not None and not record.deleted
 
@@ -170,7 +181,11 @@ class Keyspace:
         record = self._node.driver.record(name)
         if record is None or not record.deleted:
             return True
-        return any(one.action is Action.SET for one in operations)
+        actions = {one.action for one in operations}
+        if Action.SET in actions:
+            return True
+        # A read may miss, but a delete must not be skipped if the database exists again.
+        return not actions.isdisjoint(WRITES) and await self.exists(name)
 
     async def _record(self, name: NamespaceId) -> NamespaceRecord:
         """Return a database's namespace, which is created at its first use."""

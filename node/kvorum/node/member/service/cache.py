@@ -20,6 +20,7 @@ from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.engine.events import Delete, NamespaceId, NamespaceRecord
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.replication.zone_copies import ZoneCopies
+from kvorum.node.member.service.creations import CreationCheck
 from kvorum.node.member.service.hosts.reads import HostReads
 from kvorum.node.member.service.strong_blocks import Frames, StrongBlocks
 from kvorum.placement.host_changes import Action
@@ -47,6 +48,8 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         self._hosts = hosts
         self._strong = strong
         self._host_log = node.host_log
+        self._member = node
+        self._creations = CreationCheck(node)
 
     async def _lookup(
         self,
@@ -127,6 +130,7 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         """Delete blocks and their descendants."""
         namespace = self._blocks_of(request, context)
         self._node.lifecycle.require_serving()
+        is_current = await self._sync_for_removal(namespace)
         for index, ours in enumerate(self._owned(request.blocks)):
             if not ours:
                 raise NotOwnerError(
@@ -137,10 +141,12 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         record = self._strong_record(namespace)
         if record is not None:
             check_digest(request.namespace.fingerprint_digest, record)
-            return cache_pb2.DeleteResponse(
-                answerer=self._strong.answerer(),
-                deleted_blocks=await self._strong.delete(request, record, context),
-            )
+            entry = self._strong.entry(record)
+            await self._creations.confirm(entry)
+            counts = await self._strong.delete(request, record, context)
+            if not any(counts):  # after an effect, the error would be wrong
+                await self._creations.confirm(entry)
+            return cache_pb2.DeleteResponse(answerer=self._strong.answerer(), deleted_blocks=counts)
         event = Delete(
             namespace,
             request.namespace.fingerprint_digest,
@@ -149,10 +155,13 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         )
         deleted = await self._driver.apply(event)
         unconfirmed = await self._log_for_hosts(namespace, Action.DELETE, request)
+        answerer = self._node.lifecycle.answerer()
         return cache_pb2.DeleteResponse(
-            answerer=self._node.lifecycle.answerer(),
+            answerer=answerer,
             deleted_blocks=deleted,
-            unconfirmed_hosts=unconfirmed,
+            unconfirmed_hosts=unconfirmed if is_current else [*unconfirmed, answerer.node],
+            may_be_stale=not is_current,
+            zones=self._zones(namespace) if is_current else 0,
         )
 
     async def ResolveWrite(
@@ -181,15 +190,44 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         self, request: cache_pb2.UnpinRequest, context: Context
     ) -> cache_pb2.UnpinResponse:
         """Make pinned blocks evictable again."""
+        namespace = self._blocks_of(request, context)
+        is_current = await self._sync_for_removal(namespace)
         misses = await self._pin(request, context, pinned=False)
-        await self._log_for_hosts(self._namespace(request, context), Action.UNPIN, request)
-        return cache_pb2.UnpinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
+        await self._log_for_hosts(namespace, Action.UNPIN, request)
+        return cache_pb2.UnpinResponse(
+            answerer=self._node.lifecycle.answerer(),
+            misses=misses,
+            may_be_stale=not is_current,
+            zones=self._zones(namespace) if is_current else 0,
+        )
+
+    async def _sync_for_removal(self, namespace: NamespaceId) -> bool:
+        """Return whether this member knows a namespace's current generation, policy and slots.
+
+        They decide which nodes a delete or an unpin must reach. A member that may be behind still
+        removes its own copies, because the eventual tier works without a quorum.
+        """
+        record = self._driver.record(namespace)
+        if record is None or record.deleted:
+            await self._member.confirm_if_absent(namespace)
+            return True
+        if self._strong.is_strong(record):  # the shard's quorum decides
+            return True
+        return await self._member.control.is_current(remaining_s())
+
+    def _zones(self, namespace: NamespaceId) -> int:
+        """Return how many zones may hold an eventual-tier block; 0 on the strong tier."""
+        record, zones = self._driver.namespace(namespace), len(self._member.map_store.map.zones)
+        if self._strong.is_strong(record):
+            return 0
+        return zones if record.policy.at_writer else min(record.policy.replicas, zones)
 
     async def Stat(
         self, request: cache_pb2.StatRequest, context: Context
     ) -> cache_pb2.StatResponse:
         """Describe blocks."""
         namespace = self._blocks_of(request, context)
+        await self._member.confirm_if_absent(namespace)
         if (record := self._host_record(namespace, request)) is not None:
             return await self._stat_with_hosts(request, record, context)
         if (record := self._strong_record(namespace)) is None:

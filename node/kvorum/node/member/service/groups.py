@@ -82,9 +82,14 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
     async def Settle(
         self, request: group_pb2.SettleRequest, context: Context
     ) -> group_pb2.SettleResponse:
-        """Wait until this node has applied a control revision."""
+        """Wait until this node has applied a control revision, or pass a read barrier."""
         self._authorizer.peer(request.context, context)
         view = self._groups.view
+        if request.barrier:
+            machine = await self._groups.read_control(remaining_s())
+            return group_pb2.SettleResponse(
+                revision=view.revision, committed_revision=machine.revision
+            )
         async with asyncio.timeout(remaining_s()):
             await view.wait_applied(request.revision)
         if self._groups.control is not None:  # the caller waits for the hosts, which get it here

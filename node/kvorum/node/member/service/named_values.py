@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final, NamedTuple
 
 from kvorum.consensus.machines import NamespaceEntry
-from kvorum.consensus.machines.shard.commands import Condition
+from kvorum.consensus.machines.shard.commands import Condition, slot_bits
 from kvorum.consensus.machines.shard.named_values import NAME_BYTES_MAX, NAMED_SIZE_MAX
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c, verify
@@ -48,6 +48,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events import Condition as WriteCondition
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.service.creations import CreationCheck
 from kvorum.node.member.strong.named_values import (
     ValueName,
     WatchUpdate,
@@ -67,6 +68,7 @@ BUFFERED_BYTES_MAX: Final = NAMED_SIZE_MAX
 WATCHES_MAX: Final = 1_024
 _TTL_MS_MAX: Final = 2**62
 _PIECE_BYTES: Final = limits.FRAME_BYTES
+_ALL_SLOTS: Final = slot_bits(range(limits.SLOTS))
 
 
 class TimestampedValue(NamedTuple):
@@ -190,6 +192,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         self._buffered_bytes = 0
         self._watches = WatchStreams("watches", WATCHES_MAX)
         self._eventual = LastWriterValues(node.driver, node.served_slots)
+        self._creations = CreationCheck(node)
 
     def end(self) -> None:
         """Close all watch streams."""
@@ -207,7 +210,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
                 hint="send the open message first",
             )
         opening = first.open
-        target = self._target(opening.context, opening.ref, context)
+        target = await self._target(opening.context, opening.ref, context)
         when = _condition(opening)
         check_range(opening.ttl_ms, 0, _TTL_MS_MAX, "open.ttl_ms")
         if opening.size_bytes > NAMED_SIZE_MAX:
@@ -243,7 +246,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         self, request: named_pb2.GetNamedRequest, context: Context
     ) -> None:
         """Read a value."""
-        target = self._target(request.context, request.ref, context)
+        target = await self._target(request.context, request.ref, context)
         if isinstance(target, NamespaceRecord):
             await self._get_eventual(target, request.ref.name, context)
             return
@@ -253,6 +256,8 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         found = tier.named_values.find(target)
         answerer = self._answerer(staleness_ms)
         if found is None:
+            if staleness_ms is None:
+                await self._creations.confirm(target.entry)
             await context.write(named_pb2.GetNamedResponse(answerer=answerer))
             return
         size = found.size_bytes
@@ -284,14 +289,17 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         self, request: named_pb2.DeleteNamedRequest, context: Context
     ) -> named_pb2.DeleteNamedResponse:
         """Delete a value, if its condition holds."""
-        target = self._target(request.context, request.ref, context)
+        target = await self._target(request.context, request.ref, context)
         if isinstance(target, NamespaceRecord):
             check_range(request.if_version, 0, 0, "if_version")  # conditions need the strong tier
             written = WriteResult(await self._eventual.delete(target, request.ref.name), 0)
         else:
+            await self._creations.confirm(target.entry)
             written = await self._host.tier.named_values.delete(
                 target._replace(write_id=request.write_id), request.if_version, remaining_s()
             )
+            if not written.applied:  # after an effect, the error would be wrong
+                await self._creations.confirm(target.entry)
         return named_pb2.DeleteNamedResponse(
             answerer=self._answerer(),
             applied=written.applied,
@@ -302,12 +310,14 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         self, request: named_pb2.ListNamedRequest, context: Context
     ) -> named_pb2.ListNamedResponse:
         """Return a page of the values of this node's shard."""
-        identity = self._namespace(request.context, request.namespace, "namespace", context)
+        identity = await self._namespace(request.context, request.namespace, "namespace", context)
         check_range(request.count, 0, PAGE_MAX, "count")
         _check_text(request.prefix, "prefix")
         _check_text(request.after, "after")
         tier, entry = self._host.tier, self._entry(identity, "namespace")
         staleness_ms = await tier.prepare_read(request.consistency, remaining_s())
+        if staleness_ms is None:
+            await self._creations.confirm(entry)
         found, revision = tier.named_values.page(
             entry, request.prefix, request.after, request.count or PAGE_MAX
         )
@@ -318,13 +328,23 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
                 for name, value in found
             ],
             revision=revision,
+            slots=self._readable_slots(),
         )
+
+    def _readable_slots(self) -> bytes:
+        """Return `ListNamedResponse.slots`."""
+        ownership = self._node.groups.shard.machine.slot_ownership
+        owned = ownership.ownership.slots
+        if owned == _ALL_SLOTS:
+            return b""
+        moving = slot_bits(set(filter(ownership.serves_reads, self._node.served_slots.moving())))
+        return (int.from_bytes(owned) | int.from_bytes(moving)).to_bytes(len(moving))
 
     async def WatchNamed(  # type: ignore[override]  # uses context.write
         self, request: named_pb2.WatchNamedRequest, context: Context
     ) -> None:
         """Stream changes to the values of this node's shard."""
-        identity = self._namespace(request.context, request.namespace, "namespace", context)
+        identity = await self._namespace(request.context, request.namespace, "namespace", context)
         _check_text(request.prefix, "prefix")
         tier, entry = self._host.tier, self._entry(identity, "namespace")
         await tier.prepare_read(common_pb2.READ_CONSISTENCY_UNSPECIFIED, remaining_s())
@@ -339,11 +359,13 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
 
     # Shared by the handlers
 
-    def _namespace(
+    async def _namespace(
         self, request: common_pb2.RequestContext, name: str, field: str, context: Context
     ) -> NamespaceId:
         tenant = self._node.authorizer.tenant(request, context)
-        return NamespaceId(tenant, check_name(name, field))
+        identity = NamespaceId(tenant, check_name(name, field))
+        await self._node.confirm_if_absent(identity)
+        return identity
 
     def _entry(self, identity: NamespaceId, field: str) -> NamespaceEntry:
         entry = self._host.tier.namespace(identity)
@@ -364,11 +386,11 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
             retry_after_s=0.5,
         )
 
-    def _target(
+    async def _target(
         self, request: common_pb2.RequestContext, ref: named_pb2.NamedRef, context: Context
     ) -> ValueName | NamespaceRecord:
         """Resolve `ref` to a strong-tier value, or to its namespace on the eventual tier."""
-        identity = self._namespace(request, ref.namespace, "ref.namespace", context)
+        identity = await self._namespace(request, ref.namespace, "ref.namespace", context)
         if not ref.name:
             raise InvalidArgumentError(
                 "the value's name is empty", field="ref.name", limit=f"1 to {NAME_BYTES_MAX} bytes"

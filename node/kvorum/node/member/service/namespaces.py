@@ -1,7 +1,8 @@
 """`NamespaceService`: manages a tenant's namespaces and all tenants' quotas.
 
 Changes go through the control group. The response waits until this node and every reachable node
-have applied them, so the caller can continue on any node.
+have applied them, so the caller can continue on any node. Lists and "not found" need a quorum too.
+Only opening an existing namespace does not, so that engines start during an outage.
 """
 
 from __future__ import annotations
@@ -119,9 +120,10 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     ) -> namespace_pb2.GetNamespaceResponse:
         """Return one namespace."""
         identity = self._named(request, context, request.tenant)
-        known = self._node.driver.record(identity)
-        if known is None or known.deleted:
-            await self._node.control.wait_caught_up(remaining_s())
+        if request.linearizable:
+            await self._node.control.require_current(remaining_s())
+        else:
+            await self._node.confirm_if_absent(identity)
         record = self._node.driver.namespace(identity)
         return namespace_pb2.GetNamespaceResponse(namespace=self._message(record, context))
 
@@ -130,7 +132,9 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     ) -> namespace_pb2.ListNamespacesResponse:
         """Return the namespaces of the caller's tenant, by name."""
         tenant = self._tenant(request.context, request.tenant, context)
-        if not await self._node.control.wait_synced(remaining_s()):
+        if request.consistency != common_pb2.READ_CONSISTENCY_REPLICA:
+            await self._node.control.require_current(remaining_s())
+        elif not await self._node.control.wait_synced(remaining_s()):
             raise UnavailableError(
                 "this node has not synced with the control group yet", field="namespaces"
             )
@@ -145,6 +149,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     ) -> namespace_pb2.UpdateNamespaceResponse:
         """Change a namespace's policy."""
         identity = self._named(request, context, request.tenant)
+        await self._node.control.require_current(remaining_s())  # the old locality matters below
         known = self._node.driver.namespace(identity)
         policy = next_policy(request.policy, known.policy, len(self._node.map_store.map.zones))
         policy = await self._placed(policy, request.policy, known.fingerprint, known)
@@ -174,6 +179,8 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         """Delete a namespace with all its blocks."""
         identity = self._named(request, context)
         body = delete_namespace(identity.tenant, identity.name)
+        # A member that is cut off refuses here, while the caller has time to try another.
+        await self._node.control.require_current(remaining_s())
         result = await self._submit(Kind.DELETE_NAMESPACE, body)
         return namespace_pb2.DeleteNamespaceResponse(deleted=result.outcome is Outcome.OK)
 
@@ -184,6 +191,7 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         identity = self._named(request, context)
         body = bump_generation(identity.tenant, identity.name, request.if_generation)
         control = self._node.control
+        await control.require_current(remaining_s())  # the shards get the quota from this copy
         result, revision = await control.submit(Kind.BUMP_GENERATION, body, remaining_s())
         self._check_outcome(result, identity)
         number, _, generation = _numbers(result)
@@ -219,8 +227,9 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     async def ListQuotas(
         self, request: namespace_pb2.ListQuotasRequest, context: Context
     ) -> namespace_pb2.ListQuotasResponse:
-        """Return the quotas applied on this node."""
+        """Return all tenants' quotas."""
         self._node.authorizer.admin(request.context, context)
+        await self._node.control.require_current(remaining_s())
         quotas = sorted(self._node.groups.view.quotas.items())
         return namespace_pb2.ListQuotasResponse(
             quotas=[namespace_pb2.Quota(tenant=name, quota_bytes=size) for name, size in quotas]
