@@ -186,3 +186,30 @@ def test_fetch_is_hedged_past_a_black_holed_connection(
         assert client.lookup(tokens).tokens == len(tokens)
         missing = client.lookup(draw_tokens(32, 7), budget_s=2.0)
         assert missing.reason in (MissReason.NEVER_STORED, MissReason.TIMEOUT)
+
+
+def test_short_deadlines_lead_to_grpc_until_a_silent_port_is_back(proxy: FaultProxy) -> None:
+    """The node has no replica, and an open connection stands for a long transfer."""
+
+    def fetched_bytes(transport: str) -> int:
+        before = client.stats.fetched_bytes_by_transport[transport]
+        if hit := client.lookup(tokens, budget_s=0.2):
+            client.fetch(hit, deadline_s=0.2)
+        return client.stats.fetched_bytes_by_transport[transport] - before
+
+    tokens, settings = draw_tokens(OPAQUE.block_tokens, 8), ClientSettings(transport="tcp")
+    with (
+        LocalCluster(LocalSettings(zones=1, memory_bytes=64 * MIB)) as node,
+        Client(node.endpoints, namespace="faults", fingerprint=OPAQUE, settings=settings) as client,
+    ):
+        client.connect(TIMEOUT_S)
+        client.store(tokens, [draw_bytes(1_000, 8)], deadline_s=TIMEOUT_S)
+        eventually(lambda: fetched_bytes("tcp"))
+        operations = client.core.operations
+        pool = eventually(lambda: operations.bulk.pool(operations.meta.node(VICTIM)))
+        in_use = pool.acquire(time.monotonic() + TIMEOUT_S, TIMEOUT_S)
+        proxy.arm(BlackHole())
+        eventually(lambda: all(fetched_bytes("grpc") for _ in range(20)))
+        proxy.heal()
+        pool.release(in_use)
+        eventually(lambda: fetched_bytes("tcp"))

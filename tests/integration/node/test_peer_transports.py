@@ -3,6 +3,8 @@
 import asyncio
 import random
 from contextlib import contextmanager
+from functools import cache
+from itertools import count, permutations
 
 import pytest
 
@@ -13,6 +15,7 @@ from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy
 from kvorum.core.errors import KvorumError
 from kvorum.placement import ClusterFile
 from kvorum.v1.batching import PAYLOAD_BYTES_MAX
+from tests.integration.hosts.test_slow_holders import BulkProxy
 from tests.integration.node.rig import MIB, Caller
 from tests.integration.support.release import extract_release
 from tests.integration.support.settling import eventually
@@ -175,6 +178,33 @@ def test_large_blocks_are_pulled_and_pulls_go_through_the_peer_proxy(tmp_path):
         proxy.heal()
         with rig.client("eventual", "b") as client:
             eventually(lambda: rig.is_local(client, "b", number), "the copy after healing")
+
+
+@pytest.mark.timeout(300)
+def test_members_with_silent_bulk_ports_use_grpc_until_the_ports_are_back(tmp_path):
+    def wrap(name, command):
+        return ["env", *proxy.environment(name), *command]
+
+    @cache
+    def addresses():
+        file = ClusterFile.parse((tmp_path / "cluster" / "cluster.toml").read_text())
+        return {member.address: member.name for member in file.map.members}
+
+    def is_stored_in_time():
+        tokens = [next(numbers)] * OPAQUE.block_tokens
+        return attempt(lambda: client.store(tokens, [bytes(3 * MIB)], deadline_s=1))
+
+    numbers = count(1_000)
+    with BulkProxy(addresses) as proxy, running(tmp_path, wrap=wrap) as rig:
+        for tier in ("eventual", "strong"):
+            rig.wait_for_bulk(A, tier)
+        proxy.cut(permutations((A, B, C), 2))
+        with rig.client("strong") as client:
+            eventually(lambda: all(is_stored_in_time() for _ in range(3)), "strong stores")
+        rig.exchange("eventual", "a")
+        proxy.heal()
+        for tier in ("eventual", "strong"):
+            rig.wait_for_bulk(A, tier)
 
 
 @pytest.mark.usefixtures("short_timers")

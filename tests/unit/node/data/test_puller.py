@@ -3,7 +3,7 @@
 import asyncio
 import hashlib
 import random
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, nullcontext
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -56,6 +56,7 @@ class Link:
             pull_source=lambda: source,
             has_restarted=AsyncMock(return_value=False),
             pause_pulls=Mock(),
+            pulling=nullcontext,
         )
         self.driver = PullingDriver(target)
         self.stream = ReplicaStream(self.driver, peer=self.peer)

@@ -97,6 +97,7 @@ class Connection:
         store_bytes: how much a store should have in flight, as the node last said; 0 if unknown.
         handles: handles of open namespaces, by name and fingerprint digest.
         is_temporary: whether its pool closes it after one use.
+        late_ids: the requests whose responses are overdue, and will be discarded.
     """
 
     welcome: AuthResult
@@ -122,7 +123,7 @@ class Connection:
         self._map_digest = map_digest
         self._epoch = int.from_bytes(map_digest[:8], "little")
         self._frame: RawFrame | None = None  # received, but not returned yet
-        self._late_ids: set[int] = set()
+        self.late_ids: set[int] = set()
 
     @classmethod
     def connect(  # noqa: PLR0913  # connection parameters
@@ -330,8 +331,8 @@ class Connection:
     def receive(self, request: int, opcode: int, timeouts: Timeouts) -> tuple[Header, bytes]:
         """Receive and validate the next response frame of `request`, without its payload."""
         header, body = self.receive_frame(timeouts)
-        if header.request_id in self._late_ids:
-            self._late_ids.discard(header.request_id)
+        if header.request_id in self.late_ids:
+            self.late_ids.discard(header.request_id)
             return self.receive(request, opcode, timeouts)
         return self.check(header, body, request, opcode)
 
@@ -339,9 +340,9 @@ class Connection:
         """Receive the next frame, skipping late responses."""
         while True:
             header, body = self.receive_frame(timeouts)
-            if header.request_id not in self._late_ids:
+            if header.request_id not in self.late_ids:
                 return header, body
-            self._late_ids.discard(header.request_id)
+            self.late_ids.discard(header.request_id)
 
     def call(
         self,
@@ -435,19 +436,19 @@ class Connection:
 
     def mark_late(self) -> None:
         """Discard the response to the last request when it arrives."""
-        self._late_ids.add(self.request_id)
-        if len(self._late_ids) > LATE_RESPONSES_MAX:
+        self.late_ids.add(self.request_id)
+        if len(self.late_ids) > LATE_RESPONSES_MAX:
             self.stream.close()
 
     def drain_late_responses(self) -> bool:
         """Discard late responses that have arrived; return whether the connection is idle."""
         timeouts = Timeouts(time.monotonic() + _LATE_S, _LATE_S)
         try:
-            while self._late_ids and self.open and self.stream.wait(0):
+            while self.late_ids and self.open and self.stream.wait(0):
                 header, _ = self.receive_frame(timeouts)
-                if header.request_id not in self._late_ids:
+                if header.request_id not in self.late_ids:
                     return False
-                self._late_ids.remove(header.request_id)
+                self.late_ids.remove(header.request_id)
         except KvorumError:
             return False
         return not self._has_input() and self.stream.idle()

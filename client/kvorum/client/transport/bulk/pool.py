@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import operator
 import ssl
 import threading
@@ -34,6 +35,10 @@ HELLO_RETRY_S: Final = 0.25
 IDLE_S_MAX: Final = 30.0
 """Unused connections other than the last are closed at the first session renewal after this."""
 _CALLS_PAUSE_S: Final = 1.0
+_RESPONDING_S: Final = 0.25
+"""A port that has sent anything within this time is not suspected of being silent."""
+_CHECK_INTERVAL_S: Final = 1.0
+"""Limits the handshakes that short deadlines cause on a busy node."""
 
 
 class ConnectionPool:
@@ -46,9 +51,13 @@ class ConnectionPool:
     `_lock` guards the session, the connections and `_shared`. Invariant: every open connection with
     shared memory uses `_shared`.
 
+    A request that ends early does not show whether the node is slow or its port is silent. It makes
+    the port *suspect*, and `warm_up` then decides, with a timeout that no request can shorten.
+
     Attributes:
         hello_at: when to open or renew the session next.
         ready: whether a connection has succeeded in this session.
+        is_suspect: whether the TCP port has yet to pass a check. Unless `ready`, it has failed one.
         remote: the arena through a one-sided transport, if the settings name one.
         read_width: the number of connections for a large read.
         write_width: the same for a large store.
@@ -90,7 +99,8 @@ class ConnectionPool:
         self._stripes_max = max(connections_max // 2, 1)
         self.read_width = StripeWidth(self._stripes_max)
         self.write_width = StripeWidth(self._stripes_max)
-        self.ready = False
+        self._received_at = self._suspected_at = -math.inf
+        self.ready = self.is_suspect = False
         self.remote: RemoteArena | None = None
 
     @property
@@ -135,13 +145,56 @@ class ConnectionPool:
 
     def warm_up(self, deadline: float, stall_s: float) -> bool:
         """Open a first connection, so that no request waits for an unreachable endpoint."""
+        if self.is_suspect and not self.may_map:
+            return self._check_port(Timeouts(deadline, stall_s))
+        self.is_suspect = False
         with self._lock:
             self.ready = self.ready or bool(self._idle or self._used)
         conn = self.acquire(deadline, stall_s)
         if conn is not None:
             self.ready = True
             self.release(conn)
+        elif not self.ready and not self.may_map:
+            self.is_suspect = True
         return self.ready
+
+    def record_response(self) -> None:
+        """Note that the port has responded on a connection of another process."""
+        self._received_at = time.monotonic()
+
+    def suspect_port(self) -> None:
+        """Request a check of the TCP port after a request has ended without its response."""
+        now = time.monotonic()
+        if not self.ready or self.may_map or now < self._suspected_at + _CHECK_INTERVAL_S:
+            return
+        if not self._has_received(now - _RESPONDING_S):
+            self.is_suspect, self._suspected_at = True, now
+            self._on_stale(self)
+
+    def _check_port(self, timeouts: Timeouts) -> bool:
+        """Drop the session unless the port accepts a new connection, or responds on another one."""
+        started_at = time.monotonic()
+        with self._lock:
+            endpoints, token = self._endpoints, self._token
+            replaced, self._idle = self._idle[:1], self._idle[1:]
+        for conn in replaced:
+            conn.discard()
+        opened = self._connect(endpoints, token, None, timeouts)
+        if opened is not None:
+            with self._lock:
+                count = len(self._used) + len(self._idle) + self._connecting
+            opened.is_temporary = count > self._connections_max
+            self.release(opened)
+        elif not self._has_received(started_at):
+            self.forget()
+            return False
+        self.ready, self.is_suspect = True, False
+        return True
+
+    def _has_received(self, since: float) -> bool:
+        with self._lock:
+            times = [conn.stream.received_at for conn in (*self._idle, *self._used)]
+        return max([self._received_at, *times]) >= since
 
     def set_session(
         self, token: bytes, expires_at: float, endpoints: Sequence[Endpoint], map_digest: bytes
@@ -185,6 +238,8 @@ class ConnectionPool:
             ready = token and endpoints and time.monotonic() < self._expires_at and not self._closed
             if not ready or count >= self._connections_max:
                 return None
+            if self.is_suspect and not self.ready:
+                return None
             if is_stripe and not self._allows_stripes:
                 return None
             self._connecting += 1
@@ -197,12 +252,14 @@ class ConnectionPool:
         if opened is None and not is_stripe and not self._closed:
             if time.monotonic() >= deadline and (self._used or self._idle):
                 self._on_stale(self)  # the deadline was short; the other connections may be fine
+                self.suspect_port()
             else:
                 self.forget()
         return opened
 
     def release(self, conn: Connection) -> None:
         """Return a connection to the pool, or discard it if it failed or must be replaced."""
+        is_unanswered = not conn.stream.open or bool(conn.late_ids)
         with self._lock:
             is_replaced = conn.needs_new_keys or conn.is_temporary
             kept = conn.stream.open and not (self._closed or is_replaced)
@@ -213,6 +270,8 @@ class ConnectionPool:
             self._discard(conn)
         elif conn.pending_releases:
             self._flush_soon(conn)
+        if is_unanswered:
+            self.suspect_port()
 
     def shares(self, memory: SharedMemory) -> bool:
         """Return whether `memory` belongs to the running incarnation of the node.
@@ -390,4 +449,5 @@ class ConnectionPool:
     def _discard(self, conn: Connection) -> None:
         with self._lock:
             self._used.discard(conn)
+            self._received_at = max(self._received_at, conn.stream.received_at)
         conn.discard()

@@ -53,13 +53,14 @@ class SocketStream:
 
     Attributes:
         progress_at: when bytes were last sent or received.
+        received_at: when bytes were last received.
         moved_bytes: the total of both directions.
     """
 
     def __init__(self, stream: Stream, peer: str, poll_s: float = 0.0) -> None:
         self.peer = peer
         self.open = True
-        self.progress_at = 0.0
+        self.progress_at = self.received_at = 0.0
         self.moved_bytes = 0
         self._stream = stream
         self._polling = PollBudget(poll_s)
@@ -133,7 +134,8 @@ class SocketStream:
         now = _now()
         polling.record(stream.poll_outcome, now)
         if frame is not None:
-            self.progress_at, self._fresh_until = now, now + _FRESH_S
+            self.progress_at = self.received_at = now
+            self._fresh_until = now + _FRESH_S
             self.moved_bytes += len(frame[1])
             return frame
         if sent == size:
@@ -190,7 +192,8 @@ class SocketStream:
             poll_s = polling.span_s if polling.begin(_now()) else 0.0
             try:
                 done += stream.receive(views, done, sums, wait_s, True, poll_s) or self._fail(None)
-                self.progress_at, quiet_s = _now(), 0.0
+                self.progress_at = self.received_at = _now()
+                quiet_s = 0.0
             except BlockingIOError:
                 quiet_s += wait_s
             except OSError as error:
@@ -229,7 +232,7 @@ class SocketStream:
         now = _now()
         polling.record(stream.poll_outcome, now)
         if frame is not None:
-            self.progress_at = now
+            self.progress_at = self.received_at = now
             self.moved_bytes += len(frame[1])
         return frame
 

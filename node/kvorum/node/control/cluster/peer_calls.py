@@ -11,7 +11,8 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -85,18 +86,29 @@ class PeerBulk:
 
     def is_ready(self) -> bool:
         """Return whether calls can use the bulk plane, and start a renewal that is due."""
-        if time.monotonic() >= self._pool.hello_at:
-            self._start_renewal()
+        self._renew_if_due()
         return self._pool.takes_calls
 
     def pull_source(self) -> PullSource | None:
         """Return what the data process needs to read from the member; None if it cannot."""
         pool = self._pool
-        self.is_ready()
+        self._renew_if_due()
         if not pool.ready or not self._pulls_paused_until <= time.monotonic() < self._expires_at:
             return None
         addresses = tuple((one.address, one.ip) for one in pool.endpoints)
         return PullSource(pool.node, addresses, pool.token, self._one_sided, self._incarnation)
+
+    @contextmanager
+    def pulling(self) -> Iterator[None]:
+        """Enclose a pull. If it fails or is cancelled, check whether the bulk port is silent."""
+        try:
+            yield
+        except (KvorumError, asyncio.CancelledError):
+            self._pool.suspect_port()
+            if self._pool.is_suspect:
+                self._renew_if_due()
+            raise
+        self._pool.record_response()
 
     def pause_pulls(self) -> None:
         """Stop pulling for `PULL_PAUSE_S`, and check the session."""
@@ -125,8 +137,11 @@ class PeerBulk:
             self._has_tried = True
 
     async def prepare_pulls(self) -> None:
-        """Wait briefly for a session if there is none, as after a long time without a call."""
-        if self.pull_source() is None and self._renewal is not None:
+        """Wait briefly for a session if there is none, as after a long time without a call.
+
+        Retries of a silent port are not awaited, because each would use up a short deadline.
+        """
+        if self.pull_source() is None and self._renewal is not None and not self._pool.is_suspect:
             await asyncio.wait((self._renewal,), timeout=_FIRST_S)
 
     def call(self, method: Method, timeout_s: float) -> AsyncCall:
@@ -146,6 +161,10 @@ class PeerBulk:
         self._pool.close()
         self._executor.close()
 
+    def _renew_if_due(self) -> None:
+        if time.monotonic() >= self._pool.hello_at:
+            self._start_renewal()
+
     def _start_renewal(self) -> None:
         if not self._is_closed and (self._renewal is None or self._renewal.done()):
             self._renewal = asyncio.ensure_future(self._renew())
@@ -163,7 +182,7 @@ class PeerBulk:
 
     async def _hello(self) -> float:
         """Get a session, open a connection with it, and return the session's lifetime."""
-        pool, sent_at = self._pool, time.monotonic()
+        pool, sent_at, was_ready = self._pool, time.monotonic(), self._pool.ready
         request = bulk_pb2.BulkServiceHelloRequest(
             context=request_context(b""),
             session=pool.token,
@@ -186,6 +205,8 @@ class PeerBulk:
         pool.set_session(response.session, self._expires_at, endpoints, b"")
         warm_up = partial(pool.warm_up, time.monotonic() + CONNECT_S, CONNECT_S)
         if not await self._executor.run_lookup(pool.node, warm_up):
+            if was_ready:
+                _LOG.warning("bulk port does not respond, using gRPC: peer=%s", pool.node)
             raise UnavailableError("cannot connect to the bulk port", field="endpoints")
         if not pool.token:  # or the next renewal would be minutes away
             pool.forget()

@@ -268,7 +268,8 @@ class ReplicaStream:
         if self._peer is None or source is None:
             raise UnavailableError("cannot pull from the sender", field="entries.pulled")
         try:
-            replies = await self._driver.apply(PullReplicas(source, tuple(blocks)))
+            with self._peer.pulling():
+                replies = await self._driver.apply(PullReplicas(source, tuple(blocks)))
         except KvorumError as error:
             if await self._peer.has_restarted(source):  # it does not know the earlier session
                 return await self._pull(blocks)

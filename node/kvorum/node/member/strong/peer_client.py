@@ -163,7 +163,8 @@ class PeerClient:
         if self._bulk is None or source is None:
             return [UnavailableError(f"cannot pull from {self.member.name}")] * len(payloads)
         try:
-            copied = await store.copy_in(source, payloads, starts, hashed=hashed)
+            with self._bulk.pulling():
+                copied = await store.copy_in(source, payloads, starts, hashed=hashed)
         except KvorumError as error:
             if store.failure is None and not isinstance(error, OverloadedError | ChecksumError):
                 _LOG.warning("payload pull failed: peer=%s: %s", source.node, error)

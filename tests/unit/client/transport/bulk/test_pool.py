@@ -17,12 +17,13 @@ import pytest
 from kvorum.client import Tls
 from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk import connection
+from kvorum.client.transport.bulk import pool as pool_module
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
 from kvorum.client.transport.bulk.lookup import receive_lookup
 from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.core import limits
-from kvorum.core.errors import UnauthenticatedError
+from kvorum.core.errors import UnauthenticatedError, UnavailableError
 from kvorum.v1 import bulk
 from tests.unit.client.transport.bulk.peer import DIGEST, NODE, Peer, send_lookup, timeouts
 from tests.unit.client.transport.bulk.test_connection import welcome
@@ -139,6 +140,72 @@ def test_a_tls_connection_is_replaced_after_its_byte_limit(pool, monkeypatch):
     send_lookup(plain, [bytes(64)])
     pool.release(plain)
     assert plain.open
+
+
+class TestSuspectPort:
+    """The pool's endpoint counts as TCP. `is_silent` makes every new connection time out."""
+
+    @pytest.fixture(autouse=True)
+    def port(self, pool, server, monkeypatch):
+        def connect(_endpoint, *arguments):
+            if self.is_silent:
+                self.during_connect()
+                raise UnavailableError("timed out")
+            return real(Endpoint(Transport.UNIX, server.path), *arguments)
+
+        self.is_silent, self.during_connect, real = False, lambda: None, connection.connect
+        monkeypatch.setattr(connection, "connect", connect)
+        monkeypatch.setattr(pool_module, "_RESPONDING_S", 0.0)
+        assert self.renew(pool)
+
+    def renew(self, pool, *, check=True):
+        pool.set_session(TOKEN, time.monotonic() + 60, [Endpoint(Transport.TCP, "x:1")], DIGEST)
+        return check and pool.warm_up(time.monotonic() + 5.0, 5.0)
+
+    @pytest.mark.parametrize("end", [Connection.abort, Connection.mark_late])
+    def test_a_silent_port_is_left_in_spite_of_open_connections_until_it_is_back(
+        self, pool, stale, end
+    ):
+        stream, idle, request = (must_acquire(pool) for _ in range(3))
+        pool.release(idle)
+        self.is_silent = True
+        end(request)
+        pool.release(request)
+        assert (stale, pool.ready) == ([pool], True)
+        assert not self.renew(pool)
+        assert not self.renew(pool)
+
+        self.is_silent = False
+        self.renew(pool, check=False)
+        assert take(pool) is None  # or each request during a check would wait for the port
+        assert self.renew(pool)
+        pool.release(must_acquire(pool))
+        pool.release(stream)
+
+    def test_a_slow_node_stays_in_use_with_all_connections_busy(self, pool, server):
+        busy = [must_acquire(pool) for _ in range(CONNECTIONS_MAX)]
+        pool.suspect_port()
+        assert self.renew(pool)
+        assert (len(server.peers), take(pool)) == (CONNECTIONS_MAX + 1, None)
+        for conn in busy:
+            assert conn.open
+            pool.release(conn)
+
+    def test_a_node_that_sends_payload_but_accepts_no_connection_stays_in_use(self, pool):
+        pool.suspect_port()
+        self.is_silent, self.during_connect = True, pool.record_response
+        assert self.renew(pool)
+
+    def test_checks_are_rare_and_skipped_while_the_port_responds(self, pool, stale, monkeypatch):
+        monkeypatch.setattr(pool_module, "_CHECK_INTERVAL_S", 3_600.0)
+        with monkeypatch.context() as patch:
+            patch.setattr(pool_module, "_RESPONDING_S", 3_600.0)
+            pool.suspect_port()
+        assert not stale
+        for _ in range(3):
+            pool.suspect_port()
+            assert self.renew(pool)
+        assert stale == [pool]
 
 
 def test_failed_connection_is_not_reused(pool: ConnectionPool, server: FakeAuthServer) -> None:

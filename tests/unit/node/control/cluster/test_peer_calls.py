@@ -1,5 +1,6 @@
 """When a call to a member moves to gRPC. The member's end of the bulk connection is scripted."""
 
+import asyncio
 import subprocess
 import sys
 import time
@@ -14,8 +15,10 @@ from kvorum.client.transport.bulk.call import AsyncCall
 from kvorum.client.transport.bulk.executor import IoExecutor
 from kvorum.core.errors import OverloadedError, UnavailableError
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.cluster import peer_calls
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.peer_calls import BULK, GRPC, PeerBulk, PeerCall, PeerMethod
+from kvorum.node.control.copies.receiver import ReplicaStream
 from kvorum.placement import Member
 from kvorum.v1 import bulk, bulk_pb2, strong_pb2
 from kvorum.v1.bulk.calls import CALLS_FIELD, Method
@@ -136,5 +139,47 @@ async def test_a_session_that_is_dropped_during_its_renewal_is_opened_again(monk
         await peer.renew()
         source = await eventually_async(peer.pull_source, deadline_s=10)
         assert source.token == response.session
+    finally:
+        peer.close()
+
+
+async def test_a_cancelled_pull_finds_a_silent_port_and_later_copies_do_not_wait(monkeypatch):
+    def connect(*_):
+        if is_silent:
+            return None
+        conn = Mock(needs_new_keys=False, is_temporary=False, pending_releases=(), late_ids=())
+        conn.stream.received_at = conn.stream.progress_at = 0.0
+        return conn
+
+    async def never(*_, **__):
+        await asyncio.Event().wait()
+
+    offered = bulk_pb2.BulkEndpoint(transport=bulk_pb2.BULK_TRANSPORT_TCP, address="127.0.0.1:1")
+    response = bulk_pb2.BulkServiceHelloResponse(
+        session=b"s" * 32, session_ttl_ms=3_600_000, endpoints=[offered]
+    )
+    hello, is_silent = AsyncMock(return_value=response), False
+    monkeypatch.setattr(peer_calls.ConnectionPool, "_connect", connect)
+    monkeypatch.setattr(peer_calls, "_FIRST_S", 3_600.0)
+    peer = PeerBulk(NODE, lambda: "127.0.0.1:1", Mock(unary_unary=lambda *_, **__: hello), (), None)
+    try:
+        await peer.renew()
+        assert peer.pull_source()
+        is_silent, stream = True, ReplicaStream(Mock(apply=never), peer=peer)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(stream._pull([]), 0.001)
+        await eventually_async(lambda: peer.pull_source() is None, deadline_s=10)
+
+        is_silent = False
+        await peer.renew()
+        await peer.renew()  # the first may have been the check that failed
+        assert peer.pull_source()
+
+        is_silent = True
+        peer.forget()
+        await peer.renew()
+        hello.side_effect = never
+        peer.forget()
+        await asyncio.wait_for(peer.prepare_pulls(), 10)
     finally:
         peer.close()
