@@ -34,6 +34,10 @@ class _BringScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BringScope
     """Blocks, to the member in the same zone."""
     BRING_SCOPE_ALL: _BringScope.ValueType  # 3
     """Blocks, to every member."""
+    BRING_SCOPE_PINS: _BringScope.ValueType  # 4
+    """Pins that no member of the other shard holds. Fails with OVERLOADED if some remain. Releases up
+    to 0.6.0 treat it as BRING_SCOPE_ALL.
+    """
 
 class BringScope(_BringScope, metaclass=_BringScopeEnumTypeWrapper):
     """What to copy."""
@@ -46,6 +50,10 @@ BRING_SCOPE_ZONE: BringScope.ValueType  # 2
 """Blocks, to the member in the same zone."""
 BRING_SCOPE_ALL: BringScope.ValueType  # 3
 """Blocks, to every member."""
+BRING_SCOPE_PINS: BringScope.ValueType  # 4
+"""Pins that no member of the other shard holds. Fails with OVERLOADED if some remain. Releases up
+to 0.6.0 treat it as BRING_SCOPE_ALL.
+"""
 Global___BringScope: _TypeAlias = BringScope  # noqa: Y015
 
 @_typing.final
@@ -682,3 +690,173 @@ class GetGroupsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetGroupsResponse: _TypeAlias = GetGroupsResponse  # noqa: Y015
+
+@_typing.final
+class GetPinUsageRequest(_message.Message):
+    """Sent to the members of the shards in a plan, before it starts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    WITH_DRIVES_FIELD_NUMBER: _builtins.int
+    with_drives: _builtins.bool
+    """Also count pinned blocks that are only on a drive: a copy of them arrives in the arena."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        with_drives: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "with_drives", b"with_drives"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetPinUsageRequest: _TypeAlias = GetPinUsageRequest  # noqa: Y015
+
+@_typing.final
+class GetPinUsageResponse(_message.Message):
+    """The limits that apply to a node's pins."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMITS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___PinLimit]:
+        """Its `pinned_max`, then the quotas under which it has pins, with up to 2^18 slots in all."""
+
+    def __init__(
+        self,
+        *,
+        limits: _abc.Iterable[Global___PinLimit] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetPinUsageResponse: _TypeAlias = GetPinUsageResponse  # noqa: Y015
+
+@_typing.final
+class PinLimit(_message.Message):
+    """One limit on a node's pins."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SlotBytesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LIMIT_BYTES_FIELD_NUMBER: _builtins.int
+    SLOT_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """"pinned_max", or a description of the quota that is the same on all nodes."""
+    limit_bytes: _builtins.int
+    """The limit in bytes."""
+    @_builtins.property
+    def slot_bytes(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The pinned bytes that count toward it, by slot."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        limit_bytes: _builtins.int = ...,
+        slot_bytes: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit_bytes", b"limit_bytes", "name", b"name", "slot_bytes", b"slot_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PinLimit: _TypeAlias = PinLimit  # noqa: Y015
+
+@_typing.final
+class FindPinsRequest(_message.Message):
+    """Sent by a node before it gives up its pins."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The namespace's tenant."""
+    namespace: _builtins.str
+    """The namespace's name."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Block keys of 64 bytes, at most 1,024."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        tenant: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "keys", b"keys", "namespace", b"namespace", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindPinsRequest: _TypeAlias = FindPinsRequest  # noqa: Y015
+
+@_typing.final
+class FindPinsResponse(_message.Message):
+    """The blocks that the node has pinned."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PINNED_FIELD_NUMBER: _builtins.int
+    ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    room_bytes: _builtins.int
+    """Bytes that it can still pin in the namespace, within `pinned_max` and the quotas."""
+    @_builtins.property
+    def pinned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Positions in `keys`."""
+
+    def __init__(
+        self,
+        *,
+        pinned: _abc.Iterable[_builtins.int] | None = ...,
+        room_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pinned", b"pinned", "room_bytes", b"room_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindPinsResponse: _TypeAlias = FindPinsResponse  # noqa: Y015

@@ -62,7 +62,8 @@ class ShardServiceServicer(object):
     """
 
     def Rebalance(self, request, context):
-        """Plans and starts the fewest moves that balance the slots.
+        """Plans and starts the fewest moves that balance the slots. Fails with INVALID_ARGUMENT if the
+        pins would not fit on their new members.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -264,6 +265,16 @@ class MoveServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_shard__pb2.GetGroupsRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_shard__pb2.GetGroupsResponse.FromString,
                 _registered_method=True)
+        self.GetPinUsage = channel.unary_unary(
+                '/kvorum.v1.MoveService/GetPinUsage',
+                request_serializer=kvorum_dot_v1_dot_shard__pb2.GetPinUsageRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_shard__pb2.GetPinUsageResponse.FromString,
+                _registered_method=True)
+        self.FindPins = channel.unary_unary(
+                '/kvorum.v1.MoveService/FindPins',
+                request_serializer=kvorum_dot_v1_dot_shard__pb2.FindPinsRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_shard__pb2.FindPinsResponse.FromString,
+                _registered_method=True)
 
 
 class MoveServiceServicer(object):
@@ -299,6 +310,20 @@ class MoveServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetPinUsage(self, request, context):
+        """Returns a node's limits on pins, and the pinned bytes under each.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FindPins(self, request, context):
+        """Returns which of some blocks a node has pinned.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MoveServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -321,6 +346,16 @@ def add_MoveServiceServicer_to_server(servicer, server):
                     servicer.GetGroups,
                     request_deserializer=kvorum_dot_v1_dot_shard__pb2.GetGroupsRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_shard__pb2.GetGroupsResponse.SerializeToString,
+            ),
+            'GetPinUsage': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPinUsage,
+                    request_deserializer=kvorum_dot_v1_dot_shard__pb2.GetPinUsageRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_shard__pb2.GetPinUsageResponse.SerializeToString,
+            ),
+            'FindPins': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindPins,
+                    request_deserializer=kvorum_dot_v1_dot_shard__pb2.FindPinsRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_shard__pb2.FindPinsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -433,6 +468,60 @@ class MoveService(object):
             '/kvorum.v1.MoveService/GetGroups',
             kvorum_dot_v1_dot_shard__pb2.GetGroupsRequest.SerializeToString,
             kvorum_dot_v1_dot_shard__pb2.GetGroupsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPinUsage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.MoveService/GetPinUsage',
+            kvorum_dot_v1_dot_shard__pb2.GetPinUsageRequest.SerializeToString,
+            kvorum_dot_v1_dot_shard__pb2.GetPinUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindPins(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.MoveService/FindPins',
+            kvorum_dot_v1_dot_shard__pb2.FindPinsRequest.SerializeToString,
+            kvorum_dot_v1_dot_shard__pb2.FindPinsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -34,7 +34,9 @@ class ShardServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ShardServiceAsyncStub: ...
     Rebalance: _grpc.UnaryUnaryMultiCallable[_shard_pb2.RebalanceRequest, _shard_pb2.RebalanceResponse]
-    """Plans and starts the fewest moves that balance the slots."""
+    """Plans and starts the fewest moves that balance the slots. Fails with INVALID_ARGUMENT if the
+    pins would not fit on their new members.
+    """
     GetMoves: _grpc.UnaryUnaryMultiCallable[_shard_pb2.GetMovesRequest, _shard_pb2.GetMovesResponse]
     """Returns the progress of the latest plan."""
     ThrottleMoves: _grpc.UnaryUnaryMultiCallable[_shard_pb2.ThrottleMovesRequest, _shard_pb2.ThrottleMovesResponse]
@@ -48,7 +50,9 @@ class ShardServiceAsyncStub(ShardServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Rebalance: _aio.UnaryUnaryMultiCallable[_shard_pb2.RebalanceRequest, _shard_pb2.RebalanceResponse]  # type: ignore[assignment]
-    """Plans and starts the fewest moves that balance the slots."""
+    """Plans and starts the fewest moves that balance the slots. Fails with INVALID_ARGUMENT if the
+    pins would not fit on their new members.
+    """
     GetMoves: _aio.UnaryUnaryMultiCallable[_shard_pb2.GetMovesRequest, _shard_pb2.GetMovesResponse]  # type: ignore[assignment]
     """Returns the progress of the latest plan."""
     ThrottleMoves: _aio.UnaryUnaryMultiCallable[_shard_pb2.ThrottleMovesRequest, _shard_pb2.ThrottleMovesResponse]  # type: ignore[assignment]
@@ -65,7 +69,9 @@ class ShardServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _shard_pb2.RebalanceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_shard_pb2.RebalanceResponse, _abc.Awaitable[_shard_pb2.RebalanceResponse]]:
-        """Plans and starts the fewest moves that balance the slots."""
+        """Plans and starts the fewest moves that balance the slots. Fails with INVALID_ARGUMENT if the
+        pins would not fit on their new members.
+        """
 
     @_abc_1.abstractmethod
     def GetMoves(
@@ -110,6 +116,10 @@ class MoveServiceStub:
     """Returns how fast a node can receive refill, repair and migration without delaying its clients."""
     GetGroups: _grpc.UnaryUnaryMultiCallable[_shard_pb2.GetGroupsRequest, _shard_pb2.GetGroupsResponse]
     """Returns which of some blocks a node has, in memory or on disk."""
+    GetPinUsage: _grpc.UnaryUnaryMultiCallable[_shard_pb2.GetPinUsageRequest, _shard_pb2.GetPinUsageResponse]
+    """Returns a node's limits on pins, and the pinned bytes under each."""
+    FindPins: _grpc.UnaryUnaryMultiCallable[_shard_pb2.FindPinsRequest, _shard_pb2.FindPinsResponse]
+    """Returns which of some blocks a node has pinned."""
 
 @_typing.type_check_only
 class MoveServiceAsyncStub(MoveServiceStub):
@@ -126,6 +136,10 @@ class MoveServiceAsyncStub(MoveServiceStub):
     """Returns how fast a node can receive refill, repair and migration without delaying its clients."""
     GetGroups: _aio.UnaryUnaryMultiCallable[_shard_pb2.GetGroupsRequest, _shard_pb2.GetGroupsResponse]  # type: ignore[assignment]
     """Returns which of some blocks a node has, in memory or on disk."""
+    GetPinUsage: _aio.UnaryUnaryMultiCallable[_shard_pb2.GetPinUsageRequest, _shard_pb2.GetPinUsageResponse]  # type: ignore[assignment]
+    """Returns a node's limits on pins, and the pinned bytes under each."""
+    FindPins: _aio.UnaryUnaryMultiCallable[_shard_pb2.FindPinsRequest, _shard_pb2.FindPinsResponse]  # type: ignore[assignment]
+    """Returns which of some blocks a node has pinned."""
 
 class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
     """Requests from the migration driver to the nodes of the two shards, authenticated by mTLS and the
@@ -163,5 +177,21 @@ class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_shard_pb2.GetGroupsResponse, _abc.Awaitable[_shard_pb2.GetGroupsResponse]]:
         """Returns which of some blocks a node has, in memory or on disk."""
+
+    @_abc_1.abstractmethod
+    def GetPinUsage(
+        self,
+        request: _shard_pb2.GetPinUsageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_shard_pb2.GetPinUsageResponse, _abc.Awaitable[_shard_pb2.GetPinUsageResponse]]:
+        """Returns a node's limits on pins, and the pinned bytes under each."""
+
+    @_abc_1.abstractmethod
+    def FindPins(
+        self,
+        request: _shard_pb2.FindPinsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_shard_pb2.FindPinsResponse, _abc.Awaitable[_shard_pb2.FindPinsResponse]]:
+        """Returns which of some blocks a node has pinned."""
 
 def add_MoveServiceServicer_to_server(servicer: MoveServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

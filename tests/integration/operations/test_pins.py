@@ -4,6 +4,7 @@ Method: real node processes. After each operation the arenas are overwritten, an
 """
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
@@ -11,6 +12,7 @@ import pytest
 
 from kvorum.cli.commands.health import passes, wait_for
 from kvorum.client import Client, NamespacePolicy
+from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnavailableError
 from tests.integration.operations.test_membership import administer, started
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
@@ -25,12 +27,12 @@ BLOCK_BYTES = 32 << 10
 SEEDS = count(1_000)
 
 
-def connect(cluster, replicas=2):
+def connect(cluster, replicas=2, **policy):
     return Client(
         cluster.endpoints,
         namespace="pins",
         fingerprint=FINGERPRINT,
-        policy=NamespacePolicy(replicas=replicas),
+        policy=NamespacePolicy(replicas=replicas, **policy),
         settings=NO_HEDGING,
     )
 
@@ -189,3 +191,84 @@ def test_pins_move_to_a_new_shard_and_back_with_the_changes_made_meanwhile(tmp_p
             # A full arena may evict any unpinned prompt, including the next round's `late` ones.
             for tokens in others:
                 client.delete(tokens)
+
+
+def remove(cluster, **options):
+    return administer(cluster, lambda it: it.shards.rebalance(remove=[1], **options))
+
+
+def pin_until(client, blocks):
+    """Pin new prompts, as far as their members have room, and return them."""
+    prompts = []
+    while len(prompts) * BLOCKS < blocks:
+        prompt = stored(client)
+        with suppress(OverloadedError):
+            if client.pin(prompt.tokens) == BLOCKS:
+                prompts.append(prompt)
+                continue
+        client.unpin(prompt.tokens)
+    return prompts
+
+
+def are_pinned(client, prompts):
+    return all(stat.pinned for prompt in prompts for stat in client.stat(prompt.tokens))
+
+
+@pytest.mark.usefixtures("short_timers")
+@pytest.mark.parametrize(
+    ("policy", "blocks", "limit"),
+    [
+        ({}, 300, "pinned_max is 8.0 MiB"),
+        ({"quota_bytes": 4 << 20}, 160, "the quota of namespace default/pins is 4.0 MiB"),
+    ],
+)
+def test_a_removal_is_refused_until_the_pins_fit_and_then_keeps_them_all(
+    tmp_path, policy, blocks, limit
+):
+    with (
+        started(tmp_path, zones=1, shards=2) as cluster,
+        connect(cluster, 1, **policy) as client,
+    ):
+        prompts = pin_until(client, blocks)
+        with pytest.raises(InvalidArgumentError, match=f"kvorum-a-0 would hold .* but {limit}"):
+            remove(cluster)
+        unpinned, kept = prompts[:3], prompts[3:]
+        for prompt in unpinned:
+            client.unpin(prompt.tokens)
+        store_others(client, 60)  # the pins arrive in a full arena
+        remove(cluster)
+        wait_moved(cluster)
+        assert not moves(cluster).cancelled
+        assert are_pinned(client, kept)
+        check_under_pressure(client, kept, unpinned)
+
+
+@pytest.mark.usefixtures("short_timers")
+def test_pins_that_outgrow_the_room_during_a_removal_are_kept(tmp_path):
+    with started(tmp_path, zones=1, shards=2) as cluster, connect(cluster, 1) as client:
+        prompts = pin_until(client, 200)
+        remove(cluster, bytes_per_s=250_000)
+        prompts += pin_until(client, 140)
+        administer(cluster, lambda it: it.shards.throttle(1 << 30))
+        wait_moved(cluster)
+        assert moves(cluster).cancelled
+        assert are_pinned(client, prompts)
+        check_under_pressure(client, prompts, [stored(client)])
+
+
+@pytest.mark.usefixtures("short_timers")
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_dead_member_delays_a_removal_only_if_it_may_have_the_only_copy(tmp_path, replicas):
+    with started(tmp_path, shards=2) as cluster, connect(cluster, replicas) as client:
+        prompts = pin_until(client, 120)
+        wait_pinned(cluster, replicas * len(prompts))
+        cluster.kill("kvorum-b-1")
+        if replicas == 1:
+            with pytest.raises(UnavailableError, match="no response from kvorum-b-1"):
+                remove(cluster)
+            cluster.restart("kvorum-b-1")
+            wait_healthy(cluster)
+        remove(cluster)
+        wait_moved(cluster)
+        assert not moves(cluster).cancelled
+        assert replicas == 1 or are_pinned(client, prompts)

@@ -9,8 +9,8 @@ from functools import lru_cache
 from typing import Final
 
 from kvorum.autoscaler.model import Floor
-from kvorum.core import limits
 from kvorum.placement import Member, SlotMap
+from kvorum.placement.pin_room import PINNED_MAX, PinUsage, shortfalls
 from kvorum.placement.plan import apply, plan
 from kvorum.v1.load_pb2 import GetLoadResponse
 
@@ -32,18 +32,23 @@ class Pins:
     def __init__(self, slots: SlotMap, reports: Mapping[Member, GetLoadResponse]) -> None:
         self._slots = slots
         # Releases up to 0.5.0 do not report their pins.
-        known = {member: one for member, one in reports.items() if one.pinned_bytes_max}
-        self._bytes_max = min((one.pinned_bytes_max for one in known.values()), default=0)
-        self._bytes = {
-            (member.zone, slot): size_bytes
-            for member, report in known.items()
-            for slot, size_bytes in report.pinned_bytes.items()
-            if slots.owner(slot) == member.shard
+        self._usages = {
+            member: {PINNED_MAX: PinUsage(report.pinned_bytes_max, report.pinned_bytes)}
+            for member, report in reports.items()
+            if report.pinned_bytes_max
         }
 
     def shards(self) -> float | None:
         """Return how many members the pins of the fullest zone fill; None if it is unknown."""
-        return self._fill((0,) * limits.SLOTS) if self._bytes_max else None
+        if not self._usages:
+            return None
+        by_zone = Counter[str]()
+        for member, usage in self._usages.items():
+            for slot, size_bytes in usage[PINNED_MAX].slot_bytes.items():
+                if self._slots.owner(slot) == member.shard:
+                    by_zone[member.zone] += size_bytes
+        bytes_max = min(usage[PINNED_MAX].limit_bytes for usage in self._usages.values())
+        return max(by_zone.values(), default=0) / bytes_max
 
     def shards_min(self) -> int:
         """Return the size down to which the pins fit on every member.
@@ -53,15 +58,12 @@ class Pins:
         if (self.shards() or 0.0) <= FILL_MAX:
             return 1
         shards = len(self._slots.counts())
-        while shards > 1 and self._fill(_owners_at(self._slots, shards - 1)) <= FILL_MAX:
+        while shards > 1 and self._fit_in(shards - 1):
             shards -= 1
         return shards
 
-    def _fill(self, owners: tuple[int, ...]) -> float:
-        by_member = Counter[tuple[str, int]]()
-        for (zone, slot), size_bytes in self._bytes.items():
-            by_member[zone, owners[slot]] += size_bytes
-        return max(by_member.values(), default=0) / self._bytes_max
+    def _fit_in(self, shards: int) -> bool:
+        return not shortfalls(self._usages, self._slots, _slots_at(self._slots, shards), FILL_MAX)
 
 
 def scale_in_floor(directory: float | None, pins: Pins) -> Floor:
@@ -73,6 +75,6 @@ def scale_in_floor(directory: float | None, pins: Pins) -> Floor:
 
 
 @lru_cache(maxsize=64)
-def _owners_at(slots: SlotMap, shards: int) -> tuple[int, ...]:
+def _slots_at(slots: SlotMap, shards: int) -> SlotMap:
     """Return the owner of each slot after a scale-in, which keeps the lowest shards."""
-    return apply(slots, plan(slots, sorted(slots.counts())[:shards])).owners
+    return apply(slots, plan(slots, sorted(slots.counts())[:shards]))

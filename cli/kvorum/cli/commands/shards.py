@@ -34,6 +34,10 @@ POLL_S: Final = 1.0
 SILENCE_S: Final = 60.0
 """`--wait` fails after this long without a response; the migration itself continues."""
 
+_CANCELLED_ADVICE: Final = (
+    "\na plan is cancelled on request, or if its pins no longer fit; --dry-run then shows the sizes"
+)
+
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 _SHARD: Final = click.IntRange(0, limits.SHARDS_MAX - 1)
 _THROTTLE: Final = Parsed("rate", lambda text, _: parse_size_per_s(text or "0", "throttle"))
@@ -100,7 +104,7 @@ def add(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see
 @click.argument("shards", nargs=-1, required=True, type=_SHARD, metavar="SHARD...")
 @_plan_options
 def remove(*, shards: Sequence[int], **options: Any) -> int:  # noqa: ANN401  # see `_plan_options`
-    """Move all slots off each SHARD, so that it can be retired."""
+    """Move all slots off each SHARD, so that it can be retired. Refused if pins would end."""
     return _rebalance(remove=shards, **options)
 
 
@@ -198,7 +202,8 @@ def _rebalance(  # the commands' flags
         begun = "" if dry_run or not planned else "\n`kvorum shards status` shows the progress"
         print_result(as_json, value, _plan_text(planned) + begun)
         return ExitCode.OK
-    print_result(as_json, value | {"status": asdict(moves)}, _described(moves))
+    advice = _CANCELLED_ADVICE if moves.cancelled else ""
+    print_result(as_json, value | {"status": asdict(moves)}, _described(moves) + advice)
     return ExitCode.FAILURE if moves.cancelled else ExitCode.OK
 
 

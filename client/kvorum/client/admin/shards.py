@@ -125,7 +125,8 @@ class Shards:
             fence: an autoscaler's fencing token; see `Policies.lease`.
 
         Raises:
-            InvalidArgumentError: the plan is impossible, or a migration is already running.
+            InvalidArgumentError: the plan is impossible, the pins would not fit on their new
+                members, or a migration is already running.
             OutcomeUnknownError: the migration may have started.
             KvorumError: it did not start.
         """

@@ -291,7 +291,11 @@ def _add_services(
     )
     backup_pb2_grpc.add_BackupServiceServicer_to_server(BackupService(node, deps.strong), server)
     moves = MoveService(
-        node.authorizer, deps.migration.executor, deps.migration.throttle, node.driver
+        node.authorizer,
+        deps.migration.executor,
+        deps.migration.throttle,
+        node.driver,
+        node.groups.view.quotas,
     )
     shard_pb2_grpc.add_MoveServiceServicer_to_server(moves, server)
     shard_pb2_grpc.add_ShardServiceServicer_to_server(

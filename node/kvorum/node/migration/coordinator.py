@@ -9,6 +9,7 @@ the next lease holder resumes every batch from its last committed step.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,16 +29,18 @@ from kvorum.consensus.machines.control.migrations import (
     cancel_moves,
 )
 from kvorum.consensus.machines.encoding import Reader
+from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.node.control.cluster.fencing import check_fence
 from kvorum.node.control.cluster.group import ChangeNotifier, Group, require_control
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.groups import Groups
 from kvorum.node.migration.context import MigrationContext, rate_limit_of, set_throttle
+from kvorum.node.migration.pins import PinRoomCheck
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import Action, Batch, ClusterMap, Move, MoveStep, plan
 from kvorum.placement.move_driver import MoveDriver, Order, Progress, progress
-from kvorum.placement.moves import batches
+from kvorum.placement.moves import batches, cancelled
 
 LEASE_NAME: Final = "moves"
 TTL_S: Final = 5.0
@@ -239,6 +242,8 @@ class MigrationCoordinator:
                     is_done = await self._act(order, order.todo)
         except (KvorumError, TimeoutError) as error:
             self._log_delay(order, f"{type(error).__name__}: {error}")
+            if isinstance(error, KvorumError) and error.field == error_fields.PINNED_MAX:
+                await _cancel_plan(control, error)
             return False
         except Exception:  # noqa: BLE001  # a bug here must not crash each lease holder in turn
             _LOG.exception(
@@ -277,6 +282,16 @@ class MigrationCoordinator:
         if self._failed.get(order.number) != text:
             self._failed[order.number] = text
             _LOG.info("migration delayed: batch=%d todo=%s", order.number, text)
+
+
+async def _cancel_plan(control: Group[ControlMachine], reason: KvorumError) -> None:
+    """Cancel the batches that still can be. If that fails, the action's retry leads back here."""
+    # By number, so that a coordinator that has lost its lease cannot cancel a later plan.
+    numbers = [one.number for one in control.machine.moves.active() if cancelled(one.step)]
+    if numbers:
+        _LOG.warning("cancelling the migration: batches=%d: %s", len(numbers), reason)
+        with contextlib.suppress(KvorumError):
+            await control.submit(Kind.CANCEL_MOVES, cancel_moves(numbers), COMMIT_S)
 
 
 def _collect(driver: MoveDriver, running: dict[asyncio.Task[bool], Order]) -> None:
@@ -343,11 +358,15 @@ class Rebalancer:
 
     def __init__(self, context: MigrationContext) -> None:
         self._groups = context.groups
+        self._pins = PinRoomCheck(context)
 
     async def rebalance(
         self, goal: RebalanceTarget, deadline_s: float, *, dry_run: bool = False
     ) -> Sequence[Batch]:
-        """Plan and start the fewest moves that balance the slots; return the plan."""
+        """Plan and start the fewest moves that balance the slots; return the plan.
+
+        Every change of a slot's owner begins here. See `PinRoomCheck` for the refusals.
+        """
         control = self._control()
         for _ in range(_ATTEMPTS):  # the map may change before the plan commits
             await control.barrier(deadline_s)
@@ -355,7 +374,8 @@ class Rebalancer:
             cluster_map = control.machine.cluster_map()
             if cluster_map is None:
                 break
-            planned = batches(planned_moves(cluster_map, goal))
+            moves = planned_moves(cluster_map, goal)
+            planned = batches(moves)
             if not planned:
                 return planned
             if any(control.machine.moves.active()):
@@ -364,6 +384,7 @@ class Rebalancer:
                     field="moves",
                     hint="wait for it or cancel it",
                 )
+            await self._pins.check(cluster_map, moves, deadline_s)
             if dry_run:
                 return planned
             if goal.bytes_per_s:

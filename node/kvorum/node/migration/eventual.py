@@ -32,6 +32,7 @@ MISSING_TOLERATED: Final = 16
 _DELETES: Final = shard_pb2.BringScope.BRING_SCOPE_DELETES
 _ZONE: Final = shard_pb2.BringScope.BRING_SCOPE_ZONE
 _ALL: Final = shard_pb2.BringScope.BRING_SCOPE_ALL
+_PINS: Final = shard_pb2.BringScope.BRING_SCOPE_PINS
 
 
 class MoveClient:
@@ -92,6 +93,8 @@ class EventualMigrator:
             case Action.COMPARE:
                 self._live_members(target)  # raises if no target member is up
                 await self._compare(order)
+                for member in self._live_members(source):
+                    await self._client.backfill(member, order, _PINS)
             case Action.AWAIT_REQUESTS:
                 await self._wait_applied(
                     [member for member in self._served_slots.map.members if self._is_up(member)]

@@ -7,7 +7,7 @@ ones.
 
 A node can still hold blocks of another shard if it was down during a migration, or if a store
 finished after its slot was released. `OrphanCleanup` sends such blocks and tombstones to the owner,
-then drops them.
+then drops them. Neither drops a pin that the owner has no room for; see `migration.pins`.
 
 A node with a disk copies only its blocks in use during a migration, so that the target takes load
 early. It *defers* the others to `OrphanCleanup`.
@@ -17,28 +17,32 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Hashable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Final, NamedTuple, NoReturn, TypeAlias
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.node.engine.events import (
+    PINS_MAX,
     DropSlots,
     Effect,
     ListOccupiedSlots,
+    ListPrefixes,
     ListTombstones,
     NamespaceRecord,
+    PinMark,
     Replicate,
     ReplicateTombstone,
 )
 from kvorum.node.member.cluster.membership import MemberState
-from kvorum.node.member.replication.comparison import DeleteAuditor, ReplicaComparer
+from kvorum.node.member.replication.comparison import DeleteAuditor, ReplicaComparer, count_fitting
 from kvorum.node.member.replication.in_use import InUseComparer
 from kvorum.node.member.replication.replicator import new_queue
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.member.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.node.migration.context import POLICY, MigrationContext, decode_rate_limit
+from kvorum.node.migration.pins import LeftPins, PinFinder, Unheld, eventual_records, marked_records
 from kvorum.placement import Batch, Member, MoveStep
 from kvorum.placement.moves import Fence
 from kvorum.v1 import shard_pb2
@@ -55,7 +59,10 @@ ACK_TIMEOUT_S: Final = 20.0
 PASSES_MAX: Final = 16
 """Unfinished backfill passes that are kept for resuming; the oldest is discarded first."""
 
-_EVENTUAL: Final = 1
+PIN_ATTEMPTS: Final = 3
+"""Attempts without progress after which pins count as refused. A busy target rejects some."""
+_PIN_RETRY_S: Final = 0.5
+
 _POLL_S: Final = 0.01
 
 
@@ -214,6 +221,7 @@ class ShardCopier:
         self._comparers: dict[str, ReplicaComparer] = {}
         self._in_use_comparers: dict[str, InUseComparer] = {}
         self._passes: dict[Hashable, _MissingBlocks] = {}
+        self._pins = PinFinder(context)
 
     async def send_tombstones(self, request: BackfillRequest) -> int:
         """Queue the slots' tombstones for every live target member and return their number.
@@ -270,6 +278,79 @@ class ShardCopier:
                 await self._passes.pop(next(iter(self._passes))).aclose()
         return BackfillResult(entries, more)
 
+    async def send_pins(self, request: BackfillRequest) -> LeftPins:
+        """Send the pins that no member of the target shard holds; return those that it refuses.
+
+        Pins that are made during the call are left out, so that it ends while clients keep pinning.
+
+        Raises:
+            KvorumError: a member is unreachable, or `request.check` raised.
+        """
+        members, left = self._live_members(request.shard), dict[NamespaceRecord, Unheld]()
+        for record in await marked_records(self._driver):
+            if (unheld := await self._pins.unheld(record, request.slots, members)).pins:
+                left[record] = unheld
+        failures = 0
+        while left and failures < PIN_ATTEMPTS:
+            await asyncio.sleep(_PIN_RETRY_S * failures)
+            failures += 1
+            for record, before in list(left.items()):
+                await self._resend_pins(record, before, request)
+                keys = {pin.key for pin in before.pins}
+                left[record] = await self._pins.unheld(record, request.slots, members, keys)
+                if len(left[record].pins) < len(keys):
+                    failures = 0
+            left = {record: unheld for record, unheld in left.items() if unheld.pins}
+        return await self._summarize(left)
+
+    async def _resend_pins(
+        self, record: NamespaceRecord, unheld: Unheld, request: BackfillRequest
+    ) -> None:
+        throttle = BackfillThrottle(self._context.config, request.bytes_per_s, self._node_throttle)
+        replicas, targets = record.policy.replicas, self._streams.targets
+        in_zone = self._streams.zone_targets(request.shard, record)
+        for member, room_bytes in unheld.room_bytes.items():
+            pins = [
+                pin
+                for pin in unheld.pins
+                if member in (in_zone or targets(request.shard, pin.slot, replicas))
+            ]
+            if not pins:
+                continue
+            slots, blocks = {pin.slot for pin in pins}, list[Replicate]()
+            async for found in self._comparer(member).pins.send(record.id, slots, periodic=False):
+                blocks += found
+            # The mark of a block that is only on a drive has no size, so it is never requested.
+            cold = await self._prefixes(record, [pin for pin in pins if not pin.size_bytes])
+            blocks += cold[: count_fitting(cold, room_bytes)]
+            stream = self._streams.stream_to(member)
+            for block in await self._not_deleted(record, list(dict.fromkeys(blocks))):
+                request.check()
+                await throttle.offer(stream, block)
+            await self._wait_acknowledged(stream, request)
+
+    async def _summarize(self, left: Mapping[NamespaceRecord, Unheld]) -> LeftPins:
+        """Add up unheld pins, except in slots with a block that may be deleted and must stay."""
+        slots, sizes, rooms = list[int](), list[int](), list[int]()
+        for record, unheld in left.items():
+            blocks = await self._prefixes(record, unheld.pins)
+            sendable = {one.key for one in await self._not_deleted(record, blocks)}
+            exempt = {one.slot for one in blocks if one.key not in sendable}
+            slots += [pin.slot for pin in unheld.pins if pin.slot not in exempt]
+            in_arena = {pin.key: pin.size_bytes for pin in unheld.pins}  # rounded up; 0 on a drive
+            sizes += [in_arena.get(x.key) or x.size_bytes for x in blocks if x.slot not in exempt]
+            rooms.append(max(unheld.room_bytes.values()))
+        return LeftPins(len(slots), frozenset(slots), sum(sizes), min(rooms, default=0))
+
+    async def _prefixes(self, record: NamespaceRecord, pins: Sequence[PinMark]) -> list[Replicate]:
+        """Return the pinned blocks and their ancestors, parents first."""
+        blocks: dict[bytes, Replicate] = {}
+        for start in range(0, len(pins), PINS_MAX):
+            keys = tuple(pin.key for pin in pins[start : start + PINS_MAX])
+            for block in await self._driver.apply(ListPrefixes(record.id, keys)):
+                blocks.setdefault(block.key, block)
+        return list(blocks.values())
+
     async def _wait_acknowledged(self, stream: ReplicationStream, request: BackfillRequest) -> None:
         """Wait until a member has acknowledged the entries queued so far."""
         last, loop = stream.queue.last, asyncio.get_running_loop()
@@ -309,9 +390,7 @@ class ShardCopier:
     async def _missing_blocks(
         self, member: Member, request: BackfillRequest
     ) -> AsyncGenerator[Replicate, None]:
-        for record in self._driver.records():
-            if record.deleted or record.policy.tier != _EVENTUAL:
-                continue
+        for record in eventual_records(self._driver):
             replicas, targets = record.policy.replicas, self._streams.targets
             zones = len(
                 self._served_slots.map.shard_members(request.shard)
@@ -408,11 +487,15 @@ class MigrationExecutor:
 
         Raises:
             InvalidArgumentError: the order is stale.
+            OverloadedError: the scope is that of pins, and the other shard refuses some.
             KvorumError: the backfill failed.
         """
         request = self._request(order, self._batch(order))._replace(releasing=True)
         if scope == _SCOPES.BRING_SCOPE_DELETES:
             return BackfillResult(await self._copier.send_tombstones(request), more=False)
+        if scope == _SCOPES.BRING_SCOPE_PINS:
+            (await self._copier.send_pins(request)).require_none(request.shard)
+            return BackfillResult(0, more=False)
         zone_only = scope == _SCOPES.BRING_SCOPE_ZONE
         return await self._copier.send_blocks(request, zone_only=zone_only)
 
@@ -425,6 +508,7 @@ class MigrationExecutor:
         Raises:
             InvalidArgumentError: the order is stale.
             UnavailableError: by this node's state, this shard still owns the slots.
+            OverloadedError: the new owner refuses pins, so nothing is dropped.
             KvorumError: the backfill failed.
         """
         batch = self._batch(order)
@@ -438,6 +522,8 @@ class MigrationExecutor:
         request = self._request(order, batch)
         if (await self._copier.send_blocks(request)).more:
             return True
+        if order.step == MoveStep.CLEAN:  # after a cancellation, these pins are only copies
+            (await self._copier.send_pins(request)).require_none(request.shard)
         if request.in_use_only:
             self._cleanup.defer(batch.slots)
             return False
@@ -540,7 +626,7 @@ class OrphanCleanup:
         for request in self._requests(await self._driver.apply(ListOccupiedSlots(tuple(foreign)))):
             while (await self._copier.send_blocks(request)).more:
                 pass
-            count = await self._drop(request.slots)
+            count = await self._drop(request)
             _LOG.info("orphaned blocks returned: shard=%d blocks=%d", request.shard, count)
 
     def _next_deferred(self) -> list[int]:
@@ -560,7 +646,7 @@ class OrphanCleanup:
             for _ in range(_DEFERRED_PASSES):
                 if not await self._deferred_pass(request):
                     break
-            count = await self._drop(request.slots)
+            count = await self._drop(request)
             _LOG.info("deferred blocks moved: shard=%d blocks=%d", request.shard, count)
         for slot in slots:
             del self._deferred_until_s[slot]
@@ -601,13 +687,21 @@ class OrphanCleanup:
             for owner, found in by_owner.items()
         ]
 
-    async def _drop(self, slots: Sequence[int]) -> int:
-        """Drop the blocks of foreign slots and return their number."""
-        count = 0
+    async def _drop(self, request: BackfillRequest) -> int:
+        """Drop the blocks of foreign slots and return their number.
+
+        Slots stay while the owner has no room for their pins. A pin that it refuses for another
+        reason is outdated: this node has missed its unpin.
+        """
+        slots, count = set(request.slots), 0
+        refused = await self._copier.send_pins(request)
+        if refused.size_bytes > refused.room_bytes:
+            _LOG.warning("no room for orphaned pins: shard=%d pins=%d", request.shard, refused.pins)
+            slots -= refused.slots
         while True:
             # Recomputed each time, as a slot may migrate back. Its backfill starts only after this
             # node has applied that step, and the engine receives events in order.
-            left = tuple(set(slots) & set(self._foreign_slots()))
+            left = tuple(slots & set(self._foreign_slots()))
             dropped = await self._driver.apply(DropSlots(left))
             if not dropped:
                 return count

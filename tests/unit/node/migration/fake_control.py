@@ -52,19 +52,22 @@ class Control:
 
 
 class FakeMigrator(TierMigrator):
-    """Records actions and completes them at once, except those in `fails` or `blocks`."""
+    """Records actions and completes them at once, except those in `fails`, `blocks` or `errors`."""
 
     def __init__(self) -> None:
         self.done: list[tuple[MoveStep, Action]] = []
         self.tokens: set[int] = set()
         self.fails: set[Action] = set()
         self.blocks: set[Action] = set()
+        self.errors: dict[Action, Exception] = {}
         self.blocked = 0
         self.cancelled_actions = 0
 
     async def carry_out(self, order: Order) -> bool:
         assert isinstance(order.todo, Action)
         self.tokens.add(order.fence.token)
+        if order.todo in self.errors:
+            raise self.errors[order.todo]
         if order.todo in self.blocks:
             self.blocked += 1
             try:

@@ -11,6 +11,8 @@ import pytest
 
 from kvorum.consensus.machines import Kind
 from kvorum.consensus.machines.control.migrations import cancel_moves
+from kvorum.core import error_fields
+from kvorum.core.errors import OverloadedError
 from kvorum.node.migration.coordinator import EVENTUAL, STRONG, TTL_S
 from kvorum.placement import Action, Batch, MoveStep
 from kvorum.placement.moves import ACTIONS
@@ -82,6 +84,29 @@ async def test_cancelled_batch_stops_its_action_and_rolls_back() -> None:
     assert eventual.cancelled_actions == 1
     assert control.log.owner(3) == 0
     assert (MoveStep.CANCEL, Action.DROP) in eventual.done
+
+
+@virtual.timed
+async def test_pins_that_do_not_fit_cancel_the_whole_plan() -> None:
+    control, eventual = Control(), FakeMigrator()
+    eventual.errors = {Action.COMPARE: OverloadedError("full", field=error_fields.PINNED_MAX)}
+    async with driving(control, eventual, FakeMigrator()):
+        control.log.plan(*BATCHES[:2])
+        await control.wait_finished()
+    assert [control.log.owner(slot) for slot in (3, 4, 9)] == [0, 0, 0]
+    assert eventual.done.count((MoveStep.COPY, Action.COPY_BLOCKS)) == 1
+
+
+@virtual.timed
+async def test_a_batch_that_has_switched_waits_for_room_for_its_pins() -> None:
+    control, eventual = Control(), FakeMigrator()
+    eventual.errors = {Action.DROP: OverloadedError("full", field=error_fields.PINNED_MAX)}
+    async with driving(control, eventual, FakeMigrator()):
+        control.log.plan(BATCHES[0])
+        await asyncio.sleep(3 * TTL_S)
+        assert control.log.entries[0].step is MoveStep.CLEAN
+        eventual.errors.clear()
+        await control.wait_finished()
 
 
 @virtual.timed

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,9 +19,22 @@ CALL_S = 10.0
 HALF = limits.SLOTS // 2
 
 
-def rebalancer(control: Control | None) -> Rebalancer:
+def rebalancer(control: Control | None, pin_error: Exception | None = None) -> Rebalancer:
     context = cast("Any", SimpleNamespace(groups=SimpleNamespace(control=control)))
-    return Rebalancer(context)
+    made = Rebalancer(context)
+    made._pins = AsyncMock(check=AsyncMock(side_effect=pin_error))
+    return made
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("goal", [RebalanceTarget(remove=(1,)), RebalanceTarget(weights={0: 3})])
+async def test_no_plan_starts_if_its_pins_do_not_fit(goal: RebalanceTarget, dry_run: bool) -> None:
+    control = Control()
+    with pytest.raises(InvalidArgumentError, match="no room"):
+        await rebalancer(control, InvalidArgumentError("no room")).rebalance(
+            goal, CALL_S, dry_run=dry_run
+        )
+    assert control.log.entries == []
 
 
 async def test_rebalance_is_previewed_started_tracked_and_cancelled() -> None:

@@ -139,7 +139,8 @@ async def test_comparison_is_repeated_while_it_makes_progress(
 ) -> None:
     cluster.lacking = lacking
     requests = await cluster.carry_out(Action.COMPARE, MoveStep.VERIFY)
-    assert requests == [("a0", "ALL/1"), ("b0", "ALL/1")] * rounds
+    assert requests[:-2] == [("a0", "ALL/1"), ("b0", "ALL/1")] * rounds
+    assert requests[-2:] == [("a0", "PINS/1"), ("b0", "PINS/1")]
 
 
 async def test_drop_is_sent_to_the_shard_that_does_not_own_the_slots(cluster: Cluster) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
-from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnavailableError
 from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.member.cluster.membership import MemberState
@@ -20,6 +21,7 @@ from kvorum.node.migration.executor import (
     MigrationStreams,
     ShardCopier,
 )
+from kvorum.node.migration.pins import LeftPins
 from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap
 from kvorum.v1 import shard_pb2
 
@@ -193,6 +195,7 @@ async def test_slots_are_dropped_only_at_clean_and_after_a_final_backfill() -> N
         left.append(number)
 
     left: list[int] = []
+    send_pins = AsyncMock(return_value=LeftPins(1))
     moves = {7: SimpleNamespace(batch=Batch(0, 1, (SLOT,)), step=MoveStep.VERIFY)}
     context = SimpleNamespace(
         standing=SimpleNamespace(moves=moves, release=leave),
@@ -201,7 +204,7 @@ async def test_slots_are_dropped_only_at_clean_and_after_a_final_backfill() -> N
     )
     slot_executor = MigrationExecutor(
         cast("Any", context),
-        cast("Any", SimpleNamespace(send_blocks=blocks)),
+        cast("Any", SimpleNamespace(send_blocks=blocks, send_pins=send_pins)),
         cast("Any", SimpleNamespace(takes_deferred=False)),
     )
 
@@ -213,11 +216,17 @@ async def test_slots_are_dropped_only_at_clean_and_after_a_final_backfill() -> N
             await slot_executor.drop_slots(order(step, 1))
     scope = shard_pb2.BringScope.BRING_SCOPE_ALL
     assert (await slot_executor.backfill(order(MoveStep.VERIFY, 1), scope)).more
+    with pytest.raises(OverloadedError, match="has not taken 1 pins"):
+        await slot_executor.backfill(order(MoveStep.VERIFY, 1), shard_pb2.BRING_SCOPE_PINS)
     results.append(BackfillResult(1, more=True))
     moves[7].step = MoveStep.CLEAN
     assert await slot_executor.drop_slots(order(MoveStep.CLEAN, 2))
     assert (left, driver.blocks) == ([7], 3)
-    results.append(BackfillResult(0, more=False))
+    results += [BackfillResult(0, more=False)] * 2
+    with pytest.raises(OverloadedError, match="has not taken 1 pins"):
+        await slot_executor.drop_slots(order(MoveStep.CLEAN, 2))
+    assert driver.blocks == 3
+    send_pins.return_value = LeftPins()
     assert not await slot_executor.drop_slots(order(MoveStep.CLEAN, 2))
     assert driver.blocks == 0
     with pytest.raises(InvalidArgumentError):

@@ -13,6 +13,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.engine.events import Delete, NamespaceId
 from kvorum.node.migration.executor import BackfillRequest, BackfillResult, OrphanCleanup
+from kvorum.node.migration.pins import LeftPins
 from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap
 from tests.unit.node.engine.prompts import fingerprint, key_of, slot
 from tests.unit.node.engine.steps import define, put
@@ -29,6 +30,10 @@ class FakeBackfill:
         self.sent: list[tuple[int, list[int]]] = []
         self.deletes_of: list[tuple[int, list[int]]] = []
         self.is_cut = False
+        self.left_pins = LeftPins()
+
+    async def send_pins(self, _: BackfillRequest) -> LeftPins:
+        return self.left_pins
 
     async def send_tombstones(self, request: BackfillRequest) -> int:
         if self.is_cut:
@@ -76,6 +81,17 @@ async def test_orphaned_blocks_are_sent_to_their_owner_and_then_dropped() -> Non
     assert made.driver.engine.status().blocks == 2
     await cleanup.run_once()
     assert len(backfill.sent) == 2
+
+
+async def test_orphaned_pins_are_kept_while_their_owner_has_no_room() -> None:
+    backfill = FakeBackfill()
+    backfill.left_pins = LeftPins(1, frozenset({THEIRS}), size_bytes=2, room_bytes=1)
+    cleanup, made = await node(backfill)
+    await cleanup.run_once()
+    assert made.driver.engine.status().blocks == 3
+    backfill.left_pins = backfill.left_pins._replace(room_bytes=2)  # so the pin is outdated
+    await cleanup.run_once()
+    assert made.driver.engine.status().blocks == 2
 
 
 async def test_orphaned_blocks_are_kept_if_sending_fails() -> None:

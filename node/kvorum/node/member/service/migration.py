@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final
 
@@ -25,6 +25,7 @@ from kvorum.node.member.replication.throttle import NodeThrottle
 from kvorum.node.member.strong.tier import StrongHost
 from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget
 from kvorum.node.migration.executor import MigrationExecutor
+from kvorum.node.migration.pins import find_pins, pin_usage
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.moves import BATCH_SLOTS_MAX
 from kvorum.v1 import shard_pb2, shard_pb2_grpc, strong_pb2, strong_pb2_grpc
@@ -120,7 +121,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
 
 
 class MoveService(shard_pb2_grpc.MoveServiceServicer):
-    """Handlers of `MoveService`."""
+    """Handlers of `MoveService`. `tenant_quotas` is updated in place."""
 
     def __init__(
         self,
@@ -128,7 +129,9 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
         executor: MigrationExecutor,
         throttle: NodeThrottle,
         driver: EngineClient,
+        tenant_quotas: Mapping[str, int],
     ) -> None:
+        self._tenant_quotas = tenant_quotas
         self._driver = driver
         self._throttle = throttle
         self._authorizer = authorizer
@@ -162,6 +165,20 @@ class MoveService(shard_pb2_grpc.MoveServiceServicer):
         """Return the part groups of the requested blocks that this node has."""
         self._authorizer.peer(request.context, context)
         return await stored_groups(self._driver, request)
+
+    async def GetPinUsage(
+        self, request: shard_pb2.GetPinUsageRequest, context: Context
+    ) -> shard_pb2.GetPinUsageResponse:
+        """Return this node's limits on pins, and the pinned bytes under each."""
+        self._authorizer.peer(request.context, context)
+        return await pin_usage(self._driver, self._tenant_quotas, with_drives=request.with_drives)
+
+    async def FindPins(
+        self, request: shard_pb2.FindPinsRequest, context: Context
+    ) -> shard_pb2.FindPinsResponse:
+        """Return which of the requested blocks this node has pinned."""
+        self._authorizer.peer(request.context, context)
+        return await find_pins(self._driver, request)
 
 
 class PassageService(strong_pb2_grpc.PassageServiceServicer):
