@@ -7,13 +7,15 @@ Several polls may be in flight, but their pages are handled one at a time.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import math
-from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.core import limits
+from kvorum.core.structures.fair_record import FairRecord, HighWaterMarks
 
 CLOCK_RATE_MIN: Final = 0.99
 """A lease is shortened to this share, in case the host's monotonic clock is slow."""
@@ -106,6 +108,22 @@ def lease_s(policy_ms: int = 0) -> float:
     return CLOCK_RATE_MIN * (policy_ms / 1000 or limits.HOST_LEASE_S_DEFAULT)
 
 
+@dataclass(slots=True, eq=False)
+class RunningCopy:
+    """A copy from another node, which must not be stored once it is outdated.
+
+    Attributes:
+        keys: of its blocks and their ancestors.
+        after_change: the change that its holder must have applied.
+        is_outdated: whether a change has named one of the keys since it began.
+    """
+
+    name: Name
+    keys: frozenset[bytes]
+    after_change: int
+    is_outdated: bool = False
+
+
 class Follower:
     """One run of a host.
 
@@ -118,18 +136,17 @@ class Follower:
     """
 
     def __init__(self) -> None:
-        self.position: Position | None = None
         self.confirmed_s = -math.inf
-        self._named: OrderedDict[tuple[Name, bytes], int] = OrderedDict()
-        self._complete = -1  # the last number at which none was pending
-        self._unknown = 0  # a change up to this one may have named any block
+        self._copies: list[RunningCopy] = []
+        self.start_at(None)
 
     def start_at(self, position: Position | None) -> None:
         """Set the position that the drives reflect, before any page is applied."""
         self.position = position
-        self._named.clear()
-        self._complete = -1
-        self._unknown = 0 if position is None else position.number
+        self._named = FairRecord[Name, bytes, int](NAMED_MAX)
+        self._complete = -1  # the last number at which none was pending
+        # A change up to a namespace's mark may have named any of its blocks.
+        self._unknown = HighWaterMarks[Name](0 if position is None else position.number)
 
     def has_lapsed(self, now_s: float) -> bool:
         """Return whether the default lease has ended, or not begun."""
@@ -148,7 +165,7 @@ class Follower:
         if self.position is None:
             if poll.position is not None:
                 return None
-            self._unknown = page.position.number
+            self._unknown.floor = page.position.number
             return []
         if poll.position is None:  # it skips the changes since another poll's start
             return None
@@ -180,19 +197,35 @@ class Follower:
 
     def last_change(self, name: Name, keys: Iterable[bytes]) -> int:
         """Return the change that a holder must have applied before this host copies its blocks."""
-        return max([self._unknown, *(self._named.get((name, key), 0) for key in keys)])
+        numbers = (self._named.get(name, key) or 0 for key in keys)
+        return max([self._unknown.get(name), *numbers])
 
     def has_applied(self, number: int) -> bool:
         """Return whether this host may send blocks to one whose `last_change` is `number`."""
         return self._complete >= number
 
+    @contextlib.contextmanager
+    def copying(self, name: Name, keys: Iterable[bytes]) -> Iterator[RunningCopy]:
+        """Compare the changes that arrive during a copy with its keys."""
+        keys = frozenset(keys)
+        copy = RunningCopy(name, keys, self.last_change(name, keys))
+        self._copies.append(copy)
+        try:
+            yield copy
+        finally:
+            self._copies.remove(copy)
+
     def _remember(self, change: HostChange) -> None:
-        if change.action is Action.DISCARD:
-            self._unknown = max(self._unknown, change.number)
-        elif change.action in (Action.DELETE, Action.OVERWRITE):
-            for key in change.split_keys():
-                self._named[change.name, key] = change.number
-                self._named.move_to_end((change.name, key))
-        while len(self._named) > NAMED_MAX:
-            _, number = self._named.popitem(last=False)
-            self._unknown = max(self._unknown, number)
+        is_discard = change.action is Action.DISCARD
+        if not is_discard and change.action not in (Action.DELETE, Action.OVERWRITE):
+            return
+        name, keys = change.name, change.split_keys()
+        for copy in self._copies:
+            if copy.name == name and (is_discard or not copy.keys.isdisjoint(keys)):
+                copy.is_outdated = True
+        if is_discard:
+            self._unknown.raise_to(name, change.number)
+        for key in keys:
+            if displaced := self._named.put(name, key, change.number):
+                other, _, number = displaced
+                self._unknown.raise_to(other, number)

@@ -27,7 +27,7 @@ from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 from kvorum.v1 import replication_pb2 as kvorum_dot_v1_dot_replication__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvorum/v1/edge.proto\x12\tkvorum.v1\x1a\x17kvorum/v1/cluster.proto\x1a\x16kvorum/v1/common.proto\x1a\x1bkvorum/v1/replication.proto\"n\n\x10RenewEdgeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1f\n\x04\x65\x64ge\x18\x02 \x01(\x0b\x32\x11.kvorum.v1.Member\x12\r\n\x05leave\x18\x03 \x01(\x08\"_\n\x11RenewEdgeResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12 \n\x13\x63luster_incarnation\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\x16\n\x14_cluster_incarnation\"|\n\x18ReadInvalidationsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x10\n\x08position\x18\x03 \x01(\x04\x12\r\n\x05slots\x18\x04 \x03(\r\"x\n\x19ReadInvalidationsResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\r\n\x05reset\x18\x03 \x01(\x08\x12%\n\x06\x62locks\x18\x04 \x03(\x0b\x32\x15.kvorum.v1.EdgeBlocks\"\x80\x01\n\nEdgeBlocks\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12#\n\x06\x62locks\x18\x03 \x03(\x0b\x32\x13.kvorum.v1.BlockRef\x12\x19\n\x0c\x61\x66ter_change\x18\x04 \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_after_change\"e\n\x10ReportUseRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12%\n\x06\x62locks\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.EdgeBlocks\"\x7f\n\x0b\x46illRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12%\n\x06\x62locks\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.EdgeBlocks\x12\r\n\x05pulls\x18\x03 \x01(\x08\x12\x0e\n\x06groups\x18\x04 \x03(\x06\"(\n\x11ReportUseResponse\x12\x13\n\x0bpinned_keys\x18\x01 \x03(\x0c\x32\xbc\x02\n\x0b\x45\x64geService\x12\x46\n\tRenewEdge\x12\x1b.kvorum.v1.RenewEdgeRequest\x1a\x1c.kvorum.v1.RenewEdgeResponse\x12^\n\x11ReadInvalidations\x12#.kvorum.v1.ReadInvalidationsRequest\x1a$.kvorum.v1.ReadInvalidationsResponse\x12=\n\x04\x46ill\x12\x16.kvorum.v1.FillRequest\x1a\x1b.kvorum.v1.ReplicateRequest0\x01\x12\x46\n\tReportUse\x12\x1b.kvorum.v1.ReportUseRequest\x1a\x1c.kvorum.v1.ReportUseResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvorum/v1/edge.proto\x12\tkvorum.v1\x1a\x17kvorum/v1/cluster.proto\x1a\x16kvorum/v1/common.proto\x1a\x1bkvorum/v1/replication.proto\"n\n\x10RenewEdgeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x1f\n\x04\x65\x64ge\x18\x02 \x01(\x0b\x32\x11.kvorum.v1.Member\x12\r\n\x05leave\x18\x03 \x01(\x08\"_\n\x11RenewEdgeResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12 \n\x13\x63luster_incarnation\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\x16\n\x14_cluster_incarnation\"|\n\x18ReadInvalidationsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x10\n\x08position\x18\x03 \x01(\x04\x12\r\n\x05slots\x18\x04 \x03(\r\"\x9d\x01\n\x19ReadInvalidationsResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\r\n\x05reset\x18\x03 \x01(\x08\x12%\n\x06\x62locks\x18\x04 \x03(\x0b\x32\x15.kvorum.v1.EdgeBlocks\x12#\n\x04lost\x18\x05 \x03(\x0b\x32\x15.kvorum.v1.EdgeBlocks\"\x80\x01\n\nEdgeBlocks\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12#\n\x06\x62locks\x18\x03 \x03(\x0b\x32\x13.kvorum.v1.BlockRef\x12\x19\n\x0c\x61\x66ter_change\x18\x04 \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_after_change\"e\n\x10ReportUseRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12%\n\x06\x62locks\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.EdgeBlocks\"\x7f\n\x0b\x46illRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12%\n\x06\x62locks\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.EdgeBlocks\x12\r\n\x05pulls\x18\x03 \x01(\x08\x12\x0e\n\x06groups\x18\x04 \x03(\x06\"(\n\x11ReportUseResponse\x12\x13\n\x0bpinned_keys\x18\x01 \x03(\x0c\x32\xbc\x02\n\x0b\x45\x64geService\x12\x46\n\tRenewEdge\x12\x1b.kvorum.v1.RenewEdgeRequest\x1a\x1c.kvorum.v1.RenewEdgeResponse\x12^\n\x11ReadInvalidations\x12#.kvorum.v1.ReadInvalidationsRequest\x1a$.kvorum.v1.ReadInvalidationsResponse\x12=\n\x04\x46ill\x12\x16.kvorum.v1.FillRequest\x1a\x1b.kvorum.v1.ReplicateRequest0\x01\x12\x46\n\tReportUse\x12\x1b.kvorum.v1.ReportUseRequest\x1a\x1c.kvorum.v1.ReportUseResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,16 +40,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RENEWEDGERESPONSE']._serialized_end=320
   _globals['_READINVALIDATIONSREQUEST']._serialized_start=322
   _globals['_READINVALIDATIONSREQUEST']._serialized_end=446
-  _globals['_READINVALIDATIONSRESPONSE']._serialized_start=448
-  _globals['_READINVALIDATIONSRESPONSE']._serialized_end=568
-  _globals['_EDGEBLOCKS']._serialized_start=571
-  _globals['_EDGEBLOCKS']._serialized_end=699
-  _globals['_REPORTUSEREQUEST']._serialized_start=701
-  _globals['_REPORTUSEREQUEST']._serialized_end=802
-  _globals['_FILLREQUEST']._serialized_start=804
-  _globals['_FILLREQUEST']._serialized_end=931
-  _globals['_REPORTUSERESPONSE']._serialized_start=933
-  _globals['_REPORTUSERESPONSE']._serialized_end=973
-  _globals['_EDGESERVICE']._serialized_start=976
-  _globals['_EDGESERVICE']._serialized_end=1292
+  _globals['_READINVALIDATIONSRESPONSE']._serialized_start=449
+  _globals['_READINVALIDATIONSRESPONSE']._serialized_end=606
+  _globals['_EDGEBLOCKS']._serialized_start=609
+  _globals['_EDGEBLOCKS']._serialized_end=737
+  _globals['_REPORTUSEREQUEST']._serialized_start=739
+  _globals['_REPORTUSEREQUEST']._serialized_end=840
+  _globals['_FILLREQUEST']._serialized_start=842
+  _globals['_FILLREQUEST']._serialized_end=969
+  _globals['_REPORTUSERESPONSE']._serialized_start=971
+  _globals['_REPORTUSERESPONSE']._serialized_end=1011
+  _globals['_EDGESERVICE']._serialized_start=1014
+  _globals['_EDGESERVICE']._serialized_end=1330
 # @@protoc_insertion_point(module_scope)

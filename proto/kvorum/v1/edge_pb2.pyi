@@ -132,6 +132,7 @@ class ReadInvalidationsResponse(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     RESET_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies this run of the node."""
     position: _builtins.int
@@ -142,6 +143,12 @@ class ReadInvalidationsResponse(_message.Message):
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[Global___EdgeBlocks]:
         """The blocks to drop with their descendants; at most 8,192."""
 
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedCompositeFieldContainer[Global___EdgeBlocks]:
+        """With `reset`: if it has any, only these namespaces lack invalidations, and `blocks` has all of
+        the others. They list no blocks; at most 2,048.
+        """
+
     def __init__(
         self,
         *,
@@ -149,10 +156,11 @@ class ReadInvalidationsResponse(_message.Message):
         position: _builtins.int = ...,
         reset: _builtins.bool = ...,
         blocks: _abc.Iterable[Global___EdgeBlocks] | None = ...,
+        lost: _abc.Iterable[Global___EdgeBlocks] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "incarnation", b"incarnation", "position", b"position", "reset", b"reset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "incarnation", b"incarnation", "lost", b"lost", "position", b"position", "reset", b"reset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,11 +40,13 @@ class _HostActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HostAction
     HOST_ACTION_OVERWRITE: _HostAction.ValueType  # 2
     """Removes every version of a block but the overwrite at `clock` and later ones."""
     HOST_ACTION_UNPIN: _HostAction.ValueType  # 3
-    """Ends the pins from before `clock`."""
+    """Ends the pins from before `clock`. Without keys, it stands for unpins that the log has dropped:
+    a host releases its own copy of all such pins of the namespace.
+    """
     HOST_ACTION_EXPIRE: _HostAction.ValueType  # 4
     """The blocks stored (slot 16,384) or last used (slot 16,385) before `clock` have expired."""
     HOST_ACTION_DISCARD: _HostAction.ValueType  # 5
-    """Removes all blocks of the namespace."""
+    """Removes all blocks of the namespace from hosts, and those up to `clock` from members."""
 
 class HostAction(_HostAction, metaclass=_HostActionEnumTypeWrapper):
     """What a change does."""
@@ -56,11 +58,13 @@ HOST_ACTION_DELETE: HostAction.ValueType  # 1
 HOST_ACTION_OVERWRITE: HostAction.ValueType  # 2
 """Removes every version of a block but the overwrite at `clock` and later ones."""
 HOST_ACTION_UNPIN: HostAction.ValueType  # 3
-"""Ends the pins from before `clock`."""
+"""Ends the pins from before `clock`. Without keys, it stands for unpins that the log has dropped:
+a host releases its own copy of all such pins of the namespace.
+"""
 HOST_ACTION_EXPIRE: HostAction.ValueType  # 4
 """The blocks stored (slot 16,384) or last used (slot 16,385) before `clock` have expired."""
 HOST_ACTION_DISCARD: HostAction.ValueType  # 5
-"""Removes all blocks of the namespace."""
+"""Removes all blocks of the namespace from hosts, and those up to `clock` from members."""
 Global___HostAction: _TypeAlias = HostAction  # noqa: Y015
 
 class _LocatePurpose:
@@ -1528,10 +1532,13 @@ class HoldPinsRequest(_message.Message):
     CREATED_FIELD_NUMBER: _builtins.int
     MARKS_FIELD_NUMBER: _builtins.int
     HAS_SLOTS_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
     created: _builtins.int
     """The caller's creation number of the namespace, which must be the host's too."""
     has_slots: _builtins.bool
     """Whether `blocks` have their slots. A member must be a replica of those. False in 0.5.0."""
+    lag_ms: _builtins.int
+    """`host` has applied all unpins up to this many milliseconds ago; unset if that is unknown."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller, and the incarnation that it expects."""
@@ -1557,12 +1564,15 @@ class HoldPinsRequest(_message.Message):
         created: _builtins.int = ...,
         marks: _abc.Iterable[_replication_pb2.PinMark] | None = ...,
         has_slots: _builtins.bool = ...,
+        lag_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "host", b"host"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "blocks", b"blocks", "context", b"context", "host", b"host", "lag_ms", b"lag_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "created", b"created", "has_slots", b"has_slots", "host", b"host", "marks", b"marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "blocks", b"blocks", "context", b"context", "created", b"created", "has_slots", b"has_slots", "host", b"host", "lag_ms", b"lag_ms", "marks", b"marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__lag_ms: _TypeAlias = _typing.Literal["lag_ms"]  # noqa: Y015
+    _WhichOneofArgType__lag_ms: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lag_ms) -> _WhichOneofReturnType__lag_ms | None: ...
 
 Global___HoldPinsRequest: _TypeAlias = HoldPinsRequest  # noqa: Y015
 

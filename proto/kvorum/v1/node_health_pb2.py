@@ -25,15 +25,15 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkvorum/v1/node_health.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\">\n\x10GetHealthRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"\xdc\x01\n\x11GetHealthResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08not_live\x18\x02 \x03(\t\x12\x11\n\tnot_ready\x18\x03 \x03(\t\x12\x18\n\x10not_safe_to_stop\x18\x04 \x03(\t\x12\x10\n\x08\x64isk_low\x18\x05 \x01(\x08\x12\x13\n\x0b\x61rena_bytes\x18\x06 \x01(\x04\x12\x0f\n\x07unix_ms\x18\x07 \x01(\x04\x12\x12\n\nstop_costs\x18\x08 \x03(\t\x12\x15\n\rauto_replicas\x18\t \x01(\r\"y\n\rRefillRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x17\n\x0f\x64isk_room_bytes\x18\x03 \x01(\x04\"3\n\x0eRefillResponse\x12\x0c\n\x04\x64one\x18\x01 \x01(\x08\x12\x13\n\x0bsent_blocks\x18\x02 \x01(\x04\"\xae\x01\n\x12ListChangesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12#\n\x04kind\x18\x03 \x01(\x0e\x32\x15.kvorum.v1.ChangeKind\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08position\x18\x05 \x01(\x04\"\x8d\x01\n\x13ListChangesResponse\x12\x0f\n\x07records\x18\x01 \x01(\x0c\x12\x11\n\tfollowing\x18\x02 \x01(\x04\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\x12\x0e\n\x06now_ms\x18\x04 \x01(\x04\x12\x17\n\x0f\x64ropped_entries\x18\x05 \x01(\x04\x12\x14\n\x0c\x64\x65livered_ms\x18\x06 \x01(\x04\"\x9e\x01\n\x0bHoldRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12\x0c\n\x04keys\x18\x05 \x03(\x0c\x12\r\n\x05sizes\x18\x06 \x03(\x04\"9\n\x0cHoldResponse\x12\x14\n\x0cpresent_keys\x18\x01 \x03(\x0c\x12\x13\n\x0bwanted_keys\x18\x02 \x03(\x0c\"\x89\x01\n\rRejoinRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\r\n\x05group\x18\x03 \x01(\t\x12\x18\n\x10\x64isk_incarnation\x18\x04 \x01(\x04\"\x10\n\x0eRejoinResponse*\\\n\nChangeKind\x12\x1b\n\x17\x43HANGE_KIND_UNSPECIFIED\x10\x00\x12\x16\n\x12\x43HANGE_KIND_DELETE\x10\x01\x12\x19\n\x15\x43HANGE_KIND_OVERWRITE\x10\x02\x32\xe0\x02\n\x11NodeHealthService\x12\x46\n\tGetHealth\x12\x1b.kvorum.v1.GetHealthRequest\x1a\x1c.kvorum.v1.GetHealthResponse\x12=\n\x06Refill\x12\x18.kvorum.v1.RefillRequest\x1a\x19.kvorum.v1.RefillResponse\x12L\n\x0bListChanges\x12\x1d.kvorum.v1.ListChangesRequest\x1a\x1e.kvorum.v1.ListChangesResponse\x12\x37\n\x04Hold\x12\x16.kvorum.v1.HoldRequest\x1a\x17.kvorum.v1.HoldResponse\x12=\n\x06Rejoin\x12\x18.kvorum.v1.RejoinRequest\x1a\x19.kvorum.v1.RejoinResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkvorum/v1/node_health.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\">\n\x10GetHealthRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\"\xdc\x01\n\x11GetHealthResponse\x12%\n\x08\x61nswerer\x18\x01 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x10\n\x08not_live\x18\x02 \x03(\t\x12\x11\n\tnot_ready\x18\x03 \x03(\t\x12\x18\n\x10not_safe_to_stop\x18\x04 \x03(\t\x12\x10\n\x08\x64isk_low\x18\x05 \x01(\x08\x12\x13\n\x0b\x61rena_bytes\x18\x06 \x01(\x04\x12\x0f\n\x07unix_ms\x18\x07 \x01(\x04\x12\x12\n\nstop_costs\x18\x08 \x03(\t\x12\x15\n\rauto_replicas\x18\t \x01(\r\"y\n\rRefillRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x17\n\x0f\x64isk_room_bytes\x18\x03 \x01(\x04\"3\n\x0eRefillResponse\x12\x0c\n\x04\x64one\x18\x01 \x01(\x08\x12\x13\n\x0bsent_blocks\x18\x02 \x01(\x04\"\xae\x01\n\x12ListChangesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12#\n\x04kind\x18\x03 \x01(\x0e\x32\x15.kvorum.v1.ChangeKind\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08position\x18\x05 \x01(\x04\"\xb9\x01\n\x13ListChangesResponse\x12\x0f\n\x07records\x18\x01 \x01(\x0c\x12\x11\n\tfollowing\x18\x02 \x01(\x04\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\x12\x0e\n\x06now_ms\x18\x04 \x01(\x04\x12\x17\n\x0f\x64ropped_entries\x18\x05 \x01(\x04\x12\x14\n\x0c\x64\x65livered_ms\x18\x06 \x01(\x04\x12\x17\n\x0f\x64ropped_changes\x18\x07 \x01(\x04\x12\x11\n\tconnected\x18\x08 \x03(\t\"\x9e\x01\n\x0bHoldRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\x0e\n\x06tenant\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12\x0c\n\x04keys\x18\x05 \x03(\x0c\x12\r\n\x05sizes\x18\x06 \x03(\x04\"9\n\x0cHoldResponse\x12\x14\n\x0cpresent_keys\x18\x01 \x03(\x0c\x12\x13\n\x0bwanted_keys\x18\x02 \x03(\x0c\"\x89\x01\n\rRejoinRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12#\n\x06\x63\x61ller\x18\x02 \x01(\x0b\x32\x13.kvorum.v1.Answerer\x12\r\n\x05group\x18\x03 \x01(\t\x12\x18\n\x10\x64isk_incarnation\x18\x04 \x01(\x04\"\x10\n\x0eRejoinResponse*\\\n\nChangeKind\x12\x1b\n\x17\x43HANGE_KIND_UNSPECIFIED\x10\x00\x12\x16\n\x12\x43HANGE_KIND_DELETE\x10\x01\x12\x19\n\x15\x43HANGE_KIND_OVERWRITE\x10\x02\x32\xe0\x02\n\x11NodeHealthService\x12\x46\n\tGetHealth\x12\x1b.kvorum.v1.GetHealthRequest\x1a\x1c.kvorum.v1.GetHealthResponse\x12=\n\x06Refill\x12\x18.kvorum.v1.RefillRequest\x1a\x19.kvorum.v1.RefillResponse\x12L\n\x0bListChanges\x12\x1d.kvorum.v1.ListChangesRequest\x1a\x1e.kvorum.v1.ListChangesResponse\x12\x37\n\x04Hold\x12\x16.kvorum.v1.HoldRequest\x1a\x17.kvorum.v1.HoldResponse\x12=\n\x06Rejoin\x12\x18.kvorum.v1.RejoinRequest\x1a\x19.kvorum.v1.RejoinResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorum.v1.node_health_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CHANGEKIND']._serialized_start=1228
-  _globals['_CHANGEKIND']._serialized_end=1320
+  _globals['_CHANGEKIND']._serialized_start=1272
+  _globals['_CHANGEKIND']._serialized_end=1364
   _globals['_GETHEALTHREQUEST']._serialized_start=66
   _globals['_GETHEALTHREQUEST']._serialized_end=128
   _globals['_GETHEALTHRESPONSE']._serialized_start=131
@@ -45,15 +45,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTCHANGESREQUEST']._serialized_start=530
   _globals['_LISTCHANGESREQUEST']._serialized_end=704
   _globals['_LISTCHANGESRESPONSE']._serialized_start=707
-  _globals['_LISTCHANGESRESPONSE']._serialized_end=848
-  _globals['_HOLDREQUEST']._serialized_start=851
-  _globals['_HOLDREQUEST']._serialized_end=1009
-  _globals['_HOLDRESPONSE']._serialized_start=1011
-  _globals['_HOLDRESPONSE']._serialized_end=1068
-  _globals['_REJOINREQUEST']._serialized_start=1071
-  _globals['_REJOINREQUEST']._serialized_end=1208
-  _globals['_REJOINRESPONSE']._serialized_start=1210
-  _globals['_REJOINRESPONSE']._serialized_end=1226
-  _globals['_NODEHEALTHSERVICE']._serialized_start=1323
-  _globals['_NODEHEALTHSERVICE']._serialized_end=1675
+  _globals['_LISTCHANGESRESPONSE']._serialized_end=892
+  _globals['_HOLDREQUEST']._serialized_start=895
+  _globals['_HOLDREQUEST']._serialized_end=1053
+  _globals['_HOLDRESPONSE']._serialized_start=1055
+  _globals['_HOLDRESPONSE']._serialized_end=1112
+  _globals['_REJOINREQUEST']._serialized_start=1115
+  _globals['_REJOINREQUEST']._serialized_end=1252
+  _globals['_REJOINRESPONSE']._serialized_start=1254
+  _globals['_REJOINRESPONSE']._serialized_end=1270
+  _globals['_NODEHEALTHSERVICE']._serialized_start=1367
+  _globals['_NODEHEALTHSERVICE']._serialized_end=1719
 # @@protoc_insertion_point(module_scope)

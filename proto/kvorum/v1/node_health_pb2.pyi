@@ -248,6 +248,8 @@ class ListChangesResponse(_message.Message):
     NOW_MS_FIELD_NUMBER: _builtins.int
     DROPPED_ENTRIES_FIELD_NUMBER: _builtins.int
     DELIVERED_MS_FIELD_NUMBER: _builtins.int
+    DROPPED_CHANGES_FIELD_NUMBER: _builtins.int
+    CONNECTED_FIELD_NUMBER: _builtins.int
     records: _builtins.bytes
     """Records as in the log's files, without their checksums: at most 1,024 changes, or on the last
     page the watermarks; at most 2 MiB.
@@ -264,6 +266,12 @@ class ListChangesResponse(_message.Message):
     """The caller has acknowledged all other entries from before this Unix time in milliseconds; 0 if
     unknown.
     """
+    dropped_changes: _builtins.int
+    """The deletes and invalidations among `dropped_entries`."""
+    @_builtins.property
+    def connected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The members of its shard to which it replicates now."""
+
     def __init__(
         self,
         *,
@@ -273,10 +281,12 @@ class ListChangesResponse(_message.Message):
         now_ms: _builtins.int = ...,
         dropped_entries: _builtins.int = ...,
         delivered_ms: _builtins.int = ...,
+        dropped_changes: _builtins.int = ...,
+        connected: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivered_ms", b"delivered_ms", "dropped_entries", b"dropped_entries", "following", b"following", "incarnation", b"incarnation", "now_ms", b"now_ms", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "delivered_ms", b"delivered_ms", "dropped_changes", b"dropped_changes", "dropped_entries", b"dropped_entries", "following", b"following", "incarnation", b"incarnation", "now_ms", b"now_ms", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -519,6 +519,7 @@ class ReplicateEntry(_message.Message):
     CREATED_FIELD_NUMBER: _builtins.int
     PULLED_FIELD_NUMBER: _builtins.int
     INVALIDATION_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Increasing sequence number, from 1; gaps are obsolete entries."""
     tenant: _builtins.str
@@ -553,6 +554,10 @@ class ReplicateEntry(_message.Message):
     """Whether this entry only reports an overwrite at `clock`, so that the receiver drops an older
     copy. It has no parts. Set only while the receiver reports `invalidates`.
     """
+    lag_ms: _builtins.int
+    """The sender has applied all deletes of the block up to this many milliseconds ago; unset if that
+    is unknown.
+    """
     @_builtins.property
     def block(self) -> _common_pb2.BlockRef:
         """The block."""
@@ -580,12 +585,15 @@ class ReplicateEntry(_message.Message):
         created: _builtins.int = ...,
         pulled: _builtins.bool = ...,
         invalidation: _builtins.bool = ...,
+        lag_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["block", b"block"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "block", b"block", "lag_ms", b"lag_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "block", b"block", "clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "index", b"index", "invalidation", b"invalidation", "namespace", b"namespace", "overwrite", b"overwrite", "parent", b"parent", "parts", b"parts", "pulled", b"pulled", "sequence", b"sequence", "tenant", b"tenant", "tombstone", b"tombstone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "age_ms", b"age_ms", "block", b"block", "clock", b"clock", "created", b"created", "fingerprint_digest", b"fingerprint_digest", "group", b"group", "index", b"index", "invalidation", b"invalidation", "lag_ms", b"lag_ms", "namespace", b"namespace", "overwrite", b"overwrite", "parent", b"parent", "parts", b"parts", "pulled", b"pulled", "sequence", b"sequence", "tenant", b"tenant", "tombstone", b"tombstone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__lag_ms: _TypeAlias = _typing.Literal["lag_ms"]  # noqa: Y015
+    _WhichOneofArgType__lag_ms: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lag_ms) -> _WhichOneofReturnType__lag_ms | None: ...
 
 Global___ReplicateEntry: _TypeAlias = ReplicateEntry  # noqa: Y015
 

@@ -1,6 +1,7 @@
-"""A host that is between two pages. The simulation in `tests/sim/hosts` rarely gets here."""
+"""A host between two pages, which `tests/sim/hosts` rarely reaches, and one with a full record."""
 
 from kvorum.consensus.machines.control import host_logs
+from kvorum.placement import host_changes
 from kvorum.placement.host_changes import Action, Follower, HostChange, Position
 
 
@@ -30,3 +31,19 @@ def test_a_delete_that_a_later_one_has_replaced_is_not_taken_as_applied(monkeypa
     assert [change.number for change in follower.receive(poll, page)] == [3]
     follower.advance(poll, page)
     assert (follower.has_applied(3), follower.confirmed_s) == (True, 1.0)
+
+
+def test_a_full_record_cancels_no_copy_that_a_change_has_not_named(monkeypatch):
+    monkeypatch.setattr(host_changes, "NAMED_MAX", 2)
+    follower, keys = Follower(), [bytes([key]) * 64 for key in (1, 99)]
+    follower.start_at(Position(1, 0))
+    poll = follower.poll(0.0)
+    with (
+        follower.copying(("t", "n"), keys[:1]) as named,
+        follower.copying(("t", "n"), keys[1:]) as unnamed,
+        follower.copying(("t", "other"), keys) as other,
+    ):
+        follower.receive(poll, replica(*range(9)).read(poll.position))
+    assert [copy.is_outdated for copy in (named, unnamed, other)] == [True, False, False]
+    assert follower.last_change(("t", "n"), keys[:1]) >= 2
+    assert follower.last_change(("t", "other"), keys) == 0

@@ -38,6 +38,8 @@ class Lifecycle:
             process and not an earlier one whose clock was ahead.
         on_rejection: called when `rejections` has a new entry.
         on_lag: called when `behind_since_ms` may have changed.
+        current_ms: returns the time on `clock` up to which a member has applied all deletes of its
+            shard; 0 if that is unknown.
         cluster_incarnation: returns that of the node's map; None on an edge.
     """
 
@@ -55,6 +57,7 @@ class Lifecycle:
         self.clock = clock
         self._announced_ms: dict[str, int] = {}
         self.on_lag: Callable[[], None] = lambda: None
+        self.current_ms: Callable[[], int] = lambda: 0
         self.cluster_incarnation = cluster_incarnation
         self.rejections: dict[str, int] = {}
         self.is_replaced = False

@@ -1,4 +1,4 @@
-"""Records deletes and overwrites in `state_dir`, and keeps outdated blocks from being restored.
+"""Records deletes and overwrites in `state_dir`, and applies those that a node has missed.
 
 At a start, the control process sends `BeginCatchUp`, the peers' changes since their cursors, and
 then `BeginRestore`. Cursors are saved only once the drives reflect the changes before them, so an
@@ -18,8 +18,10 @@ from typing import Final
 
 import msgspec
 
-from kvorum.core import limits
-from kvorum.core.errors import KvorumError
+from kvorum.core import error_fields, limits
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.fingerprint import KEYED_ADAPTER
+from kvorum.core.structures.fair_record import FairShares
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.last_use import LastUseFile
 from kvorum.node.data.restore_filter import ANY_CLOCK, RestoreFilter
@@ -42,9 +44,15 @@ from kvorum.node.engine.events import (
     Policy,
     RestoreColdBatch,
 )
-from kvorum.node.engine.events.cluster import Block, DropOlder, ListLastUse, SetLastUse
+from kvorum.node.engine.events.cluster import (
+    Block,
+    DropOlder,
+    DropSuspects,
+    ListLastUse,
+    SetLastUse,
+)
 from kvorum.node.engine.index.namespaces import EVENTUAL
-from kvorum.node.engine.index.tombstones import Tombstone
+from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.ipc.change_messages import (
     ApplyChanges,
     BeginCatchUp,
@@ -53,6 +61,7 @@ from kvorum.node.ipc.change_messages import (
     ChangePage,
     ReadChanges,
     SetCursor,
+    SetIsolated,
 )
 from kvorum.node.ipc.host_messages import DiscardMissed
 from kvorum.node.ipc.server import Handlers
@@ -66,6 +75,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 OVERWRITES_MAX: Final = 262_144
 """Overwrites in each of the two files."""
+ISOLATED_DELETES_MAX: Final = 32_768
+"""Blocks that a member deletes without its peers. Its log holds twice as many, for their return."""
 _MAGIC: Final = b"KVW1"
 _OWN: Final = ""
 """Name of the cursor of this node's own logs."""
@@ -112,6 +123,8 @@ class ChangeHistory:
         self._last_use_due_ms = 0
         self._filter = None if tiers is None else RestoreFilter()
         self._has_current_view = False
+        self._is_isolated = False
+        self._unshared = FairShares[NamespaceId](ISOLATED_DELETES_MAX)  # since the last contact
         self._closing = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -127,7 +140,8 @@ class ChangeHistory:
             ReadChanges: self._read,
             ApplyChanges: self._apply,
             DiscardMissed: self._discard_missed,
-            SetCursor: lambda request: self._cursors.update({request.peer: request.time_ms}),
+            SetCursor: self._set_cursor,
+            SetIsolated: lambda _: setattr(self, "_is_isolated", True),
             BeginRestore: lambda _: self.begin_restore(),
         }
 
@@ -145,6 +159,16 @@ class ChangeHistory:
 
     # This node's changes
 
+    def check_delete(self, namespace: NamespaceId) -> None:
+        """Raise `UnavailableError` if the other members might never learn of a client's delete."""
+        if self._is_isolated and not self._unshared.has_room(namespace):
+            raise UnavailableError(
+                "too many deletes wait for the other members of the shard",
+                field=error_fields.NODE,
+                limit=f"{ISOLATED_DELETES_MAX} blocks",
+                hint="use another member, or try again when one is reachable from this one",
+            )
+
     def record(
         self, kind: ChangeKind, namespace: NamespaceId, key: bytes, slot: int, clock: int
     ) -> None:
@@ -156,6 +180,8 @@ class ChangeHistory:
             return
         change = Tombstone(key, slot, clock, self._driver.clock.now_ms())
         self._logs[kind].append(record, change)
+        if kind is ChangeKind.DELETE and (self._cursors or self._is_isolated):
+            self._unshared.add(namespace)
         if self._filter is not None:
             self._filter.add(kind, namespace_digest(record), change)
 
@@ -187,8 +213,8 @@ class ChangeHistory:
             self._overwrites.forget(watermarks)
 
     def log(self, kind: ChangeKind) -> TombstoneLog:
-        """Return a log for another node to read. Overwrites are logged from then on."""
-        if not self._overwrites.is_open:
+        """Return a log for another node to read. That of overwrites is written from then on."""
+        if kind is ChangeKind.OVERWRITE and not self._overwrites.is_open:
             self._open_overwrites()
         return self._logs[kind]
 
@@ -243,7 +269,12 @@ class ChangeHistory:
             if not position:
                 return
 
-    def _apply(self, request: ApplyChanges) -> None:
+    def _set_cursor(self, request: SetCursor) -> None:
+        self._cursors[request.peer] = request.time_ms
+        self._is_isolated = False
+        self._unshared = FairShares(ISOLATED_DELETES_MAX)
+
+    async def _apply(self, request: ApplyChanges) -> None:
         changes, watermarks = decode_page(request.records)
         names = {namespace_digest(one): one.id for one in self._driver.engine.namespaces()}
         for space, change in changes:
@@ -252,6 +283,9 @@ class ChangeHistory:
                 # A deleted namespace or a wrong clock must not hold up the other changes.
                 with contextlib.suppress(KvorumError):
                     self._apply_change(request.kind, names[space], change)
+        if request.behind_ms:
+            now_ms = self._driver.clock.now_ms() + self._driver.engine.skew_ms
+            await self._drop_suspects(request.kind, watermarks.since(now_ms - request.behind_ms))
         if self._filter is None:
             return
         self._overwrites.forget(watermarks)  # for a member that returns after this one
@@ -261,6 +295,28 @@ class ChangeHistory:
             message = "missed changes are not on record, so older blocks are discarded: slots=%d"
             _LOG.warning(message, len(missed.slots))
             self._filter.add_watermarks(request.kind, missed)
+
+    async def _drop_suspects(self, kind: ChangeKind, missed: Watermarks) -> None:
+        """Apply changes whose keys are unknown to the blocks in the index.
+
+        `ALL_NAMESPACES` does not count: it marks the peer's own loss, or slots that have moved.
+        """
+        missed.namespaces.pop(ALL_NAMESPACES, None)
+        if missed.namespaces:
+            self._logs[kind].forget(missed)
+        for record in self._driver.engine.namespaces():
+            latest = missed.namespaces.get(namespace_digest(record))
+            is_keyed = record.fingerprint.adapter.startswith(KEYED_ADAPTER)
+            if record.deleted or not latest or (is_keyed and kind is ChangeKind.OVERWRITE):
+                continue
+            message = "missed changes are not on record, so older blocks are discarded: %s/%s"
+            _LOG.warning(message, *record.id)
+            clocks = {x: min(at, latest) for x, at in missed.slots.items() if x < limits.SLOTS}
+            self._driver.apply(RestoreTombstones(record.id, (), tuple(clocks.items())))
+            self._invalidations.discard(record.id)
+            event = DropSuspects(record.id, tuple(clocks), tuple(clocks.values()))
+            while self._driver.apply(event):  # noqa: ASYNC110  # requests are served between steps
+                await asyncio.sleep(0)
 
     def _discard_missed(self, request: DiscardMissed) -> None:
         if self._filter is None:

@@ -53,8 +53,8 @@ _COPY_DELAY_MS_MAX: Final = 60_000
 
 
 @dataclass(frozen=True, slots=True)
-class ApplyHostChange(Event[None]):
-    """Apply a delete, an overwrite or an unpin from the logs."""
+class ApplyHostChange(Event[list[bytes]]):
+    """Apply a delete, an overwrite or an unpin from the logs. Reply: the removed blocks' keys."""
 
     change: HostChange
 
@@ -77,7 +77,7 @@ class HostEngine(LeasedEngine):
     def __init__(self, settings: EngineSettings) -> None:
         super().__init__(settings)
         self._granted_ms: Mapping[NamespaceId, int] = {}  # `host_lease_ms` at the last renewal
-        # A host sees all deletes of the cluster, whose watermarks would soon reject any old block.
+        # Holders of 0.6.0 and earlier do not report their lag, but serve only under a lease.
         self._state.tombstones.watermark_ttl_ms = _COPY_DELAY_MS_MAX
         self._handlers |= {
             AddTally: self._add_tally,
@@ -120,14 +120,17 @@ class HostEngine(LeasedEngine):
             store.drop(row, Miss.INVALIDATED)
         return bool(orphans)
 
-    def _apply_change(self, event: ApplyHostChange) -> None:
+    def _apply_change(self, event: ApplyHostChange) -> list[bytes]:
         change, state = event.change, self._state
         namespace = state.namespaces.find(NamespaceId(*change.name))
         if namespace is None:
-            return
+            return []
         # A wrong clock must neither hold up a change nor spread to this host.
         clock = change.clock if change.clock <= self._clock.limit else self._clock.tick()
         self._clock.advance_past(clock)
+        if change.action is Action.UNPIN and not change.keys:
+            state.pins.release_until(namespace, clock)
+        removed = []
         for key in change.split_keys():
             if change.action is Action.UNPIN:
                 state.pins.merge_unpin(namespace, PinMark(key, change.slot, clock, pinned=False))
@@ -137,20 +140,25 @@ class HostEngine(LeasedEngine):
                 state.tombstones.record(namespace, key, change.slot, clock)
                 state.pins.delete(namespace, ((key, change.slot),), clock)
             else:
-                state.tombstones.record_overwrite(namespace, key, clock)
-            self._remove(namespace, key, change)
+                state.tombstones.record_overwrite(namespace, key, change.slot, clock)
+            removed += self._remove(namespace, key, change)
+        return removed
 
-    def _remove(self, namespace: Namespace, key: bytes, change: HostChange) -> None:
+    def _remove(self, namespace: Namespace, key: bytes, change: HostChange) -> list[bytes]:
         store, is_delete = self._state.store, change.action is Action.DELETE
         rows = list(store.orphans_of(namespace, key)) if is_delete else []
         if key in namespace.rows:
             rows.append(namespace.rows[key])
+        removed = []
         for row in rows:
             _, clock, is_overwrite = store.rank(row)
             if change.removes(clock, is_overwrite=is_overwrite):
+                blocks = store.subtree_keys(row)
                 if is_delete and self._state.rows.pins[row]:
-                    self._state.pins.delete(namespace, store.subtree_keys(row), self._clock.tick())
+                    self._state.pins.delete(namespace, blocks, self._clock.tick())
                 store.drop(row, Miss.INVALIDATED)
+                removed += [name for name, _ in blocks]
+        return removed
 
     def _discard_blocks(self, event: DiscardBlocks) -> int:
         namespace = self._state.namespaces.find(event.namespace)

@@ -71,8 +71,9 @@ class HostOutbox:
     def _collapse(self) -> None:
         """Replace the busiest namespace's changes with a discard, so that no old version stays."""
         ((name, count),) = Counter(change.name for change in self._queue).most_common(1)
-        message = "too many overwrites are not logged, so all hosts will discard %s/%s: count=%d"
+        message = "too many overwrites are not logged, so all nodes will discard %s/%s: count=%d"
         _LOG.warning(message, *name, count)
+        clock = max(change.clock for change in self._queue if change.name == name)
         first = self._queue.popleft()  # it keeps `logged` from advancing
         self._queue = deque([first, *(change for change in self._queue if change.name != name)])
-        self._append(HostChange(*name, Action.DISCARD))
+        self._append(HostChange(*name, Action.DISCARD, clock=clock))

@@ -17,7 +17,7 @@ from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.host_engine import DISCARD_BLOCKS, ApplyHostChange, DiscardBlocks
 from kvorum.node.data.host_outbox import HostOutbox, has_versions
 from kvorum.node.data.tombstone_log import decode_page, namespace_digest
-from kvorum.node.engine.events import ColdRows, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events import ColdRows, NamespaceId, NamespaceRecord, ReplicaBlock
 from kvorum.node.ipc.change_messages import BeginRestore, ChangeKind
 from kvorum.node.ipc.host_messages import ApplyHostChanges, LoadProgress, SavedProgress
 from kvorum.node.ipc.server import Handlers
@@ -33,14 +33,14 @@ _MARKS_MAX: Final = 64
 
 
 class HostProgress:
-    """A host's handlers of changes. `discard_pulls` stops the running copies of some slots."""
+    """A host's handlers of changes. `discard_pulls` is `ReplicaPuller.discard`."""
 
     def __init__(
         self,
         driver: Driver,
         history: ChangeHistory,
         outbox: HostOutbox,
-        discard_pulls: Callable[[Collection[int]], None],
+        discard_pulls: Callable[[Collection[int], Callable[[ReplicaBlock], bool]], None],
     ) -> None:
         self._driver = driver
         self._history = history
@@ -94,13 +94,19 @@ class HostProgress:
         self._history.checkpoint_soon()
 
     def _change_blocks(self, change: HostChange) -> None:
-        if change.action is not Action.UNPIN:
-            self._discard_pulls((change.slot,))
-        self._driver.apply(ApplyHostChange(change))
+        removed = self._driver.apply(ApplyHostChange(change))
+        if change.action is Action.UNPIN:
+            return
+        keys = {*change.split_keys(), *removed}
+
+        def is_covered(block: ReplicaBlock) -> bool:
+            return block.namespace == change.name and (block.key in keys or block.parent in keys)
+
+        self._discard_pulls((change.slot,), is_covered)
 
     async def _discard(self, name: NamespaceId) -> None:
         """Drop blocks in steps, so that other namespaces are served meanwhile."""
-        self._discard_pulls(range(limits.SLOTS))
+        self._discard_pulls(range(limits.SLOTS), lambda block: block.namespace == name)
         remaining = self._driver.apply(DiscardBlocks(name))
         for _ in range(0, remaining, DISCARD_BLOCKS):
             await asyncio.sleep(0)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
-from itertools import islice
+from itertools import takewhile
 from typing import Final
 
 from kvorum.core.errors import KvorumError
+from kvorum.core.structures.fair_record import FairRecord, HighWaterMarks
 from kvorum.node.engine.events import (
     AbortReplica,
     BeginReplica,
@@ -31,7 +31,7 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 
 ENTRIES_MAX: Final = 8_192
-"""Invalidations that a node keeps. A mirror that falls further behind drops the shard's blocks."""
+"""Invalidations that a node keeps. A mirror that lacks a discarded one drops its namespace."""
 
 
 class InvalidationLog:
@@ -46,7 +46,8 @@ class InvalidationLog:
     def __init__(self, driver: Driver) -> None:
         self.on_overwrite: Callable[[NamespaceId, bytes, int, int], None] = lambda *_: None
         self._driver = driver
-        self._entries: deque[Block] = deque(maxlen=ENTRIES_MAX)
+        self._positions = FairRecord[NamespaceId, Block, int](ENTRIES_MAX)
+        self._discarded = HighWaterMarks[NamespaceId]()
         self._end = 0
         self._is_followed = False
         self._waiting: dict[asyncio.Event, frozenset[int]] = {}  # with the slots of each
@@ -76,12 +77,19 @@ class InvalidationLog:
         elif self._is_followed and self._exists(block):
             self.append(Block(block.namespace, block.key, block.slot))
 
+    def discard(self, name: NamespaceId) -> None:
+        """Have the mirrors drop all blocks of a namespace."""
+        self._end += 1
+        self._discarded.raise_to(name, self._end)
+        for appended in self._waiting:
+            appended.set()
+
     async def read(self, request: ReadInvalidations) -> Invalidations:
         """Handle `ReadInvalidations`."""
         self._is_followed = True
         slots, appended = frozenset(request.slots), asyncio.Event()
         found = self._after(request.position, slots)
-        if found.blocks or found.reset:
+        if found.blocks or found.lost or found.reset:
             return found
         self._waiting[appended] = slots
         try:
@@ -91,12 +99,16 @@ class InvalidationLog:
         return self._after(found.position, slots)
 
     def _after(self, position: int | None, slots: frozenset[int]) -> Invalidations:
-        count = -1 if position is None else self._end - position
-        if not 0 <= count <= len(self._entries):
+        if position is None or not self._discarded.floor <= position <= self._end:
             return Invalidations((), self._end, reset=True)
-        new = islice(reversed(self._entries), count)
-        blocks = tuple(block for block in new if not slots or block.slot in slots)
-        return Invalidations(blocks, self._end, reset=False)
+        if position == self._end:
+            return Invalidations((), self._end, reset=False)
+        lost, blocks = self._discarded.above(position), list[Block]()
+        for name in self._positions.partitions.keys() - lost:
+            entries = reversed(self._positions.partitions[name].items())
+            new = takewhile(lambda entry: entry[1] > position, entries)
+            blocks += [block for block, _ in new if not slots or block.slot in slots]
+        return Invalidations(tuple(blocks), self._end, reset=False, lost=tuple(lost))
 
     def _log_overwrite(self, write: Replicate | ReplicaBlock | DropOverwritten) -> None:
         self.on_overwrite(write.namespace, write.key, write.slot, write.clock)
@@ -106,8 +118,10 @@ class InvalidationLog:
         """Have the mirrors drop a block."""
         if not self._is_followed:
             return
-        self._entries.append(block)
         self._end += 1
+        if displaced := self._positions.put(block.namespace, block, self._end):
+            name, _, position = displaced
+            self._discarded.raise_to(name, position)
         for appended, slots in self._waiting.items():
             if not slots or block.slot in slots:
                 appended.set()

@@ -8,11 +8,11 @@ import logging
 import socket
 import time
 from array import array
-from collections.abc import Awaitable, Collection, Iterable
+from collections.abc import Awaitable, Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError, KvorumError
@@ -43,7 +43,6 @@ from kvorum.node.engine.events import (
     DropCold,
     DropSlots,
     Effect,
-    Event,
     Miss,
     NamespaceId,
     PersistTombstone,
@@ -57,6 +56,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.base import ReadAhead
 from kvorum.node.engine.events.cluster import (
+    DropSuspects,
     FindSavedPins,
     GetDigest,
     Invalidate,
@@ -278,8 +278,9 @@ class DataProcess:
             SyncDeletes: lambda _: self._sync_deletes(),
             ForwardedPutResult: self._complete_forwarded,
             CallOutput: self._respond_to_call,
-            Invalidate: lambda request: self._drop(request, [one.slot for one in request.blocks]),
-            DropSlots: lambda request: self._drop(request, request.slots),
+            Invalidate: self._invalidate,
+            DropSlots: self._drop_slots,
+            DropSuspects: self._drop_suspects,
             SetLease: self._set_lease,
             ServedAtEdge: self._demote,
             ReadOwnChanges: self._host_feed.read,
@@ -302,10 +303,24 @@ class DataProcess:
             **progress.handlers(),
         }
 
-    def _drop(self, request: Event[Any], slots: Collection[int]) -> object:
+    def _copied(self, slots: Iterable[int]) -> set[int]:
         """A mirror keeps no tombstones, so a running pull would store a dropped block again."""
-        mirrored = self._driver.engine.mirrored
-        self._puller.discard(slots if self._settings.is_edge else set(slots).intersection(mirrored))
+        if self._settings.is_edge:
+            return set(slots)
+        return set(slots).intersection(self._driver.engine.mirrored)
+
+    def _invalidate(self, request: Invalidate) -> None:
+        changed = {(block.namespace, block.slot) for block in request.blocks}
+        slots = self._copied(slot for _, slot in changed)
+        self._puller.discard(slots, lambda block: (block.namespace, block.slot) in changed)
+        self._driver.apply(request)
+
+    def _drop_slots(self, request: DropSlots) -> int:
+        self._puller.discard(self._copied(request.slots))
+        return self._driver.apply(request)
+
+    def _drop_suspects(self, request: DropSuspects) -> int:
+        self._puller.discard(set(request.slots), lambda block: block.namespace == request.namespace)
         return self._driver.apply(request)
 
     def _set_lease(self, request: SetLease) -> None:
@@ -428,10 +443,11 @@ class DataProcess:
         if record is None or record.deleted or record.policy.tier != EVENTUAL:
             return
         found = self._deletes.take_restored(record)
-        if found or not self._watermarks_restored:
-            forgotten = () if self._watermarks_restored else tuple(self._deletes.forgotten.items())
-            self._driver.apply(RestoreTombstones(name, found, forgotten))
-            self._watermarks_restored = True
+        forgotten = () if self._watermarks_restored else tuple(self._deletes.forgotten.items())
+        self._watermarks_restored = True
+        self._driver.apply(
+            RestoreTombstones(name, found, forgotten, self._deletes.watermark(record))
+        )
 
     async def _sync_deletes(self) -> None:
         """Wait until all deletes so far are durable.
@@ -453,6 +469,7 @@ class DataProcess:
 
     def _delete(self, request: Delete) -> tuple[int, ...] | Awaitable[tuple[int, ...]]:
         """Delete immediately, preserving request order; reply once the delete is durable."""
+        self._changes.check_delete(request.namespace)
         gone = self._driver.apply(request)
         needs_sync = self._tiers is not None and self._tiers.needs_sync
         if not needs_sync and not self._deletes.needs_sync:

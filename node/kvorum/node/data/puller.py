@@ -25,6 +25,7 @@ from kvorum.node.engine.events import (
     AbortReplica,
     EvictAhead,
     Miss,
+    NamespaceId,
     Outcome,
     ReplicaBlock,
     ReplicaGrant,
@@ -60,6 +61,14 @@ class _Target(NamedTuple):
     size: int
 
 
+class _Running(NamedTuple):
+    """A pull's blocks, parents first; their slots; and the positions that it must not store."""
+
+    blocks: Sequence[ReplicaBlock]
+    slots: set[int]
+    discarded: set[int]
+
+
 class ReplicaPuller:
     """Serves `PullReplicas`. `before_commit` is called with each block that has arrived."""
 
@@ -74,7 +83,7 @@ class ReplicaPuller:
         self._driver = driver
         self._round_bytes = capacity_bytes // _ARENA_SHARES
         self._peers = peers
-        self._discarded: dict[object, set[int]] = {}  # slots, by running pull
+        self._running: dict[object, _Running] = {}
 
     def pull(self, request: PullReplicas) -> asyncio.Task[tuple[_Result, ...]]:
         """Store the blocks in order. Those that arrived before a failure are kept.
@@ -82,16 +91,25 @@ class ReplicaPuller:
         Raises:
             KvorumError: the transfer failed, or a block arrived corrupt.
         """
-        discarded = set[int]()
-        task = asyncio.ensure_future(self._pull(request, discarded))
-        self._discarded[task] = discarded
-        task.add_done_callback(self._discarded.pop)
+        running = _Running(request.blocks, {block.slot for block in request.blocks}, set())
+        task = asyncio.ensure_future(self._pull(request, running.discarded))
+        self._running[task] = running
+        task.add_done_callback(self._running.pop)
         return task
 
-    def discard(self, slots: Collection[int]) -> None:
-        """Keep the pulls requested so far from storing further blocks of these slots."""
-        for discarded in self._discarded.values():
-            discarded.update(slots)
+    def discard(
+        self, slots: Collection[int], matches: Callable[[ReplicaBlock], bool] = lambda _: True
+    ) -> None:
+        """Keep the pulls requested so far from storing some blocks, and their descendants."""
+        for running in self._running.values():
+            if not any(slot in slots for slot in running.slots):
+                continue
+            names = set[tuple[NamespaceId, int, bytes]]()
+            for position, block in enumerate(running.blocks):
+                is_descendant = (block.namespace, block.slot, block.parent) in names
+                if is_descendant or (block.slot in slots and matches(block)):
+                    names.add((block.namespace, block.slot, block.key))
+                    running.discarded.add(position)
 
     async def _pull(self, request: PullReplicas, discarded: set[int]) -> tuple[_Result, ...]:
         timeouts = Timeouts(time.monotonic() + PULL_S_MAX, STALL_S, slice_s=LONG_SLICE_S)
@@ -112,7 +130,7 @@ class ReplicaPuller:
                         request.source, sizes, read.move, timeouts, read.move_one_sided
                     )
             finally:
-                stale = [one.position for one in targets if one.block.slot in discarded]
+                stale = [one.position for one in targets if one.position in discarded]
                 arrived.update(dict.fromkeys(stale, Miss.INVALIDATED))
                 results.update(self._finish(targets, arrived))
         return tuple([results[position] for position in range(len(results))])

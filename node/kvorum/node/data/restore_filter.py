@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from kvorum.core import limits
 from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.core.keys import blocks_per_segment
+from kvorum.core.structures.fair_record import FairShares
 from kvorum.node.data.tombstone_log import (
     ALL_NAMESPACES,
     IDLE_TTL_SLOT,
@@ -26,7 +27,7 @@ from kvorum.node.ipc.change_messages import ChangeKind
 from kvorum.placement.host_changes import Action, HostChange
 
 CHANGES_MAX: Final = 1 << 20
-"""Changes of each kind that are kept by key. Further ones only raise watermarks."""
+"""Changes of each kind that are kept by key. Beyond it, a namespace's excess raises watermarks."""
 ANY_CLOCK: Final = 2**64 - 1
 """The timestamp of a change that covers a block whatever its own timestamp is."""
 
@@ -37,6 +38,7 @@ class RestoreFilter:
     def __init__(self) -> None:
         # By the hash of namespace and key, which saves memory; a collision costs one block.
         self._clocks: dict[ChangeKind, dict[int, int]] = {kind: {} for kind in ChangeKind}
+        self._shares = {kind: FairShares[bytes](CHANGES_MAX) for kind in ChangeKind}
         self._watermarks = {kind: Watermarks() for kind in ChangeKind}
         self._expired_ms: dict[tuple[bytes, int], int] = {}
         self._overwritten: set[int] = set()  # only an overwrite of these can be current
@@ -51,7 +53,10 @@ class RestoreFilter:
         clocks, name = self._clocks[kind], hash((space, change.key))
         if clocks.get(name, 0) >= change.clock:
             return False
-        if len(clocks) < CHANGES_MAX:
+        if name in clocks:
+            clocks[name] = change.clock
+        elif self._shares[kind].has_room(space):
+            self._shares[kind].add(space)
             clocks[name] = change.clock
         else:
             self._watermarks[kind].add(space, change.slot, change.clock)
@@ -68,8 +73,10 @@ class RestoreFilter:
                 self.add(ChangeKind.DELETE, space, Tombstone(key, change.slot, ANY_CLOCK, 0))
             elif change.action is Action.OVERWRITE:
                 self.add(ChangeKind.OVERWRITE, space, Tombstone(key, change.slot, change.clock, 0))
-                if len(self._overwritten) < CHANGES_MAX:
-                    self._overwritten.add(hash((space, key)))
+                if (name := hash((space, key))) in self._clocks[ChangeKind.OVERWRITE]:
+                    self._overwritten.add(name)
+                else:
+                    self._watermarks[ChangeKind.OVERWRITE].add(space, change.slot, ANY_CLOCK)
 
     def discard(self, clocks: dict[bytes, int]) -> None:
         """Cover all blocks up to a timestamp, by namespace digest."""

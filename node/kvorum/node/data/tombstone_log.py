@@ -1,7 +1,9 @@
 """Persists deletes or overwrites, so that neither a peer nor a drive brings old blocks back.
 
 A log has two files, `NAME.N` and its successor. Each starts with *watermarks*, the latest
-timestamps of the discarded changes, followed by changes in order. Records are little-endian:
+timestamps of the discarded changes. Then come the changes that it has taken over from the discarded
+file, so that a busy namespace does not displace those of the others, and then new changes in order.
+Records are little-endian:
     namespace 16 | key 64 | slot 2 | HLC timestamp 8 | recorded, Unix ms 8 | CRC-32C 4
 The namespace is a digest of tenant, name and creation number. A slot's watermark has a zero
 namespace, and a namespace's has a key of 0xff bytes; both have the time 0. An append survives a
@@ -24,6 +26,7 @@ import numpy as np
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.core.structures.fair_record import FairRecord
 from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord
 from kvorum.node.engine.index.tombstones import Tombstone
@@ -36,6 +39,10 @@ _LOG: Final = logging.getLogger(__name__)
 RECORDS_MAX: Final = 65_536
 """Deletes per file: the engine's tombstone limit, so that two files cover all of them."""
 
+RETAINED_MAX: Final = 16_384
+"""Changes that can outlast their file, at most a quarter of one. All namespaces share them."""
+RETAINED_MS: Final = 7 * 86_400_000
+"""Their greatest age. Without it, deleted namespaces would keep their share."""
 PAGE_RECORDS: Final = 1_024
 
 NO_KEY: Final = bytes(limits.KEY_BYTES)
@@ -55,6 +62,10 @@ _NAMESPACES_MAX: Final = 2_048
 _FILE_POSITIONS: Final = 1 << 32
 
 _Record: TypeAlias = tuple[bytes, bytes, int, int, int]
+_Share: TypeAlias = tuple[bytes, bool]
+"""A namespace, and whether its records are expiries, which its other changes must not displace."""
+_Retained: TypeAlias = tuple[int, Tombstone]
+"""A change, after the number of its file."""
 
 
 @dataclass(slots=True)
@@ -86,6 +97,10 @@ class Watermarks:
             clock = namespaces.pop(space)
             namespaces[ALL_NAMESPACES] = max(clock, namespaces.get(ALL_NAMESPACES, 0))
 
+    def of(self, space: bytes) -> int:
+        """Return the watermark that applies to a namespace."""
+        return max(self.namespaces.get(space, 0), self.namespaces.get(ALL_NAMESPACES, 0))
+
     def since(self, time_ms: int) -> Watermarks:
         """Return a copy without the watermarks from before a time."""
         oldest = time_ms << COUNTER_BITS
@@ -115,17 +130,23 @@ class Watermarks:
 
 
 class TombstoneLog:
-    """A log of changes in a node's `state_dir`."""
+    """A log of changes in a node's `state_dir`.
 
-    def __init__(
-        self, directory: Path, records_max: int = RECORDS_MAX, name: str = "deletes"
-    ) -> None:
+    Invariant: each change in a file is in `_retained`, superseded, or covered by `_unretained`.
+    """
+
+    def __init__(self, directory: Path, records_max: int = 0, name: str = "deletes") -> None:
         self._directory = directory
-        self._records_max = records_max
+        self._records_max = records_max or RECORDS_MAX
         self._name = name
         self._forgotten = Watermarks()
         self._latest: dict[int, Watermarks] = {}  # of each file's changes
+        self._unretained: dict[int, Watermarks] = {}  # likewise
+        self._retained = FairRecord[_Share, tuple[bytes, int], _Retained](
+            min(self._records_max // 4, RETAINED_MAX)
+        )
         self._restored: dict[bytes, list[Tombstone]] = {}
+        self._now_ms = 0
         self._unpersisted = Watermarks()  # of changes that may not be on disk
         self._log: RecordLog | None = None
         self._length = self._count = 0  # all records, and deletes, in the current file
@@ -154,6 +175,10 @@ class TombstoneLog:
         """The position of the next record."""
         return self._number * _FILE_POSITIONS + self._length
 
+    def watermark(self, record: NamespaceRecord) -> int:
+        """Return a namespace's watermark."""
+        return self._forgotten.of(namespace_digest(record))
+
     def forgotten_since(self, time_ms: int) -> dict[bytes, int]:
         """Return the namespaces' watermarks from a time on."""
         clocks = self._forgotten.namespaces | self._unpersisted.namespaces
@@ -172,10 +197,13 @@ class TombstoneLog:
         Raises:
             InvalidArgumentError: the directory is unusable.
         """
+        self._now_ms = now_ms
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             for number in sorted(self._numbers()):
                 self._load(number, now_ms, restores=restores)
+            if self._forgotten and not self._forgotten.namespaces:  # up to 0.4.0, none is stored
+                self._forgotten.namespaces[ALL_NAMESPACES] = max(self._forgotten.slots.values())
             if self._log is None:
                 self._rotate()
         except OSError as error:
@@ -191,7 +219,7 @@ class TombstoneLog:
 
     def append(self, record: NamespaceRecord, one: Tombstone) -> None:
         """Append a change; if that fails, `sync` persists a watermark instead."""
-        space = namespace_digest(record)
+        space, self._now_ms = namespace_digest(record), one.noted_ms
         try:
             if self._count >= self._records_max:
                 self._rotate()
@@ -202,7 +230,7 @@ class TombstoneLog:
             self._unpersisted.add(space, one.slot, one.clock)
             return
         self._count += 1
-        self._latest[self._number].add(space, one.slot, one.clock)
+        self._index(self._number, space, one)
 
     def forget(self, watermarks: Watermarks) -> None:
         """Append watermarks for changes whose keys are unknown."""
@@ -274,34 +302,59 @@ class TombstoneLog:
             self._log.close()
             self._log = None
 
+    def _index(self, number: int, space: bytes, one: Tombstone) -> None:
+        """Note that a file has a change."""
+        self._latest[number].add(space, one.slot, one.clock)
+        share, name = (space, one.slot >= limits.SLOTS), (one.key, one.slot)
+        if (known := self._retained.get(share, name)) and known[1].clock > one.clock:
+            return
+        if displaced := self._retained.put(share, name, (number, one)):
+            (space, _), _, (number, one) = displaced
+            self._unretained[number].add(space, one.slot, one.clock)
+
     def _rotate(self) -> None:
-        """Start a new file, reducing all but the previous one to watermarks."""
+        """Start a new file. It stands for all but the previous one."""
         numbers = sorted(self._latest)
-        forgotten = Watermarks()
-        for known in (
-            self._forgotten,
-            self._unpersisted,
-            *(self._latest[old] for old in numbers[:-1]),
-        ):
-            forgotten.merge(known)
-        watermarks = forgotten.records()
-        number = max(numbers, default=0) + 1
+        discarded, number = numbers[:-1], max(numbers, default=0) + 1
+        forgotten, carried = self._reduce(discarded)
+        records = forgotten.records() + [(space, *one) for space, one in carried]
         path = self._path(number)
         log = RecordLog(path, _BODY)
         try:
             log.truncate(0)
-            log.append(*watermarks)
+            log.append(*records)
         except OSError:
             log.close()
             path.unlink()
             raise
         self.close()
-        self._log, self._length, self._count, self._number = log, len(watermarks), 0, number
+        self._log, self._length, self._count, self._number = log, len(records), 0, number
         self._unsynced.add(number)
-        self._obsolete += [self._path(old) for old in numbers[:-1]]
-        self._latest = {old: self._latest[old] for old in numbers[-1:]} | {number: Watermarks()}
-        self._forgotten = forgotten
-        self._unpersisted = Watermarks()
+        self._forgotten, self._unpersisted = forgotten, Watermarks()
+        self._latest[number], self._unretained[number] = Watermarks(), Watermarks()
+        for share, name, (file, _) in list(self._retained.items()):
+            if file in discarded:
+                self._retained.pop(share, name)
+        for old in discarded:
+            self._obsolete.append(self._path(old))
+            del self._latest[old], self._unretained[old]
+        for space, one in carried:
+            self._index(number, space, one)
+
+    def _reduce(self, numbers: list[int]) -> tuple[Watermarks, list[tuple[bytes, Tombstone]]]:
+        """Return the watermarks and the changes that replace some files."""
+        forgotten, carried = Watermarks(), []
+        for (space, _), _, (number, one) in self._retained.items():
+            if number not in numbers:
+                continue
+            if self._now_ms - one.noted_ms > RETAINED_MS:
+                forgotten.add(space, one.slot, one.clock)
+            else:
+                carried.append((space, one))
+        unretained = [self._unretained[number] for number in numbers]
+        for known in (self._forgotten, self._unpersisted, *unretained):
+            forgotten.merge(known)
+        return forgotten, carried
 
     def _write(self, *records: _Record) -> None:
         if self._log is None:
@@ -317,7 +370,7 @@ class TombstoneLog:
     def _load(self, number: int, now_ms: int, *, restores: bool) -> None:
         """Load a file and make it the current one."""
         path = self._path(number)
-        latest = self._latest.setdefault(number, Watermarks())
+        self._latest[number], self._unretained[number] = Watermarks(), Watermarks()
         is_damaged, length, count = False, 0, 0
         for end, record in enumerate(read_log(path, _BODY), 1):
             if record is None:
@@ -334,7 +387,7 @@ class TombstoneLog:
             if self._forgotten.load(space, one):
                 continue
             count += 1
-            latest.add(space, one.slot, one.clock)
+            self._index(number, space, one)
             if restores:
                 self._restored.setdefault(space, []).append(one)
         self.close()

@@ -51,6 +51,12 @@ class Clock:
         self._last += count - 1
         return first
 
+    def ago(self, lag_ms: int | None) -> int:
+        """Return the HLC timestamp of `lag_ms` ago; 0 for None."""
+        if lag_ms is None:
+            return 0
+        return max(self.now_ms + self.skew_ms - lag_ms, 0) << COUNTER_BITS
+
     @property
     def limit(self) -> int:
         """The largest HLC timestamp that is accepted now."""

@@ -35,6 +35,7 @@ from kvorum.node.engine.events.blocks import (
 )
 from kvorum.node.engine.events.cluster import (
     DropOlder,
+    DropSuspects,
     FindSavedPins,
     GetHeldSlots,
     GetPinRoom,
@@ -397,6 +398,7 @@ class Engine:
             events.SetSkew: self._clock_skew.set_skew,
             Invalidate: migration.invalidate,
             DropOlder: self._catch_up.drop_older,
+            DropSuspects: self._catch_up.drop_suspects,
             ListLastUse: self._catch_up.list_last_use,
             SetLastUse: self._catch_up.set_last_use,
             SetHotSlots: self._state.hot_misses.set_hot,

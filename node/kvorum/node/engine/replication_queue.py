@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.structures.fair_record import FairRecord
 from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
 from kvorum.node.engine.events.blocks import DropOverwritten
 
@@ -58,6 +59,7 @@ class ReplicationQueue:
     Attributes:
         acknowledged: the last sequence number that the peer acknowledged.
         overflowed: entries dropped from the queue, and blocks evicted before they were sent.
+        lost_changes: deletes and invalidations among those.
         refused: number of entries that the peer rejected.
         refusals: the most recent of them.
     """
@@ -84,13 +86,16 @@ class ReplicationQueue:
         self._waiting: OrderedDict[int, QueueEntry] = OrderedDict()
         self._sent: OrderedDict[int, QueueEntry] = OrderedDict()
         self._stores: OrderedDict[_BlockName, int] = OrderedDict()  # unsent blocks, in order
-        self._invalidations: OrderedDict[_BlockName, tuple[DropOverwritten, int]] = OrderedDict()
+        self._invalidations = FairRecord[NamespaceId, bytes, tuple[DropOverwritten, int]](
+            capacity_entries
+        )
         self._waiting_bytes = 0
         self._sent_bytes = 0
         self._sequence = 0
         self._sent_last = 0
         self.acknowledged = 0
         self.overflowed = 0
+        self.lost_changes = 0
         self.refused = 0
         self.refusals: deque[Queued] = deque(maxlen=REFUSALS_MAX)
 
@@ -139,10 +144,16 @@ class ReplicationQueue:
         self._waiting[entry.sequence] = entry
         self._waiting_bytes += entry.size_bytes
         while self._waiting and self._is_over():
-            oldest = next(iter(self._stores.values() or self._waiting))
-            self._give_up(self._waiting[oldest])
-            self._remove(oldest)
-            self.overflowed += 1
+            self._drop(self._waiting[next(iter(self._stores.values() or self._waiting))])
+
+    def _drop(self, entry: QueueEntry) -> None:
+        self._remove(entry.sequence)
+        if isinstance(entry.effect, DropOverwritten):
+            self._invalidate(entry.effect, entry.pushed_ms)
+            return
+        self._give_up(entry)
+        self.overflowed += 1
+        self.lost_changes += isinstance(entry.effect, ReplicateTombstone)
 
     def _replace(self, entry: QueueEntry, later: Queued) -> None:
         """Let a later entry stand for `entry`, which only an overwrite does for an overwrite."""
@@ -155,19 +166,19 @@ class ReplicationQueue:
             self._invalidate(DropOverwritten.of(entry.effect), entry.pushed_ms)
 
     def _invalidate(self, effect: DropOverwritten, now_ms: int) -> None:
-        name = (effect.namespace, effect.key)
-        known = self._invalidations.get(name)
-        if known is None or known[0].clock < effect.clock:
-            self._invalidations[name] = effect, now_ms
-        if len(self._invalidations) > self.capacity_entries:
-            self._invalidations.popitem(last=False)
+        known = self._invalidations.get(effect.namespace, effect.key)
+        if known is not None and known[0].clock >= effect.clock:
+            return
+        if self._invalidations.put(effect.namespace, effect.key, (effect, now_ms)):
             self.overflowed += 1
+            self.lost_changes += 1
 
     def take(self, windows: int = 1) -> tuple[QueueEntry, ...]:
         """Return the entries that fit `windows` windows of bytes, and mark them as sent."""
         room = min(self.capacity_entries - self._count, self._window_entries)
         for _ in range(min(room, len(self._invalidations))):
-            self._append(*self._invalidations.popitem(last=False)[1])
+            namespace = next(iter(self._invalidations.partitions))
+            self._append(*self._invalidations.pop_oldest(namespace)[1])
         taken = []
         while self._waiting and len(self._sent) < self._window_entries:
             entry = next(iter(self._waiting.values()))

@@ -267,6 +267,8 @@ class ChangeFollower:
             for change in changes:
                 if change.action is Action.DISCARD:
                     _LOG.warning("discarding a namespace, as its log requires: %s/%s", *change.name)
+                elif change.action is Action.UNPIN and not change.keys:
+                    _LOG.warning("releasing pins, as unpins are not on record: %s/%s", *change.name)
             self.on_changes()
             await self._driver.apply(ApplyHostChanges(changes, page.position))
         if not page.more and not self._has_restored:

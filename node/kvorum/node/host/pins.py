@@ -233,7 +233,9 @@ class PinHandoff:
                 pins.held.pop(mark.key, None)
         if not (marks := [mark for mark in marks if mark.pinned]):
             return
-        request = await pins_request(self._driver, self._own, record, marks)
+        lag_s = time.monotonic() - self._changes.confirmed_s
+        lag_ms = max(math.ceil(1000 * lag_s), 0) if math.isfinite(lag_s) else None
+        request = await pins_request(self._driver, self._own, record, marks, lag_ms)
         request.context.CopyFrom(self._context)
         held, saved, ended = await offer_pins(
             request, record, self._control.map, self._channels, self._members.is_reachable

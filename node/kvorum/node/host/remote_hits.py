@@ -11,7 +11,7 @@ from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.control.holders.locator import Locator
-from kvorum.node.control.holders.peers import HostPeers, as_holder, is_host
+from kvorum.node.control.holders.peers import HostPeers, as_holder, blocks_message, is_host
 from kvorum.node.control.holders.remote_blocks import Copy, FoundRun, RemoteBlocks, Source
 from kvorum.node.engine.events import Lookup, NamespaceRecord
 from kvorum.node.host.member_blocks import Held, MemberBlocks
@@ -218,11 +218,14 @@ class RemoteHits(RemoteBlocks):
         self, copy: Copy, edge: host_pb2.Host, slots: Mapping[bytes, int]
     ) -> None:
         """An edge may be seconds behind, so it sends only the versions that a member has now."""
-        blocks = self._request(copy.record, slots, copy.prompt)
-        found = await self._members.find(copy.record, slots, blocks.after_change, 0, ())
-        if len(found) == len(slots):
-            groups = [found[key].stat.group for key in slots]
-            await self._transfer(copy, edge, edge_pb2.FillRequest(blocks=blocks, groups=groups))
+        with self._changes.copying(copy.record.id, copy.prompt) as running:
+            found = await self._members.find(copy.record, slots, running.after_change, 0, ())
+            if len(found) == len(slots):
+                request = edge_pb2.FillRequest(
+                    blocks=blocks_message(copy.record, slots),
+                    groups=[found[key].stat.group for key in slots],
+                )
+                await self._transfer(copy, running, edge, request)
 
 
 def _shown_name(holder: host_pb2.Host) -> str:

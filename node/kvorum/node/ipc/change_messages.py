@@ -42,10 +42,20 @@ class ReadChanges(Event[ChangePage]):
 
 @dataclass(frozen=True, slots=True)
 class ApplyChanges(Event[None]):
-    """Apply a page of a peer's changes."""
+    """Apply a page of a peer's changes.
+
+    With `behind_ms`, this node has missed some of that long while it was running. So it drops the
+    blocks that the page's watermarks from that time cover.
+    """
 
     kind: ChangeKind
     records: bytes
+    behind_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SetIsolated(Event[None]):
+    """Report that a majority of the shard does not respond, until the next `SetCursor`."""
 
 
 @dataclass(frozen=True, slots=True)

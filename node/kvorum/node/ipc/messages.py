@@ -25,6 +25,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.events.cluster import (
+    DropSuspects,
     FindSavedPins,
     GetHeldSlots,
     GetPinRoom,
@@ -266,6 +267,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     GetPinRoom,
     ListChangedPins,
     FindSavedPins,
+    DropSuspects,
     ReleasePins,
     ListVersions,
     AddTally,
@@ -285,6 +287,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     change_messages.ReadChanges,
     change_messages.ApplyChanges,
     change_messages.SetCursor,
+    change_messages.SetIsolated,
     change_messages.BeginRestore,
     SetSlots,
     SetTenants,

@@ -17,11 +17,15 @@ POLL_S: Final = 1.0
 
 
 class Invalidations(NamedTuple):
-    """Blocks up to `position` of a node's log; with `reset`, earlier ones are missing."""
+    """Blocks up to `position` of a node's log.
+
+    Earlier ones are missing: in the namespaces `lost`, or with `reset` in all.
+    """
 
     blocks: tuple[Block, ...]
     position: int
     reset: bool
+    lost: tuple[NamespaceId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -160,6 +160,8 @@ class MigrationStreams:
                 context.lifecycle,
                 context.membership,
             )
+            shard = context.lifecycle.identity.member.shard
+            stream.follows = lambda slot: self._served_slots.map.shard_of(slot) == shard
         return stream
 
     async def run(self) -> None:

@@ -122,7 +122,7 @@ class RemoteSettings:
         attempts_max: attempts per call.
         backoff_s: delay before the first retry; doubles with each further one.
         queue_bytes_max: payload queued for upload; beyond it the oldest block is skipped.
-        deletes_max: queued deletes; on overflow, older remote blocks are never read back.
+        deletes_max: queued deletes; on overflow, the namespace with the most is purged instead.
         recalls_max: queued downloads; further ones are skipped.
         batch_items_max: blocks per batch.
         calls_max: concurrent calls.

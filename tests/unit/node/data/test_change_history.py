@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
 from kvorum.node.data import change_history, tombstone_log
 from kvorum.node.engine.events import (
@@ -30,6 +31,7 @@ from kvorum.node.ipc.change_messages import (
     ChangeKind,
     ReadChanges,
     SetCursor,
+    SetIsolated,
 )
 from kvorum.node.ipc.messages import SetSlots
 from tests.integration.support.settling import eventually_async
@@ -67,14 +69,14 @@ class Member:
         await self.send(BeginRestore())
         await eventually_async(lambda: process._tiers.demoter.knows_use)
 
-    async def read_from(self, peer, since_ms):
+    async def read_from(self, peer, since_ms, behind_ms=0):
         self.received = 0
         for kind in ChangeKind:
             position = None
             while position != 0:
                 records, position = await peer.send(ReadChanges(kind, since_ms, position or 0))
                 self.received += len(tombstone_log.decode_page(records)[0])
-                await self.send(ApplyChanges(kind, records))
+                await self.send(ApplyChanges(kind, records, behind_ms))
 
     async def stop(self):
         self.time.pass_ms(10)
@@ -87,8 +89,8 @@ class Member:
     def now_ms(self):
         return self.blocks.driver.clock.now_ms()
 
-    async def delete(self, number):
-        await self.send(Delete(SPACE, OPAQUE.digest(), (key(number),), (slot_of(key(number)),)))
+    async def delete(self, number, namespace=SPACE):
+        await self.send(Delete(namespace, OPAQUE.digest(), (key(number),), (slot_of(key(number)),)))
 
     async def overwrite(self, numbers, namespace=SPACE):
         """Receive invalidations, which leave no block here."""
@@ -162,6 +164,51 @@ async def test_changes_beyond_the_log_discard_their_slots_in_their_namespace(sha
     await peer.start()
     await node.start(peer)
     assert node.present() == kept
+
+
+async def test_a_change_outlasts_those_of_a_busy_namespace_in_the_same_slots(shard):
+    node, peer = shard
+    await node.stop()
+    await peer.overwrite([0])
+    for _ in range(2):
+        await peer.send(ApplyNamespace(OTHER))
+        await peer.overwrite([*BLOCKS, *range(10, 40)], OTHER.id)
+        await peer.stop()
+        await peer.start()
+    await node.start(peer)
+    assert node.present() == BLOCKS[1:]
+
+
+@pytest.mark.parametrize(
+    ("record", "behind_ms", "kept"),
+    [(RECORD, 60_000, BLOCKS[2:]), (RECORD, 5, BLOCKS), (OTHER, 60_000, BLOCKS)],
+)
+async def test_a_running_node_drops_what_the_changes_that_it_lacks_may_cover(
+    shard, record, behind_ms, kept
+):
+    node, peer = shard
+    await eventually_async(lambda: node.process._changes.restore_filter is None)
+    await peer.send(ApplyNamespace(record))
+    await peer.overwrite([0, 1, *range(10, 40)], record.id)
+    node.time.pass_ms(10)
+    await node.read_from(peer, 0, behind_ms)
+    assert node.present() == kept
+
+
+async def test_an_isolated_member_deletes_only_what_its_log_can_hold(shard, monkeypatch):
+    node, _ = shard
+    monkeypatch.setattr(change_history, "ISOLATED_DELETES_MAX", 4)
+    await node.send(ApplyNamespace(OTHER))
+    await node.send(SetCursor("peer", 1))
+    await node.send(SetIsolated())
+    for number in range(4):
+        await node.delete(number, OTHER.id)
+    with pytest.raises(UnavailableError, match="too many deletes"):
+        await node.delete(4, OTHER.id)
+    await node.delete(0)
+    await node.send(SetCursor("peer", 2))
+    await node.delete(4, OTHER.id)
+    assert node.present() == BLOCKS[1:]
 
 
 async def test_slot_that_moved_away_and_back_is_discarded(shard):

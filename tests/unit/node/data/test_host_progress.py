@@ -136,6 +136,20 @@ async def test_a_discard_empties_only_its_namespace_and_lasts(host, deliver, mon
     assert host.present() == [1]
 
 
+async def test_unpins_that_are_not_on_record_end_older_pins_and_cost_no_block(host, deliver):
+    await host.send(Pin(SPACE, DIGEST, (key(0),), True))
+    clock = host.blocks.driver.engine.timestamp()
+    await host.send(Pin(SPACE, DIGEST, (key(1),), True))
+    await deliver(HostChange(*SPACE, Action.UNPIN, clock=clock))
+
+    def pinned():
+        stats = host.blocks.driver.apply(Stat(SPACE, DIGEST, (key(0), key(1))))
+        return [stat.pinned for stat in stats]
+
+    await eventually_async(lambda: pinned()[1])
+    assert (pinned(), host.present()) == ([False, True], BLOCKS)
+
+
 async def test_blocks_that_expired_under_an_earlier_ttl_are_not_restored(host):
     host.time.pass_ms(10)
     expiry = HostChange(*SPACE, Action.EXPIRE, TTL_SLOT, host.blocks.driver.clock.now_ms() << 16)

@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import random
 from contextlib import asynccontextmanager, closing, nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -15,10 +16,14 @@ from kvorum.node.control.copies.receiver import ReplicaStream
 from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.engine.events import ApplyNamespace, Delete, DropSlots, EndRead, Miss, Outcome
+from kvorum.node.engine.events.blocks import DescribeReplicas
 from kvorum.node.engine.events.cluster import Block, Invalidate
-from kvorum.node.engine.replication_queue import ReplicationQueue
+from kvorum.node.engine.index.tombstones import RestoreTombstones
+from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
+from kvorum.node.ipc.host_messages import ApplyHostChanges
 from kvorum.node.ipc.messages import PullReplicas, PullSource
 from kvorum.placement.credentials import PEER
+from kvorum.placement.host_changes import Action, HostChange, Position
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
 from tests.integration.support.settling import eventually_async
@@ -224,6 +229,52 @@ async def test_an_edge_discards_a_block_that_is_invalidated_during_its_pull(tmp_
             handlers[type(drop)](drop)
             assert await running_pull == (Miss.INVALIDATED, Outcome.STORED)
             assert await handlers[PullReplicas](request) == (Outcome.STORED, Outcome.ALREADY_STORED)
+
+
+@pytest.mark.parametrize("action", [Action.DELETE, Action.DISCARD])
+@pytest.mark.parametrize("is_other_namespace", [False, True])
+async def test_a_host_discards_only_the_pulled_blocks_that_a_change_covers(
+    tmp_path, action, is_other_namespace
+):
+    async with linked() as link:
+        stored = [await link.store(MIB, bytes([number]) * 64) for number in (33, 66, 99)]
+        names = [(SPACE, one.key) for one, _ in stored]
+        named, child, other = link.source.driver.apply(DescribeReplicas(names))[0]
+        child = replace(child, slot=named.slot, parent=named.key, index=1)
+        other = replace(other, slot=named.slot, parent=bytes(64), index=1)
+        host = process_of(tmp_path, is_host=True)
+        record = link.source.driver.engine.namespace(SPACE)
+        changed = replace(record, id=SPACE._replace(name="other")) if is_other_namespace else record
+        for one in (record, changed):
+            host._driver.apply(ApplyNamespace(one))
+        handlers = host._handlers()
+        change = HostChange(*changed.id, action, named.slot, 1, named.key)
+        running = handlers[PullReplicas](
+            PullReplicas(link.peer.pull_source(), (named, child, other))
+        )
+        with closing(host._peers):
+            await handlers[ApplyHostChanges](ApplyHostChanges([change], Position(1, 1)))
+            is_stored = [outcome is Outcome.STORED for outcome in await running]
+        kept = [False, False, action is Action.DELETE]
+        assert is_stored == ([True] * 3 if is_other_namespace else kept)
+
+
+@pytest.mark.parametrize("is_current", [False, True])
+async def test_a_current_senders_old_block_passes_the_watermark(is_current):
+    async with linked() as link:
+        one, data = await link.store(MIB)
+        clock, entries = link.source.driver.clock, link.source.effects
+        watermark = link.source.driver.engine.timestamp()
+        link.target.driver.apply(RestoreTombstones(SPACE, (), [(one.slot, watermark)]))
+        for node in (link.source, link.target):
+            node.time.pass_ms(10)
+        wire = Wire()
+        encoder = ReplicationEncoder(link.source.async_driver, wire.write, Mock(), TrafficStats())
+        encoder.current_ms = clock.now_ms if is_current else lambda: 1
+        await encoder.send(QueueEntry(1, entries[-1], 0))
+        await encoder.flush()
+        await link.receive(wire.frames)
+        assert (link.copy_of(one) == data) == is_current
 
 
 async def test_pull_needs_a_members_session_and_a_valid_body():

@@ -57,6 +57,27 @@ async def test_rotation_keeps_the_latest_dropped_timestamp_per_slot(tmp_path: Pa
     assert again.take_restored(RECORD) == [tombstone(n) for n in range(8, 14)]
 
 
+def test_a_quiet_namespace_keeps_its_records_for_a_week(tmp_path: Path) -> None:
+    log, quiet = opened(tmp_path, 8), replace(RECORD, created=8)
+    log.append(quiet, tombstone(1))
+    for number in range(2, 60):
+        log.append(RECORD, tombstone(number))
+    log.close()
+    log = opened(tmp_path, 8)
+    assert set(log.take_restored(quiet)) == {tombstone(1)}
+    assert (log.watermark(quiet), log.watermark(RECORD) > 0) == (0, True)
+    for number in range(60, 90):
+        log.append(RECORD, tombstone(number)._replace(noted_ms=tombstone_log.RETAINED_MS + 2))
+    assert log.watermark(quiet) == tombstone(1).clock
+
+
+def test_watermarks_of_a_release_without_those_of_namespaces_apply_to_all(tmp_path: Path) -> None:
+    log = opened(tmp_path)
+    log.forget(tombstone_log.Watermarks({1: 77}))
+    log.close()
+    assert opened(tmp_path).watermark(RECORD) == 77
+
+
 @pytest.mark.parametrize("left", [1, 50, RECORD_BYTES - 1])
 def test_torn_record_is_truncated_on_open(tmp_path: Path, left: int) -> None:
     log_with(tmp_path, 1, 2).close()

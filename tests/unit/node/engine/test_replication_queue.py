@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
+from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.replication_queue import QueueEntry, QueueLag, ReplicationQueue
 
 SPACE = NamespaceId("t", "n")
@@ -146,6 +147,20 @@ def test_overflow_drops_blocks_before_tombstones() -> None:
         queue.push(store(key, 30), 0)
     assert sequences(queue.take()) == [1, 17, 18, 19]
     assert queue.overflowed == 15
+
+
+def test_a_busy_namespace_does_not_displace_the_invalidation_of_another() -> None:
+    queue = ReplicationQueue(3, 100)
+    quiet = DropOverwritten(NamespaceId("t", "quiet"), b"q", 0, 1)
+    queue.push(quiet, 0)
+    queue.take()
+    queue.reconnect()
+    for key in range(5):
+        queue.push(tombstone(key), 0)
+        queue.push(DropOverwritten(SPACE, bytes([key]), 0, 1), 0)
+    assert queue.lost_changes == 2 + 3
+    queue.acknowledge(queue.take()[-1].sequence)
+    assert quiet in [entry.effect for entry in queue.take()]
 
 
 def test_block_queued_twice_is_sent_once_and_its_tombstone_is_kept() -> None:

@@ -1,7 +1,8 @@
 """The logs of changes that host nodes follow, and the roster of hosts; see docs/design/hosts.md.
 
 None of this is in the change feed, and it has no snapshot chunk until the first host has enrolled.
-The limits decide what a command does, so all replicas must have the same ones.
+The limits decide what a log still has, but not its numbers, so each replica's logs are valid even
+while a member of 0.6.0 trims its own differently.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ from kvorum.placement.host_changes import Action, HostChange, Name, Page, Poll, 
 
 LOG_BYTES_MAX: Final = 16 << 20
 ALL_LOGS_BYTES_MAX: Final = 64 << 20
+UNPINS_BYTES_MAX: Final = 4 << 20
+"""Unpins have their own limits, so that they never displace a delete."""
+ALL_UNPINS_BYTES_MAX: Final = 16 << 20
 PAGE_BYTES: Final = 128 << 10
 """A page ends once it has this size. A host applies it in a few milliseconds."""
 ROSTER_MAX: Final = 16_384
@@ -99,7 +103,7 @@ def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
 
 
 class _Log:
-    """One namespace's changes, in the order of their numbers.
+    """One namespace's changes other than unpins, in the order of their numbers.
 
     Invariant: they have the effect of all that were ever added, on a host at any position.
     """
@@ -112,7 +116,7 @@ class _Log:
     def add(self, change: HostChange) -> None:
         """Append a change, and drop those that it makes redundant."""
         if change.action is Action.DISCARD:
-            self._drop(0, len(self.changes))
+            self.drop_until(change.number)
         elif change.action is Action.DELETE:
             # A client sends its delete to several members, and each logs it.
             if (number := self._deletes.get(change.keys)) is not None:
@@ -123,17 +127,25 @@ class _Log:
         self.size_bytes += size_bytes(change)
 
     def trim(self) -> None:
-        """Replace the oldest 64th of the changes with a discard, where the log then begins."""
-        count = min(len(self.changes) // 64 + 2, len(self.changes))
-        last = self.changes[count - 1]
-        self._drop(0, count)
-        self.changes.insert(0, HostChange(*last.name, Action.DISCARD, number=last.number))
-        self.size_bytes += _CHANGE_BYTES
+        """Make room. The log then begins with a discard."""
+        self._replace_oldest(Action.DISCARD)
 
     def after(self, number: int) -> Iterator[HostChange]:
         """Yield the changes after a number."""
         for at in range(bisect_right(self.changes, number, key=_NUMBER), len(self.changes)):
             yield self.changes[at]
+
+    def drop_until(self, number: int) -> None:
+        """Drop the changes up to a number."""
+        self._drop(0, bisect_right(self.changes, number, key=_NUMBER))
+
+    def _replace_oldest(self, action: Action) -> None:
+        """Replace the oldest 64th of the changes with one that has no keys."""
+        oldest = self.changes[: len(self.changes) // 64 + 2]
+        clock, last = max(change.clock for change in oldest), oldest[-1]
+        self.drop_until(last.number)
+        self.changes.insert(0, HostChange(*last.name, action, clock=clock, number=last.number))
+        self.size_bytes += _CHANGE_BYTES
 
     def _drop(self, start: int, end: int) -> None:
         for change in self.changes[start:end]:
@@ -141,6 +153,32 @@ class _Log:
             if change.action is Action.DELETE:
                 del self._deletes[change.keys]
         del self.changes[start:end]
+
+
+class _UnpinLog(_Log):
+    """One namespace's unpins."""
+
+    def trim(self) -> None:
+        """Drop repeated unpins. If that frees little, the log then begins with a release."""
+        latest: dict[bytes, HostChange] = {}
+        for change in self.changes:
+            clock = max(change.clock, latest.pop(change.keys, change).clock)
+            latest[change.keys] = change if clock == change.clock else change._replace(clock=clock)
+        before_bytes = self.size_bytes
+        self.changes = list(latest.values())
+        self.size_bytes = sum(map(size_bytes, self.changes))
+        if self.size_bytes > before_bytes * 63 // 64:
+            self._replace_oldest(Action.UNPIN)
+
+
+def _over_limit(logs: dict[Name, _Log], bytes_max: int, total_bytes_max: int) -> Iterator[Name]:
+    """Yield the largest log for as long as a limit is exceeded."""
+    while logs:
+        largest_bytes, name = max((log.size_bytes, name) for name, log in logs.items())
+        total_bytes = sum(log.size_bytes for log in logs.values())
+        if largest_bytes <= bytes_max and total_bytes <= total_bytes_max:
+            return
+        yield name
 
 
 class HostLogs:
@@ -156,6 +194,7 @@ class HostLogs:
         self.roster: dict[str, RosterEntry] = {}
         self._exists = exists
         self._logs: dict[Name, _Log] = {}
+        self._unpins: dict[Name, _Log] = {}
         self._epochs: dict[int, int] = {}  # the last number of each, oldest first
 
     @property
@@ -182,7 +221,8 @@ class HostLogs:
             return Page((), self.end, barrier_s)
         changes: list[HostChange] = []
         page_bytes = 0
-        logs = [log for log in self._logs.values() if log.changes[-1].number > position.number]
+        logs = [*self._logs.values(), *self._unpins.values()]
+        logs = [log for log in logs if log.changes[-1].number > position.number]
         for change in heapq.merge(*(log.after(position.number) for log in logs), key=_NUMBER):
             if page_bytes >= PAGE_BYTES:
                 return Page(changes, Position(self.end.epoch, changes[-1].number, self.end.number))
@@ -193,6 +233,7 @@ class HostLogs:
     def remove(self, tenant: str, namespace: str) -> None:
         """Remove the log of a deleted namespace."""
         self._logs.pop((tenant, namespace), None)
+        self._unpins.pop((tenant, namespace), None)
 
     def record_hosts(self, _header: Header, body: bytes) -> Result:
         """Apply a `RECORD_HOSTS`. The result is the number of the last change."""
@@ -219,21 +260,31 @@ class HostLogs:
             self._add(operation.change._replace(number=self.end.number))
 
     def _add(self, change: HostChange) -> None:
-        if change.name not in self._logs:
-            self._logs[change.name] = _Log()
-        self._logs[change.name].add(change)
+        is_unpin = change.action is Action.UNPIN
+        logs = self._unpins if is_unpin else self._logs
+        if change.name not in logs:
+            logs[change.name] = _UnpinLog() if is_unpin else _Log()
+        logs[change.name].add(change)
+        if change.action is Action.DISCARD:
+            self._drop_unpins(change)
+
+    def _drop_unpins(self, discard: HostChange) -> None:
+        """A discard ends all pins, so the unpins before it are redundant."""
+        if (log := self._unpins.get(discard.name)) is not None:
+            log.drop_until(discard.number)
+            if not log.changes:
+                del self._unpins[discard.name]
 
     def _enforce_limits(self) -> None:
         while len(self._epochs) > EPOCHS_MAX:
             del self._epochs[next(iter(self._epochs))]
         while len(self.roster) > ROSTER_MAX:
             del self.roster[next(iter(self.roster))]
-        while self._logs:
-            largest_bytes, name = max((log.size_bytes, name) for name, log in self._logs.items())
-            total_bytes = sum(log.size_bytes for log in self._logs.values())
-            if largest_bytes <= LOG_BYTES_MAX and total_bytes <= ALL_LOGS_BYTES_MAX:
-                return
+        for name in _over_limit(self._logs, LOG_BYTES_MAX, ALL_LOGS_BYTES_MAX):
             self._logs[name].trim()
+            self._drop_unpins(self._logs[name].changes[0])
+        for name in _over_limit(self._unpins, UNPINS_BYTES_MAX, ALL_UNPINS_BYTES_MAX):
+            self._unpins[name].trim()
 
     def encoded(self, chunk_bytes: int) -> Iterator[bytes]:
         """Return the current state as snapshot chunks, which are encoded as they are read."""
@@ -241,13 +292,15 @@ class HostLogs:
             return iter(())
         history = _History(list(self._epochs.items()))
         hosts = list(self.roster.values())
-        logs = [self._logs[name].changes.copy() for name in sorted(self._logs)]
+        by_name: dict[Name, list[HostChange]] = {}
+        for name, log in (*self._logs.items(), *self._unpins.items()):
+            by_name.setdefault(name, []).extend(log.changes)
 
         def rows() -> Iterator[_Row]:
             yield history
             yield from map(Enroll, hosts)
-            for changes in logs:
-                yield from map(Append, changes)
+            for name in sorted(by_name):
+                yield from map(Append, sorted(by_name[name], key=_NUMBER))
 
         records = (Writer().data(msgspec.msgpack.encode(row)).finish() for row in rows())
         return pack_chunks(records, chunk_bytes)

@@ -114,6 +114,7 @@ class FillSource:
     async def Fill(self, request: edge_pb2.FillRequest, context: Context) -> None:
         """Stream the requested blocks that are present."""
         record, keys = self._blocks(request, context)
+        received_ms = self._driver.clock.now_ms()
         if self._may_send is not None and not await self._may_send(request.blocks):
             return
         infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), keys))
@@ -127,6 +128,8 @@ class FillSource:
         encoder = ReplicationEncoder(self._driver, context.write, lambda: None, traffic)
         encoder.may_pull = request.pulls
         is_for_host = request.blocks.HasField("after_change")
+        if is_for_host:  # the caller has checked that no change which it knows of is missing here
+            encoder.current_ms = lambda: received_ms
         pull_bytes = _HOST_PULL_BYTES if is_for_host else _PULL_BYTES
         try:
             for batch in read_batches(entries, is_pulled=request.pulls):

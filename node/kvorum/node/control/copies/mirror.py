@@ -1,7 +1,8 @@
 """Copies the blocks of other nodes on demand, and keeps the copies consistent with them.
 
 A mirror follows the invalidation log of every member of a shard, and fills only from nodes that it
-follows. It drops the shard's blocks whenever it loses a member's log or may have missed part of it.
+follows. It drops the shard's blocks whenever it loses a member's log, and a namespace's blocks of
+that shard if it has missed some of their invalidations.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ import math
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from itertools import islice
+from itertools import groupby, islice
+from operator import attrgetter
 from typing import Final, NoReturn
 
 import grpc.aio
@@ -23,7 +25,7 @@ from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import Peer
 from kvorum.node.control.copies.fills import Filler, block_messages
 from kvorum.node.engine.events import DropSlots, Effect, NamespaceId, Refetch
-from kvorum.node.engine.events.cluster import Block, Invalidate
+from kvorum.node.engine.events.cluster import Block, DropSuspects, Invalidate
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement import ClusterMap, Member
@@ -37,6 +39,7 @@ FILL_BLOCKS_MAX: Final = 64
 _BATCH_S: Final = 0.02
 """Pause between requests to a node, which batches them and bounds their rate."""
 _RETRY_S: Final = 0.25
+_ANY_CLOCK: Final = 2**64 - 1
 
 
 class Source:
@@ -46,7 +49,7 @@ class Source:
         until_s: the end of the lease on its log; infinity while no block depends on it.
         is_followed: whether blocks may be filled from it.
         queue: the blocks to request, each with the replicas to try next.
-        filling: the running fill and its slots.
+        filling: the running fill, its namespace and its slots.
     """
 
     def __init__(self, member: Member, peer: Peer, filler: Filler) -> None:
@@ -58,7 +61,7 @@ class Source:
         self.filled_bytes = 0
         self.queue: dict[Block, Sequence[Member]] = {}
         self.queued = asyncio.Event()
-        self.filling: tuple[asyncio.Task[None], set[int]] | None = None
+        self.filling: tuple[asyncio.Task[None], NamespaceId, set[int]] | None = None
         self.tasks: list[asyncio.Task[NoReturn]] = []
 
 
@@ -190,7 +193,11 @@ class Mirror(abc.ABC):
                 response = await peer.call(peer.edges.ReadInvalidations, request, timeout_s)
                 if not set(watched).issuperset(self._watched()):
                     continue  # the response omits a slot that was assigned meanwhile
-                await (self._unfollow(source) if response.reset else self._invalidate(response))
+                if response.reset and not response.lost:
+                    await self._unfollow(source)
+                else:
+                    await self._invalidate(response)
+                    await self._drop_namespaces(source, response.lost)
             except KvorumError as error:
                 _LOG.debug("reading invalidations failed: node=%s: %s", name, error)
                 await asyncio.sleep(_RETRY_S if source.is_followed else POLL_S)
@@ -214,9 +221,20 @@ class Mirror(abc.ABC):
             if self._holds_copies(block.slot)
         )
         if blocks:
-            self._cancel_fills({block.slot for block in blocks})
+            for name, run in groupby(blocks, attrgetter("namespace")):
+                self._cancel_fills({block.slot for block in run}, name)
             await self._driver.apply(Invalidate(blocks))
             self.counters["edge_invalidations"] += len(blocks)
+
+    async def _drop_namespaces(self, source: Source, lost: Iterable[edge_pb2.EdgeBlocks]) -> None:
+        for some in lost:
+            name = NamespaceId(some.tenant, some.namespace)
+            _LOG.warning("invalidations lost, dropping a namespace's blocks: %s/%s", *name)
+            slots = tuple(filter(self._holds_copies, self._slots_of(source.member.shard)))
+            self._cancel_fills(set(slots), name)
+            event = DropSuspects(name, slots, (_ANY_CLOCK,) * len(slots))
+            while count := await self._driver.apply(event):
+                self.counters["edge_dropped_blocks"] += count
 
     async def _drop(self, slots: Iterable[int]) -> None:
         """Drop all blocks of some slots. What an error interrupts, the next call completes."""
@@ -229,15 +247,18 @@ class Mirror(abc.ABC):
                 self.counters["edge_dropped_blocks"] += count
             self._stale.clear()
 
-    def _cancel_fills(self, slots: set[int]) -> None:
+    def _cancel_fills(self, slots: set[int], only: NamespaceId | None = None) -> None:
         """Cancel the fills that may have read a block before it was invalidated.
 
         A cancelled task sends no further commit, and the engine applies events in order. The data
         process discards the blocks that it is still pulling.
         """
         for source in self._sources.values():
-            if source.filling is not None and not slots.isdisjoint(source.filling[1]):
-                source.filling[0].cancel()
+            if source.filling is None:
+                continue
+            task, name, filled = source.filling
+            if only in (None, name) and not slots.isdisjoint(filled):
+                task.cancel()
 
     # Fills
 
@@ -262,7 +283,7 @@ class Mirror(abc.ABC):
             try:
                 async with asyncio.TaskGroup() as group:
                     task = group.create_task(self._fill(source, missing))
-                    source.filling = task, {block.slot for block in blocks}
+                    source.filling = task, name, {block.slot for block in blocks}
             finally:
                 source.filling = None
                 self._wanted.difference_update(set(blocks) - missing.keys())

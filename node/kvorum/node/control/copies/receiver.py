@@ -352,6 +352,7 @@ class ReplicaStream:
             frame_crc32c=tuple(tuple(part.frame_crc32c) for part in message.parts),
             codecs=tuple(part.codec for part in message.parts),
             created=message.created,
+            sender_lag_ms=message.lag_ms if message.HasField("lag_ms") else None,
         )
 
     def _happened_ms(self, message: replication_pb2.ReplicateEntry) -> int:

@@ -92,7 +92,11 @@ def replicas_of(cluster_map: ClusterMap, record: NamespaceRecord, slot: int) -> 
 
 
 async def pins_request(
-    driver: EngineClient, own: host_pb2.Host, record: NamespaceRecord, pins: Sequence[PinMark]
+    driver: EngineClient,
+    own: host_pb2.Host,
+    record: NamespaceRecord,
+    pins: Sequence[PinMark],
+    lag_ms: int | None,
 ) -> host_pb2.HoldPinsRequest:
     """Return the request for some of this node's pins, without its `context`."""
     blocks = await driver.apply(ListPrefixes(record.id, tuple(pin.key for pin in pins)))
@@ -109,6 +113,7 @@ async def pins_request(
         created=record.created,
         marks=[replication_pb2.PinMark(**pin._asdict()) for pin in pins],
         has_slots=True,
+        lag_ms=lag_ms,
     )
 
 
@@ -170,7 +175,12 @@ def _part_of(request: host_pb2.HoldPinsRequest, slots: Collection[int]) -> host_
         created=request.created,
         marks=[mark for mark in request.marks if mark.slot in slots],
         has_slots=True,
+        lag_ms=_lag_ms(request),
     )
+
+
+def _lag_ms(request: host_pb2.HoldPinsRequest) -> int | None:
+    return request.lag_ms if request.HasField("lag_ms") else None
 
 
 async def hold_pins(
@@ -187,7 +197,7 @@ async def hold_pins(
         PinMark(one.key, one.slot, one.clock, True, max(one.size_bytes, 1), one.ttl_ms)
         for one in request.marks
     )
-    found = await driver.apply(MergePins(record.id, record.created, marks))
+    found = await driver.apply(MergePins(record.id, record.created, marks, _lag_ms(request)))
     if not is_host(request.host):
         found = await _undo_handoffs(driver, record, marks, found)
     if found.lacking:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from itertools import groupby, takewhile
 from typing import Any, Final, NamedTuple
 
@@ -21,7 +21,7 @@ from kvorum.node.control.rpc.proto_conversion import block_stat
 from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Stat, Touch
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.process import ignore_exception
-from kvorum.placement.host_changes import Follower
+from kvorum.placement.host_changes import Follower, RunningCopy
 from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
 
 SOURCES_MAX: Final = 65_536
@@ -76,7 +76,7 @@ class RemoteBlocks:
         self._locator = locator
         self._peers = peers
         self._changes = changes
-        self._fills: dict[asyncio.Task[bool], Callable[[], bool]] = {}
+        self._fills: dict[asyncio.Task[bool], RunningCopy] = {}
         self._sources: OrderedDict[tuple[NamespaceId, bytes], Source] = OrderedDict()
         self._copying = SingleFlight[tuple[NamespaceId, bytes]]()
 
@@ -103,20 +103,11 @@ class RemoteBlocks:
 
     # Changes. A copy must not bring back a block whose delete this node has applied.
 
-    def _request(
-        self, record: NamespaceRecord, slots: Mapping[bytes, int], prompt: Iterable[bytes]
-    ) -> edge_pb2.EdgeBlocks:
-        blocks = blocks_message(record, slots)
-        blocks.after_change = self._changes.last_change(record.id, prompt)
-        return blocks
-
-    async def _unless_outdated(
-        self, fill: Coroutine[Any, Any, bool], is_outdated: Callable[[], bool]
-    ) -> bool:
+    async def _unless_outdated(self, fill: Coroutine[Any, Any, bool], copy: RunningCopy) -> bool:
         """Return the result of a fill; False if `cancel_outdated` has ended it."""
         task = asyncio.create_task(fill)
         task.add_done_callback(ignore_exception)
-        self._fills[task] = is_outdated
+        self._fills[task] = copy
         try:
             await asyncio.wait([task])
         finally:
@@ -126,8 +117,8 @@ class RemoteBlocks:
 
     def cancel_outdated(self) -> None:
         """Cancel the copies of blocks that a change has named since their request."""
-        for task, is_outdated in self._fills.items():
-            if is_outdated():
+        for task, copy in self._fills.items():
+            if copy.is_outdated:
                 task.cancel()
 
     # Lookups
@@ -176,11 +167,13 @@ class RemoteBlocks:
         ancestors: Sequence[bytes] = (),
     ) -> Sequence[cache_pb2.BlockStat]:
         """Call `describe_own` on another host; return nothing if that fails."""
+        blocks = blocks_message(record, dict.fromkeys(keys, 0))
+        blocks.after_change = self._changes.last_change(record.id, [*ancestors, *keys])
         try:
             with self._peers.read_from(host) as peer:
                 request = host_pb2.DescribeRequest(
                     context=peer.context,
-                    blocks=self._request(record, dict.fromkeys(keys, 0), [*ancestors, *keys]),
+                    blocks=blocks,
                     created=record.created,
                     lease_ms=lease_ms,
                 )
@@ -252,10 +245,12 @@ class RemoteBlocks:
 
     async def _fill(self, copy: Copy, holder: host_pb2.Host, keys: Sequence[bytes]) -> bool:
         """`_transfer` blocks that the holder should have, and count the outcome."""
-        blocks = self._request(copy.record, {key: copy.absent[key] for key in keys}, copy.prompt)
+        blocks = blocks_message(copy.record, {key: copy.absent[key] for key in keys})
         is_accepted = True
         try:
-            is_accepted = await self._transfer(copy, holder, edge_pb2.FillRequest(blocks=blocks))
+            with self._changes.copying(copy.record.id, copy.prompt) as running:
+                request = edge_pb2.FillRequest(blocks=blocks)
+                is_accepted = await self._transfer(copy, running, holder, request)
         finally:  # the client's deadline cancels it
             has_failed = not is_accepted or not copy.absent.keys().isdisjoint(keys)
             self._counters.update(copies=1, failed_copies=int(has_failed))
@@ -263,23 +258,21 @@ class RemoteBlocks:
         return is_accepted
 
     async def _transfer(
-        self, copy: Copy, holder: host_pb2.Host, request: edge_pb2.FillRequest
+        self, copy: Copy, running: RunningCopy, holder: host_pb2.Host, request: edge_pb2.FillRequest
     ) -> bool:
         """Copy blocks and remove them from `copy.absent`; return False if one was rejected."""
         progress, blocks = CopyProgress(), request.blocks
-
-        def is_outdated() -> bool:
-            return self._changes.last_change(copy.record.id, copy.prompt) > blocks.after_change
+        blocks.after_change = running.after_change
 
         def on_block(position: int, size_bytes: int) -> None:
             copy.absent.pop(blocks.blocks[position].key, None)
             self._counters["received_bytes"] += size_bytes
             progress.size_bytes += size_bytes
 
-        if is_outdated():
+        if running.is_outdated:
             return False
         with contextlib.suppress(KvorumError), self._peers.read_from(holder, progress) as peer:
             request.context.CopyFrom(peer.context)
             fill = peer.filler.fill(request, on_block)
-            progress.is_accepted = await self._unless_outdated(fill, is_outdated)
+            progress.is_accepted = await self._unless_outdated(fill, running)
         return progress.is_accepted

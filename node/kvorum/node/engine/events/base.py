@@ -194,7 +194,8 @@ class ReplicaBlock:
     """Metadata of a whole block, as exchanged with peers and the cold tier.
 
     `codecs` has one entry per part, or none if all are 0. `created` is the namespace's creation
-    number, 0 if unknown.
+    number, 0 if unknown. The sender has applied all deletes up to `sender_lag_ms` ago; None if that
+    is unknown. It is not stored.
     """
 
     namespace: NamespaceId
@@ -211,6 +212,7 @@ class ReplicaBlock:
     frame_crc32c: tuple[tuple[int, ...], ...]
     codecs: tuple[int, ...] = ()
     created: int = 0
+    sender_lag_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -237,12 +237,14 @@ class ListChangedPins(Event["tuple[list[NamespaceId], int]"]):
 class MergePins(Event[PinResults]):
     """Apply a peer's marks if they belong to this creation number of the namespace.
 
-    A pin that would exceed the pin limit is skipped.
+    A pin that would exceed the pin limit is skipped. The peer has applied all unpins up to
+    `sender_lag_ms` ago; None if that is unknown.
     """
 
     namespace: NamespaceId
     created: int
     marks: tuple[PinMark, ...]
+    sender_lag_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,6 +324,19 @@ class DropSlots(Event[int]):
     """
 
     slots: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DropSuspects(Event[int]):
+    """Drop a namespace's blocks that changes with unknown keys may have named, even if pinned.
+
+    Those are the blocks of `slots` whose timestamp is at most that slot's entry in `clocks`. Reply:
+    the number dropped. Repeat until it is 0.
+    """
+
+    namespace: NamespaceId
+    slots: tuple[int, ...]
+    clocks: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)

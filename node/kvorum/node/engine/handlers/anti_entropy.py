@@ -41,6 +41,7 @@ from kvorum.node.engine.events.cluster import (
     IN_USE_MS,
     USES_MIN,
     DropOlder,
+    DropSuspects,
     GetHeldSlots,
     Invalidate,
     ListLastUse,
@@ -169,6 +170,21 @@ class CatchUpHandler:
         for row in older:
             self._store.drop(row, Miss.INVALIDATED)
         return bool(older)
+
+    def drop_suspects(self, event: DropSuspects) -> int:
+        """Drop a bounded number of blocks from before their slot's timestamp."""
+        namespace, table = self._namespaces.find(event.namespace), self._rows
+        if namespace is None or not namespace.rows:
+            return 0
+        clocks = np.zeros(limits.SLOTS, np.uint64)
+        clocks[list(event.slots)] = np.array(event.clocks, np.uint64)
+        selected = (table.all_ns_id == namespace.number) & (table.all_flags & LIVE > 0)
+        selected &= table.all_clock <= clocks[table.all_slot]
+        count = 0
+        for row in np.flatnonzero(selected)[:DROPPED_MAX].tolist():
+            if table.flags[row] & LIVE:  # otherwise it was dropped with its parent
+                count += len(self._store.drop(row, Miss.INVALIDATED))
+        return count
 
     def list_last_use(self, _event: ListLastUse) -> tuple[bytes, bytes]:
         """Return the blocks whose idle TTL started later than their store."""
@@ -372,7 +388,7 @@ class AntiEntropyHandler:
                 continue
             # A delete after the claim would also have removed an earlier version.
             has_earlier = row is not None and self._rows.clock[row] < claim.clock
-            if self._tombstones.may_cover(claim.slot, claim.clock) and not has_earlier:
+            if self._tombstones.may_cover(namespace, claim.slot, claim.clock) and not has_earlier:
                 found.doubtful.append(at)
             elif row is not None and self._wins(namespace, claim, row):
                 found.better.append(at)

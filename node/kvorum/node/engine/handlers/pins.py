@@ -96,7 +96,7 @@ class PinHandler:
             self._clock.observe(mark.clock)
             if not mark.pinned:
                 self._pins.merge_unpin(namespace, mark)
-            elif self._pins.merge_pin(namespace, mark):
+            elif self._pins.merge_pin(namespace, mark, self._clock.ago(event.sender_lag_ms)):
                 found.lacking.append(at)
             elif (unpinned := self._pins.unpinned_at(namespace, mark.key)) >= mark.clock:
                 found.unpinned[at] = unpinned

@@ -45,8 +45,11 @@ _FIELDS: Final = attrgetter("key", "parent", "index", "slot", "group", "clock", 
 
 @dataclass(slots=True)
 class _Grant:
+    """A block that is being received. No delete before `current_hlc` covers it."""
+
     namespace: Namespace
     block: ReplicaBlock
+    current_hlc: int
     runs: Sequence[int]
     held: Sequence[int]
 
@@ -112,7 +115,8 @@ class ReplicaHandler:
         except KvorumError as error:
             self._counters.replica_refused += 1
             return error
-        if self.is_obsolete(namespace, block) or self._may_be_deleted(namespace, block):
+        hlc = self._current_hlc(block)
+        if self.is_obsolete(namespace, block) or self._may_be_deleted(namespace, block, hlc):
             self._counters.replica_kept += 1
             self._resend_tombstone(namespace, block)
             return Outcome.ALREADY_STORED
@@ -138,9 +142,9 @@ class ReplicaHandler:
         )
         if len(set(keys)) < len(grants) or not namespace.rows.keys().isdisjoint(keys):
             return False
-        for block in blocks:
-            is_doubtful = self._tombstones.may_cover(block.slot, block.clock)
-            if is_doubtful or self.is_obsolete(namespace, block):
+        for grant in grants:
+            is_doubtful = self._tombstones.may_cover(namespace, grant.block.slot, grant.current_hlc)
+            if is_doubtful or self.is_obsolete(namespace, grant.block):
                 return False
         runs = [run for grant in grants for run in grant.runs]
         overwrites = [block.overwrite for block in blocks]
@@ -161,13 +165,13 @@ class ReplicaHandler:
         grant = self._grants.pop(event.grant_id, None)
         if grant is None:
             return InternalError(f"replica grant {event.grant_id} is not open")
-        namespace, block = grant.namespace, grant.block
+        namespace, block, hlc = grant.namespace, grant.block, grant.current_hlc
         try:
             if namespace.deleted:
                 raise NamespaceNotFoundError(
                     "namespace was deleted during the write", field="namespace.name"
                 )
-            if self.is_obsolete(namespace, block) or self._may_be_deleted(namespace, block):
+            if self.is_obsolete(namespace, block) or self._may_be_deleted(namespace, block, hlc):
                 self._counters.replica_kept += 1
                 self._discard(grant)
                 return Outcome.ALREADY_STORED
@@ -192,7 +196,7 @@ class ReplicaHandler:
         namespace = self._namespaces.get(event.namespace)
         self._clock.observe(event.clock)
         if namespace.record.policy.on_hosts:  # no replica has the new block, which would win
-            self._tombstones.record_overwrite(namespace, event.key, event.clock)
+            self._tombstones.record_overwrite(namespace, event.key, event.slot, event.clock)
         row = namespace.rows.get(event.key)
         if row is None:
             return
@@ -270,14 +274,18 @@ class ReplicaHandler:
                 )
             )
 
-    def _may_be_deleted(self, namespace: Namespace, block: ReplicaBlock) -> bool:
-        """Whether an expired tombstone may have covered the block.
+    def _current_hlc(self, block: ReplicaBlock) -> int:
+        """Return a timestamp before which no delete covers a block that begins to arrive now."""
+        return max(block.clock, self._clock.ago(block.sender_lag_ms))
+
+    def _may_be_deleted(self, namespace: Namespace, block: ReplicaBlock, current_hlc: int) -> bool:
+        """Whether a discarded tombstone that the sender lacks may have covered the block.
 
         A pinned block is exempt, or any old delete in its slot would keep it from being copied. Its
         own delete would have left an unpin, which does not expire. So is a block of which this node
         has an earlier version, because the delete would have removed that.
         """
-        if not self._tombstones.may_cover(block.slot, block.clock):
+        if not self._tombstones.may_cover(namespace, block.slot, current_hlc):
             return False
         row = namespace.rows.get(block.key)
         has_earlier = row is not None and self._rows.clock[row] < block.clock
@@ -312,7 +320,7 @@ class ReplicaHandler:
                 else:
                     runs.append(run)
                     extents.append(Extent(self._parts.allocator.offset(run), sizes, crcs, codec))
-            grant = _Grant(namespace, block, runs, held)
+            grant = _Grant(namespace, block, self._current_hlc(block), runs, held)
             if error is None:
                 grant_id = next(self._grant_ids)
                 self._grants[grant_id] = grant

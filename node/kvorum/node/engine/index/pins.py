@@ -7,23 +7,22 @@ for the block's copy and is not listed, so a pin ends with the last copy of its 
 A pin with a TTL expires as an unpin with the pin's own timestamp. That ends the same pin on a peer,
 but not a renewal that this node missed.
 
-Unpins are bounded in number. Discarding one raises its slot's watermark, and a peer's pin at or
-below the watermark is ignored.
+Unpins are bounded in number. Discarding one raises a watermark. A peer's pin at or below it is
+ignored, unless that peer has applied all unpins up to the watermark; see docs/design/deletes.md.
 """
 
 from __future__ import annotations
 
 import heapq
 import itertools
-from array import array
 from bisect import bisect_right
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from kvorum.core import limits
+from kvorum.core.structures.fair_record import FairRecord, HighWaterMarks
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events import (
     PINS_MAX,
@@ -37,9 +36,10 @@ from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import DISPLACED, REACHABLE
 from kvorum.node.engine.index.tombstones import Tombstones
+from kvorum.node.engine.index.watermarks import Watermarks
 
 WAITING_MAX: Final = 8_192
-"""Pins that wait for their block; the oldest is discarded first."""
+"""Pins that wait for their block."""
 WAITING_MS: Final = 600_000
 """How long a pin waits. A peer that still holds it sends it again."""
 _SLACK: Final = 64
@@ -120,11 +120,11 @@ class PinTable:
         self._counters = context.counters
         self._retention = retention
         self._tombstones = tombstones
-        self._unpins_max = unpins_max
         self._marks: dict[int, _Marks] = {}
-        self._unpins: OrderedDict[tuple[int, bytes], None] = OrderedDict()
-        self._waiting: OrderedDict[tuple[int, bytes], _Waiting] = OrderedDict()
-        self._forgotten = array("Q", bytes(8 * limits.SLOTS))
+        self._unpins = FairRecord[int, bytes, _Mark](unpins_max)
+        self._waiting = FairRecord[int, bytes, _Waiting](WAITING_MAX)
+        self._forgotten = Watermarks()
+        self._released = HighWaterMarks[int]()
         self._expiries: list[tuple[int, int, _Mark]] = []  # heap, with superseded marks
         self._expiries_max = _SLACK
         self._serials = itertools.count(1)
@@ -173,28 +173,41 @@ class PinTable:
             is_new = mark.clock >= pinned_at
         else:  # without the watermark, nodes would keep returning discarded unpins to each other
             known = self._find(namespace.number, mark.key)
-            is_new = mark.clock > (self._forgotten[mark.slot] if known is None else known.clock)
+            forgotten = self._forgotten.get(namespace.number, mark.slot)
+            is_new = mark.clock > (forgotten if known is None else known.clock)
         if is_new:
             self.unpin(namespace, mark.key, mark.slot, mark.clock)
 
-    def merge_pin(self, namespace: Namespace, mark: PinMark) -> bool:
-        """Apply a peer's pin unless it is stale; return whether it waits for a copy that fits."""
-        known = self._find(namespace.number, mark.key)
-        if mark.clock <= (self._forgotten[mark.slot] if known is None else known.clock):
+    def release_until(self, namespace: Namespace, hlc: int) -> None:
+        """Drop the pins up to `hlc`, because this node has missed unpins whose keys are unknown.
+
+        It records no unpin, so a peer can send those that are valid again.
+        """
+        self._released.raise_to(namespace.number, hlc)
+        marks = self._marks.get(namespace.number) or _Marks()
+        for mark in [one for one in marks.by_key.values() if one.pinned and one.clock <= hlc]:
+            self._retention.unpin(namespace.rows[mark.key])
+
+    def merge_pin(self, namespace: Namespace, mark: PinMark, current_hlc: int = 0) -> bool:
+        """Apply a peer's pin unless it is stale; return whether it waits for a copy that fits.
+
+        The peer has applied all unpins before `current_hlc`.
+        """
+        if (known := self._find(namespace.number, mark.key)) is not None:
+            if mark.clock <= known.clock:
+                return False
+        elif max(mark.clock, current_hlc) <= self._forgotten.get(namespace.number, mark.slot):
             return False
         if mark.clock <= self.unpinned_at(namespace, mark.key):
             return False
         pin = _Waiting(mark.clock, self.end_of(mark.ttl_ms), self._clock.now_ms + WAITING_MS)
-        if self.waiting_at(namespace, mark.key) > mark.clock:
-            later = self._waiting[namespace.number, mark.key]
+        if (later := self._find_waiting(namespace, mark.key)) and later.clock > mark.clock:
             pin = later._replace(waits_until_ms=pin.waits_until_ms)
         row = namespace.rows.get(mark.key)
         if row is not None and self._rows.flags[row] & REACHABLE:
             self._pin_if_room(row, pin)
             return False
-        self._waiting[namespace.number, mark.key] = pin
-        if len(self._waiting) > WAITING_MAX:
-            self._waiting.popitem(last=False)
+        self._waiting.put(namespace.number, mark.key, pin)
         return 0 < mark.size_bytes <= self._retention.pinnable_bytes
 
     def restore(self, namespace: Namespace, saved: SavedMark) -> bool:
@@ -210,7 +223,8 @@ class PinTable:
             self.merge_unpin(namespace, PinMark(key, slot, hlc, pinned=False))
         elif row is not None and self._rows.flags[row] & REACHABLE:
             known = self._find(namespace.number, key)
-            if hlc > max(0 if known is None else known.clock, self.unpinned_at(namespace, key)):
+            ended = max(self.unpinned_at(namespace, key), self._released.get(namespace.number))
+            if hlc > max(0 if known is None else known.clock, ended):
                 self._pin_if_room(row, _Waiting(hlc, ends_ms, 0))
         known = self._find(namespace.number, key)
         self._record_change(namespace.number, known or saved)
@@ -243,9 +257,8 @@ class PinTable:
         reached = [row]
         for one in reached:  # breadth-first: the list grows during iteration
             reached.extend(self._rows.children(one))
-            key = self._rows.key[one]
-            if self.waiting_at(namespace, key):
-                self._pin_if_room(one, self._waiting[namespace.number, key])
+            if pin := self._find_waiting(namespace, self._rows.key[one]):
+                self._pin_if_room(one, pin)
 
     def held_at(self, namespace: Namespace, key: bytes) -> int:
         """Return the timestamp of a present block's own pin; 0 if there is none."""
@@ -254,8 +267,12 @@ class PinTable:
 
     def waiting_at(self, namespace: Namespace, key: bytes) -> int:
         """Return the timestamp of the pin that waits for a block; 0 if there is none."""
-        pin = self._waiting.get((namespace.number, key))
-        return pin.clock if pin is not None and self._clock.now_ms < pin.waits_until_ms else 0
+        pin = self._find_waiting(namespace, key)
+        return 0 if pin is None else pin.clock
+
+    def _find_waiting(self, namespace: Namespace, key: bytes) -> _Waiting | None:
+        pin = self._waiting.get(namespace.number, key)
+        return pin if pin is not None and self._clock.now_ms < pin.waits_until_ms else None
 
     def unpinned_at(self, namespace: Namespace, key: bytes) -> int:
         """Return the timestamp of a block's latest unpin or delete; 0 if there is none."""
@@ -320,7 +337,7 @@ class PinTable:
     def _set(
         self, number: int, key: bytes, slot: int, hlc: int, *, pinned: bool, ends_ms: int = 0
     ) -> None:
-        self._waiting.pop((number, key), None)
+        self._waiting.pop(number, key)
         self._remove(number, key)
         marks = self._marks.get(number) or self._marks.setdefault(number, _Marks())
         mark = marks.by_key[key] = _Mark(next(self._serials), key, slot, hlc, pinned, ends_ms)
@@ -328,10 +345,8 @@ class PinTable:
         self._record_change(number, mark)
         if ends_ms:
             self._schedule(number, mark)
-        if not pinned:
-            self._unpins[number, key] = None
-            if len(self._unpins) > self._unpins_max:
-                self._forget(*next(iter(self._unpins)))
+        if not pinned and (displaced := self._unpins.put(number, key, mark)):
+            self._forget(*displaced)
 
     def _schedule(self, number: int, mark: _Mark) -> None:
         heapq.heappush(self._expiries, (mark.ends_ms, number, mark))
@@ -340,10 +355,8 @@ class PinTable:
             heapq.heapify(self._expiries)
             self._expiries_max = len(self._expiries) * 3 // 2 + _SLACK
 
-    def _forget(self, number: int, key: bytes) -> None:
-        mark = self._marks[number].by_key[key]
-        hlc = min(mark.clock, self._clock.limit)
-        self._forgotten[mark.slot] = max(self._forgotten[mark.slot], hlc)
+    def _forget(self, number: int, key: bytes, mark: _Mark) -> None:
+        self._forgotten.add(number, mark.slot, min(mark.clock, self._clock.limit))
         self._remove(number, key)
 
     def forget_slots(self, slots: Collection[int]) -> None:
@@ -351,18 +364,17 @@ class PinTable:
 
         Otherwise a watermark would reject the older pins of a slot that migrates back.
         """
-        for number, key in list(self._unpins):
-            if self._marks[number].by_key[key].slot in slots:
+        for number, key, mark in list(self._unpins.items()):
+            if mark.slot in slots:
                 self._remove(number, key)
-        for slot in slots:
-            self._forgotten[slot] = 0
+        self._forgotten.clear(slots)
 
     def _remove(self, number: int, key: bytes) -> None:
         marks = self._marks.get(number)
         if marks is None or (mark := marks.by_key.pop(key, None)) is None:
             return
         self._record_change(number, mark)
-        self._unpins.pop((number, key), None)
+        self._unpins.pop(number, key)
         if not marks.by_key:
             del self._marks[number]
         elif len(marks.log) > len(marks.by_key) * 5 // 4 + _SLACK:

@@ -89,12 +89,14 @@ class HealthMonitor:
         members = [stream.peer for stream in node.replicator.streams.values()]
         self._peers = ShardPeers(members, channels, node.lifecycle)
         self._missed_changes = CatchUp(
-            members if config.cold_dir else (),
+            members,
             node.driver,
             channels,
             node.lifecycle,
             node.membership,
+            has_disk=bool(config.cold_dir),
         )
+        node.lifecycle.current_ms = self._missed_changes.current_ms
         self.barrier = StallBarrier(
             members, node.driver, node.membership, self._missed_changes.delivery_status
         )

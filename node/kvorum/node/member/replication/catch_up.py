@@ -1,8 +1,8 @@
-"""Fetches the deletes and overwrites that a node with a disk has missed from its shard's members.
+"""Fetches the deletes and overwrites that a member has missed from the others of its shard.
 
 The drives are restored only after that. From then on, the replication streams deliver the changes,
 and a poll only advances each peer's cursor. The peer's logs are read again if it has restarted or
-dropped entries from its queue.
+dropped entries from its queue. A member without a disk reads only deletes, from its start on.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from kvorum.core.errors import KvorumError, ProtocolVersionError
@@ -22,9 +23,10 @@ from kvorum.node.ipc.change_messages import (
     BeginRestore,
     ChangeKind,
     SetCursor,
+    SetIsolated,
 )
 from kvorum.node.member.cluster.membership import Membership
-from kvorum.node.member.replication.comparison import CALL_S
+from kvorum.node.member.replication.comparison import CALL_S, CURRENT_LAG_MS_MAX
 from kvorum.node.member.replication.refill import STALL_S, is_lost
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement import Member
@@ -41,6 +43,21 @@ _EARLIER_RELEASE_S: Final = 3.0
 """Time for a peer without `ListChanges` to reconnect and send its queue."""
 
 
+@dataclass(slots=True)
+class _Source:
+    """What this run knows of one peer.
+
+    Attributes:
+        read_at: its status when its logs were last read; None until then.
+        applied_ms: its cursor, on this node's clock.
+        connected: the members that it reaches; None while it does not respond.
+    """
+
+    read_at: node_health_pb2.ListChangesResponse | None = None
+    applied_ms: int = 0
+    connected: Sequence[str] | None = None
+
+
 class CatchUp:
     """Starts the restore of the drives, and then keeps the cursors of `peers` current."""
 
@@ -51,17 +68,24 @@ class CatchUp:
         channels: PeerChannels,
         lifecycle: Lifecycle,
         membership: Membership,
+        *,
+        has_disk: bool,
     ) -> None:
+        self._has_disk = has_disk
         self._peers = peers
         self._driver = driver
         self._channels = channels
         self._lifecycle = lifecycle
         self._membership = membership
         self._cursors: dict[str, int] = {}
-        # By peer whose logs were read: its incarnation and dropped entries at that time.
-        self._read_at: dict[str, tuple[int, int]] = {}
+        self._sources = {peer.name: _Source() for peer in peers}
+        self._current_ms = 0 if has_disk else lifecycle.started_ms
         self._progress_ms = 0
-        self._is_starting = True
+        self._is_starting = has_disk
+
+    def current_ms(self) -> int:
+        """Return the time up to which this node has applied all deletes; 0 if that is unknown."""
+        return self._current_ms if self._peers else self._driver.clock.now_ms()
 
     async def run(self) -> None:
         """Run until cancelled. Call it when the namespaces are current."""
@@ -70,6 +94,8 @@ class CatchUp:
         async with asyncio.TaskGroup() as group:
             for peer in self._peers:
                 group.create_task(self._follow(peer), name=f"changes of {peer.name}")
+            if not self._has_disk:
+                return
             while not self._may_restore():  # noqa: ASYNC110  # it also depends on the time
                 await asyncio.sleep(_RETRY_S)
             self._is_starting = False
@@ -84,11 +110,11 @@ class CatchUp:
         return await self._call(peer, node_health_pb2.ListChangesRequest(), timeout_s)
 
     def _unread(self) -> list[str]:
-        return [peer.name for peer in self._peers if peer.name not in self._read_at]
+        return [name for name, source in self._sources.items() if source.read_at is None]
 
     def _may_restore(self) -> bool:
         """Every member that is up logs a change, so half of them can stand in for the others."""
-        if len(self._read_at) < len(self._peers) // 2:
+        if len(self._peers) - len(self._unread()) < len(self._peers) // 2:
             return False
         if self._driver.clock.running_ms() - self._progress_ms > STALL_S * 1000:
             return True
@@ -104,43 +130,89 @@ class CatchUp:
             await asyncio.sleep(POLL_S)
 
     async def _follow(self, peer: Member) -> None:
+        source = self._sources[peer.name]
         while True:
             try:
-                time_ms = await self._poll(peer) - _MARGIN_MS
-                if time_ms > 0:
-                    self._cursors[peer.name] = time_ms
-                    await self._driver.apply(SetCursor(peer.name, time_ms))
+                await self._poll(peer, source)
             except KvorumError as error:
                 _LOG.debug("request for changes failed: peer=%s: %s", peer.name, error)
-            is_awaited = self._is_starting and peer.name not in self._read_at
+                source.connected = None
+            await self._update_current()
+            is_awaited = self._is_starting and source.read_at is None
             await asyncio.sleep(_RETRY_S if is_awaited else POLL_S)
 
-    async def _poll(self, peer: Member) -> int:
-        """Return the time up to which this node has a peer's changes; 0 if that is unknown."""
+    async def _update_current(self) -> None:
+        """A peer that no member reaches does not count: it accepts only what its log can hold."""
+        responding = {name: x for name, x in self._sources.items() if x.connected is not None}
+        if 2 * len(responding) < len(self._sources):
+            if len(self._sources) > 1:  # in a shard of two, neither is a minority
+                await self._apply(SetIsolated())
+            return
+        active = set(responding).union(*(one.connected or () for one in responding.values()))
+        times_ms = [source.applied_ms for name, source in self._sources.items() if name in active]
+        self._current_ms = max(self._current_ms, min(times_ms))
+
+    async def _poll(self, peer: Member, source: _Source) -> None:
+        """Apply what a peer's stream has not delivered, and advance its cursor."""
+        sent_ms = self._driver.clock.now_ms()
         try:
             status = await self.delivery_status(peer, CALL_S)
         except ProtocolVersionError:
             await asyncio.sleep(_EARLIER_RELEASE_S)
-            self._read_at[peer.name] = (0, 0)
-            return self._driver.clock.now_ms()
-        version = (status.incarnation, status.dropped_entries)
-        if self._read_at.get(peer.name) == version:
-            return status.delivered_ms
-        since_ms = self._cursors.get(peer.name, 0)
+            now_ms = self._driver.clock.now_ms()
+            status = node_health_pb2.ListChangesResponse(now_ms=now_ms, delivered_ms=now_ms)
+            source.read_at = status
+        time_ms = status.delivered_ms
+        if source.read_at is None or _version(source.read_at) != _version(status):
+            await self._read_logs(peer, source, status, sent_ms)
+            source.read_at, time_ms = status, status.now_ms
+        source.connected = status.connected
+        if time_ms > _MARGIN_MS:
+            self._cursors[peer.name] = cursor_ms = time_ms - _MARGIN_MS
+            await self._driver.apply(SetCursor(peer.name, cursor_ms))
+            source.applied_ms = sent_ms - (status.now_ms - cursor_ms)
+
+    async def _read_logs(
+        self,
+        peer: Member,
+        source: _Source,
+        status: node_health_pb2.ListChangesResponse,
+        sent_ms: int,
+    ) -> None:
+        started_ms = self._lifecycle.started_ms
+        first_ms = 0 if self._has_disk else status.now_ms - (sent_ms - started_ms) - _MARGIN_MS
+        since_ms = self._cursors.get(peer.name, max(first_ms, 0))
         if since_ms > status.now_ms:  # its clock was set back
             since_ms = 0
-        for kind in ChangeKind:
-            await self._read(peer, kind, since_ms)
-        self._read_at[peer.name] = version
-        return status.now_ms
+        missed_ms = None
+        if self._has_missed(source, status):
+            missed_ms = max(self._current_ms, source.applied_ms, started_ms)
+        for kind in ChangeKind if self._has_disk else (ChangeKind.DELETE,):
+            await self._read(peer, kind, since_ms, missed_ms)
 
-    async def _read(self, peer: Member, kind: ChangeKind, since_ms: int) -> None:
+    def _has_missed(self, source: _Source, status: node_health_pb2.ListChangesResponse) -> bool:
+        """Return whether a peer's watermarks may stand for changes that this node has not had.
+
+        They are no proof by themselves: a peer that was away logs this node's own changes.
+        """
+        if source.read_at is not None and source.read_at.incarnation == status.incarnation:
+            return status.dropped_changes > source.read_at.dropped_changes
+        current_ms = max(self._current_ms, self._lifecycle.started_ms)
+        was_cut_off = self._driver.clock.now_ms() - current_ms > CURRENT_LAG_MS_MAX
+        return was_cut_off and len(self._sources) > 1
+
+    async def _read(
+        self, peer: Member, kind: ChangeKind, since_ms: int, missed_ms: int | None
+    ) -> None:
         request = node_health_pb2.ListChangesRequest(
             kind=node_health_pb2.ChangeKind.ValueType(kind), since_ms=since_ms
         )
         while True:
             page = await self._call(peer, request, CALL_S)
-            await self._driver.apply(ApplyChanges(kind, page.records))
+            behind_ms = 0
+            if missed_ms is not None and not page.following:  # that page has the watermarks
+                behind_ms = max(self._driver.clock.now_ms() - missed_ms, 1)
+            await self._driver.apply(ApplyChanges(kind, page.records, behind_ms))
             if not page.following:
                 return
             request.position = page.following
@@ -153,3 +225,7 @@ class CatchUp:
         request.caller.CopyFrom(self._lifecycle.answerer())
         source = self._channels.peer(peer)
         return await source.call(source.health.ListChanges, request, timeout_s)
+
+
+def _version(status: node_health_pb2.ListChangesResponse) -> tuple[int, int]:
+    return status.incarnation, status.dropped_entries

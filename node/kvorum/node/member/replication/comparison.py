@@ -59,6 +59,8 @@ from kvorum.placement import Member
 from kvorum.v1 import replication_pb2
 
 CALL_S: Final = 5.0
+CURRENT_LAG_MS_MAX: Final = 10_000
+"""A member that follows its peers confirms that it has their changes at least this often."""
 
 _WIDTH_MIN: Final = 8
 _WIDTH_MAX: Final = COMPARED_MAX
@@ -127,6 +129,12 @@ class ReplicaComparer:
         self._request_context = request_context(lifecycle.identity.map_digest)
         self._service = self._peer.replication
         self.pins = PinSender(driver, self._merge_pins)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this node has recently had all deletes of its shard."""
+        current_ms = self._lifecycle.current_ms()
+        return current_ms > 0 and self._lifecycle.clock.now_ms() - current_ms <= CURRENT_LAG_MS_MAX
 
     async def missing(
         self,
@@ -358,14 +366,19 @@ class DeleteAuditor:
         self._cursors = {name: self._cursors[name] for name in namespaces if name in self._cursors}
 
     async def suspect(self, record: NamespaceRecord, blocks: Sequence[Replicate]) -> set[bytes]:
-        """Return the keys of the blocks that the peer reports as deleted or possibly deleted."""
-        suspect = set[bytes]()
+        """Return the keys of the blocks that the peer reports as deleted.
+
+        If this node may have missed deletes, they include those whose tombstones it has discarded.
+        """
+        suspect, is_current = set[bytes](), self._comparer.is_current
         for start in range(0, len(blocks), CLAIMS_MAX):
             batch = blocks[start : start + CLAIMS_MAX]
             keys = tuple(block.key for block in batch)
             infos = await self._driver.apply(Stat(record.id, record.fingerprint.digest(), keys))
             found = await self._check(record.id, batch, [info.group for info in infos])
-            suspect.update(keys[at] for at in (*found.deleted, *found.doubtful))
+            suspect.update(keys[at] for at in found.deleted)
+            if not is_current:
+                suspect.update(keys[at] for at in found.doubtful)
         return suspect
 
     async def _check(

@@ -115,6 +115,8 @@ class Backfill:
         if (stream := self._streams.get(peer)) is not None:
             lag = stream.queue.lag(now_ms)
             status.dropped_entries = stream.queue.overflowed
+            status.dropped_changes = stream.queue.lost_changes
+            status.connected.extend(name for name, one in self._streams.items() if one.connected)
             if not (stream.connected and stream.is_up):  # `StallBarrier` waits for both
                 stream.reconnect_now()
             elif lag.entries == len(stream.queue):  # the lag omits invalidations beside the queue

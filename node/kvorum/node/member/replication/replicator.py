@@ -354,6 +354,7 @@ class Replicator:
         """Count effects that were dropped before they reached this process as overflows."""
         for stream in self.streams.values():
             stream.queue.overflowed += count
+            stream.queue.lost_changes += count
 
     async def flush(self, timeout_s: float, *, or_stalled: bool = False) -> int:
         """Wait until the queues of all live peers are empty; return the entries left in any.

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from kvorum.core.errors import IncarnationError, KvorumError, UnavailableError
@@ -63,6 +63,7 @@ class ReplicationStream:
     Attributes:
         queue: entries that the peer has not acknowledged.
         connected: whether the peer has responded on the current connection.
+        follows: whether this node receives all deletes of a slot that the peer does.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class ReplicationStream:
         self._channels = channels
         self._metadata = channels.metadata
         own = lifecycle.identity.member
+        self.follows: Callable[[int], bool] = lambda _: peer.shard == own.shard
         self._compressor = (
             channels.compressor if channels.compressor.applies_to(own, peer) else None
         )
@@ -168,6 +170,7 @@ class ReplicationStream:
         writer = ReplicationEncoder(
             self._driver, lambda frame: _write(call, frame), self._on_lost, self.traffic
         )
+        writer.current_ms, writer.follows = self._lifecycle.current_ms, self.follows
         try:
             async with asyncio.TaskGroup() as group:
                 halves = [

@@ -55,7 +55,8 @@ class EdgeService(FillSource, edge_pb2_grpc.EdgeServiceServicer):  # type: ignor
         return edge_pb2.ReadInvalidationsResponse(
             incarnation=incarnation,
             position=found.position,
-            reset=found.reset,
+            reset=found.reset or bool(found.lost),
+            lost=[edge_pb2.EdgeBlocks(tenant=x.tenant, namespace=x.name) for x in found.lost],
             blocks=block_messages(found.blocks),
         )
 

@@ -22,8 +22,8 @@ _FLOOR: Final = "recall.floor"
 class DeleteWatermark:
     """The time up to which remote blocks may have missed a delete and must not be read back.
 
-    A marker file exists while deletes are pending. Finding it at startup, or overflowing the delete
-    queue, raises `floor_ms` (Unix time, 0 for none) to the present.
+    A marker file exists while deletes are pending. Finding it at startup raises `floor_ms` (Unix
+    time, 0 for none) to the present.
 
     A delete is acknowledged only once the marker is durable, and the marker is removed only once
     the floor is. Its removal needs no sync: a marker that returns only causes misses.

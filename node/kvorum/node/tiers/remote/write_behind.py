@@ -3,8 +3,9 @@
 Newly demoted blocks are uploaded from a bounded queue that drops its oldest entries. Blocks that a
 lookup missed are downloaded, so that the next lookup finds them.
 Deleted blocks must not return. Deletes have their own queue, and a block with a pending delete is
-not downloaded. If pending deletes are lost, `DeleteWatermark` blocks all older data. Deletes,
-namespace purges and uploads take turns, so a store that refuses one kind gets the others.
+not downloaded. If that queue is full, the namespace with the most deletes is purged instead. If a
+crash loses pending deletes, `DeleteWatermark` blocks all older data. Deletes, namespace purges and
+uploads take turns, so a store that refuses one kind gets the others.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ import asyncio
 import contextlib
 import logging
 import mmap
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -134,15 +135,23 @@ class RemoteTier:
         self.watermark.mark()
         self._idle.clear()
         if len(self._deletes) > self._settings.deletes_max:
-            self._deletes.popitem(last=False)
-            self.counters.deletes_lost += 1
-            self.watermark.raise_to(self._driver.clock.now_ms())
+            self._purge_busiest()
         self._wake.set()
+
+    def _purge_busiest(self) -> None:
+        """Replace the deletes of the namespace that has the most with a purge."""
+        ((namespace, count),) = Counter(name.namespace for name in self._deletes).most_common(1)
+        message = "too many deletes wait for the remote store, so it is purged of %s/%s: count=%d"
+        _LOG.warning(message, *namespace, count)
+        for name in [name for name in self._deletes if name.namespace == namespace]:
+            del self._deletes[name]
+        self.counters.deletes_lost += count
+        self.purge_soon(namespace)
 
     def purge_soon(self, namespace: NamespaceId) -> None:
         """Queue the deletion of a namespace, and block its downloads until then."""
         self.watermark.mark()
-        self._purges.setdefault(namespace, None)
+        self._purges[namespace] = None  # a listing in progress has missed the later uploads
         self._block_bytes.pop(namespace, None)
         self._idle.clear()
         self._wake.set()
@@ -230,7 +239,7 @@ class RemoteTier:
     async def _purge_some(self) -> KvorumError | None:
         """Delete the next blocks of a deleted namespace; after an error, list it again."""
         namespace, listing = next(iter(self._purges.items()))
-        listing = listing or self._store.names(namespace)
+        self._purges[namespace] = listing = listing or self._store.names(namespace)
         names: list[ColdName] = []
         try:
             while len(names) < self._settings.batch_items_max and (
@@ -240,9 +249,11 @@ class RemoteTier:
             error = next(filter(None, await self._delete(names)), None)
         except KvorumError as failure:
             error = failure
-        del self._purges[namespace]  # the other namespaces go first next time
-        if error is not None or names:
-            self._purges[namespace] = None if error else listing
+        is_repeated = self._purges.pop(namespace) is None  # the others go first next time
+        if error is not None or is_repeated:
+            self._purges[namespace] = None
+        elif names:
+            self._purges[namespace] = listing
         return error
 
     async def _delete(self, names: Sequence[ColdName]) -> list[KvorumError | None]:
@@ -349,7 +360,8 @@ class RemoteTier:
             self.counters.recall_refused += 1
             return
         try:
-            grant = self._driver.apply(BeginReplica(value.block))
+            # The store has all deletes that are not pending.
+            grant = self._driver.apply(BeginReplica(replace(value.block, sender_lag_ms=0)))
         except KvorumError as error:
             grant = error
         if not isinstance(grant, ReplicaGrant):

@@ -49,6 +49,25 @@ def test_only_the_largest_log_is_cut_and_it_states_where(control, monkeypatch, l
     assert logged(control, Position(1, 9)) == [(10, "n", "DELETE")]
 
 
+def unpin(number, **fields):
+    return delete(number, action=Action.UNPIN, **fields)
+
+
+def test_unpins_displace_only_unpins_and_repeated_ones_go_first(control, monkeypatch):
+    for limit in ("LOG_BYTES_MAX", "UNPINS_BYTES_MAX"):
+        monkeypatch.setattr(host_logs, limit, 1_000)
+    record(control, delete(0), unpin(1, clock=7), *[unpin(2, clock=at) for at in (9, 8, 8)])
+    assert logged(control) == [(1, "n", "DELETE"), (2, "n", "UNPIN"), (5, "n", "UNPIN")]
+    record(control, unpin(3), unpin(4))
+    kept, release, *rest = control.machine.host_logs.read(START).changes
+    assert (kept.number, [one.number for one in rest]) == (1, [6, 7])
+    assert release == HostChange("t", "n", Action.UNPIN, clock=9, number=5)
+
+    record(control, *map(delete, range(1, 9)), unpin(5))
+    copy = restored(control.machine, control.machine.snapshot())
+    assert copy.host_logs.read(START) == control.machine.host_logs.read(START)
+
+
 def test_a_position_from_before_a_return_to_a_snapshot_is_not_in_the_new_history(control):
     record(control, delete(1))
     record(control, delete(2), delete(3), run=2)

@@ -28,6 +28,7 @@ from kvorum.node.engine.events import (
     ReplicaGrant,
     Snapshot,
 )
+from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
 from kvorum.node.member.service.edge import EdgeService
 from kvorum.node.runtime.arena import Arena
@@ -166,9 +167,8 @@ async def test_shards_blocks_are_dropped_if_a_delete_may_have_been_missed(
     if cause == "restart":
         core.identity.incarnation += 1
     elif cause == "overflow":
-        other = await stored(core.fake_node, b"other")
-        for _ in range(5):
-            core.delete(other)
+        for number in range(5):
+            core.log.append(Block(SPACE, bytes([number]) * 64, 1))
     elif cause == "cut off":
         monkeypatch.setattr(mirror, "POLL_S", mirror.LEASE_S - 0.2)  # type: ignore[attr-defined]  # gives up sooner
         core.is_reachable = False
@@ -176,6 +176,18 @@ async def test_shards_blocks_are_dropped_if_a_delete_may_have_been_missed(
         members = (*MAP.members, Member("new", "a", 1, "127.0.0.1:3"))
         await edge.mirror.adopt(ClusterMap("test", 2, members, SlotMap((1,) * 16_384)))
     await eventually_async(lambda: not edge.engine.status().blocks)
+
+
+async def test_an_overflow_costs_only_the_namespace_that_has_filled_the_log(pair) -> None:
+    core, edge = pair
+    kept, doomed = await filled(core, edge), await filled(core, edge)
+    core.delete(doomed)
+    for number in range(20):
+        core.log.append(Block(SPACE._replace(name="busy"), bytes([number]) * 64, kept.block.slot))
+    await eventually_async(lambda: edge.mirror.counters["edge_invalidations"])
+    await filled(core, edge)
+    assert (edge.has(kept), edge.has(doomed)) == (True, False)
+    assert not edge.mirror.counters["edge_dropped_blocks"]
 
 
 async def test_no_read_path_serves_after_the_lease(pair: tuple[Core, Edge]) -> None:

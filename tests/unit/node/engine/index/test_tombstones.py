@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.events import (
     BeginReplica,
+    CommitReplica,
     Condition,
     Delete,
     NamespaceId,
@@ -41,11 +46,29 @@ def test_tombstones_are_bounded_in_number() -> None:
         deleted.record(SPACE, key_of(word), 5, 1)
     assert [deleted.latest(SPACE, key_of(word)) for word in "abc"] == [0, 1, 1]
     assert deleted.overflowed == 1
-    assert [deleted.may_cover(slot, hybrid) for slot, hybrid in ((5, 1), (5, 2), (6, 1))] == [
+    assert [
+        deleted.may_cover(SPACE, slot, hybrid) for slot, hybrid in ((5, 1), (5, 2), (6, 1))
+    ] == [
         True,
         False,
         False,
     ]
+
+
+def test_a_full_table_costs_only_the_namespace_that_has_filled_it() -> None:
+    deleted, _ = tombstones(4, 1_000)
+    deleted.record(OTHER, key_of("a"), 5, 7)
+    for word in "abcdefgh":
+        deleted.record(SPACE, key_of(word), 5, 9)
+    assert deleted.latest(OTHER, key_of("a")) == 7
+    assert (deleted.may_cover(SPACE, 5, 1), deleted.may_cover(OTHER, 5, 1)) == (True, False)
+
+
+def test_a_forgotten_overwrite_still_covers_the_older_version() -> None:
+    deleted, _ = tombstones(1, 1_000)
+    for word in "ab":
+        deleted.record_overwrite(SPACE, key_of(word), 5, 9)
+    assert [deleted.may_cover(SPACE, 5, hlc) for hlc in (8, 9)] == [True, False]
 
 
 def test_tombstones_expire_by_age_in_bounded_steps() -> None:
@@ -57,7 +80,7 @@ def test_tombstones_expire_by_age_in_bounded_steps() -> None:
     clock.advance(1_000)
     assert deleted.expire(1) == 1
     assert deleted.expire(10) == 1
-    assert deleted.may_cover(5, 1)
+    assert deleted.may_cover(SPACE, 5, 1)
     assert [deleted.latest(SPACE, key_of(word)) for word in "abc"] == [2, 0, 0]
 
 
@@ -79,8 +102,25 @@ def test_replica_older_than_a_dropped_tombstone_is_not_stored() -> None:
     assert isinstance(offered(engine, peer, "a"), ReplicaGrant)
 
 
-def offered(engine: Engine, peer: Engine, word: str) -> object:
+@pytest.mark.parametrize("is_deleted_meanwhile", [False, True])
+def test_only_a_sender_that_is_behind_a_dropped_tombstone_is_suspected(is_deleted_meanwhile):
+    engine = Engine(EngineSettings(capacity_bytes=16 * PAGE, tombstones_max=0))
+    peer = Engine(EngineSettings(capacity_bytes=16 * PAGE))
+    for one in (engine, peer):
+        define(one, "chat")
+    put(peer, "chat", "a", now_ms=1_000)
+    name, digest = NamespaceId("t", "chat"), fingerprint().digest()
+    engine.handle(Delete(name, digest, (key_of("b"),), (slot("a"),)), 2_000)
+    assert offered(engine, peer, "a", lag_ms=1_000) is Outcome.ALREADY_STORED
+    grant = offered(engine, peer, "a", lag_ms=999)
+    if is_deleted_meanwhile:
+        engine.handle(Delete(name, digest, (key_of("a"),), (slot("a"),)), 3_000)
+    outcome = engine.handle(CommitReplica(grant.id), 9_000)[0]
+    assert outcome is (Outcome.ALREADY_STORED if is_deleted_meanwhile else Outcome.STORED)
+
+
+def offered(engine: Engine, peer: Engine, word: str, lag_ms: int | None = None) -> object:
     """Return an engine's reply to a peer's block."""
     snapshot = peer.snapshot(NamespaceId("t", "chat"), key_of(word), 3_000)
     assert isinstance(snapshot, Snapshot)
-    return engine.handle(BeginReplica(snapshot.block), 3_000)[0]
+    return engine.handle(BeginReplica(replace(snapshot.block, sender_lag_ms=lag_ms)), 3_000)[0]

@@ -31,6 +31,7 @@ class Pair:
 
     def __init__(self, here: Engine, there: Engine) -> None:
         self.here, self.there = here, there
+        self.is_current = False
         self.claimed: list[bytes] = []
         self.auditor = comparison.DeleteAuditor(cast("Any", self), cast("Any", self))
 
@@ -89,3 +90,5 @@ async def test_dropped_tombstone_makes_only_older_blocks_that_the_peer_lacks_sus
     pair.there.handle(RestoreTombstones(CHAT, (), [(item(word).slot, 99) for word in "abc"]), 0)
     page = await pair.apply(ListBlocks(CHAT, ALL_SLOTS, 0))
     assert await pair.auditor.suspect(record("chat"), page.blocks) == {key_of("a"), key_of("d")}
+    pair.is_current = True
+    assert await pair.auditor.suspect(record("chat"), page.blocks) == {key_of("d")}

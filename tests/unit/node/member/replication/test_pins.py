@@ -178,6 +178,24 @@ def test_a_discarded_unpin_still_rejects_the_pin_until_the_slot_has_moved_away()
     assert stale.send(node).shows("a") == "P"
 
 
+def test_discarded_unpins_do_not_reject_the_pins_of_another_namespace():
+    node, busy = Node(unpins_max=2).store("a"), record("busy")
+    node.handle(events.ApplyNamespace(busy))
+    source = pinned("a")
+    keys = tuple(map(key_of, "wxyz"))
+    node.handle(events.Pin(busy.id, DIGEST, keys, False, (slot("a"),) * 4))
+    assert source.send(node).shows("a") == "P"
+
+
+def test_discarded_unpins_do_not_reject_the_pins_of_a_sender_that_has_applied_them():
+    source, node = pinned("a"), Node(unpins_max=0).store("a")
+    node.handle(events.Pin(SPACE, DIGEST, (key_of("x"),), False, (slot("a"),)))
+    marks = source.handle(events.ListPins(SPACE, None, 0)).marks
+    for lag_ms, shown in ((None, "b"), (1_000_000, "b"), (0, "P")):
+        node.handle(events.MergePins(SPACE, 1, marks, lag_ms))
+        assert node.shows("a") == shown
+
+
 def test_marks_are_bounded(monkeypatch):
     monkeypatch.setattr(pins, "WAITING_MAX", 10)
     node, names = Node(unpins_max=10), [f"{number}" for number in range(500)]

@@ -191,15 +191,23 @@ def test_unreadable_watermark_is_not_taken_for_none(tmp_path, name):
         DeleteWatermark(tmp_path).start(5)
 
 
-async def test_lost_deletes_raise_the_watermark(tmp_path: Path) -> None:
+async def test_a_full_delete_queue_costs_only_the_namespace_that_has_filled_it(tmp_path) -> None:
     first = await open_persistent(tmp_path, "first")
-    remote = first.tiers._remote
-    assert remote is not None
-    object.__setattr__(remote._settings, "deletes_max", 1)
-    for number in range(3):
-        remote.delete_soon(*ColdName(SPACE, key(number)))
-    assert first.tiers.status()["remote_deletes_lost"] == 2
-    assert remote.watermark.floor_ms == first.driver.clock.now_ms()
+    remote, busy = first.tiers._remote, SPACE._replace(name="busy")
+    object.__setattr__(remote._settings, "deletes_max", 4)
+    for number in range(2):
+        first.put(number)
+    await stored(first, 2)
+    for number in range(9):
+        await remote._store._backend.put(path_of(ColdName(busy, key(number))), b"")
+    delete(first, 0)
+    for number in range(9):
+        remote.delete_soon(busy, key(number))
+    assert first.tiers.status()["remote_deletes_lost"] == 8
+    await eventually_async(lambda: not remote.is_purging)
+    assert [name async for name in remote._store.names(busy)] == []
+    assert await objects(tmp_path) == {key(1)}
+    assert remote.watermark.floor_ms == 0
     await first.tiers.close()
 
 

@@ -16,9 +16,11 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
+from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.engine.events import ApplyTombstone, NamespaceId
 from kvorum.node.engine.events.base import host_leases_ms
 from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.cluster import DropSuspects
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.host_changes import Action, Follower, HostChange
@@ -97,12 +99,28 @@ class LogFollower:
             return True
         self._on_changes()
         for action, run in groupby(filter(self._is_relevant, changes), attrgetter("action")):
-            await self._apply(action, list(run))
+            if action is Action.DISCARD:
+                for change in run:
+                    await self._discard(change)
+            else:
+                await self._apply(action, list(run))
         self._state.advance(poll, page)
         return page.more
 
     def _is_relevant(self, change: HostChange) -> bool:
+        if change.action is Action.DISCARD:  # that of a changed locality has no timestamp
+            return change.clock > 0
         return change.action in (Action.DELETE, Action.OVERWRITE) and self._node.owns(change.slot)
+
+    async def _discard(self, change: HostChange) -> None:
+        """Drop the blocks from before changes that are not in the log."""
+        _LOG.warning(
+            "discarding a namespace's older blocks, as its log requires: %s/%s", *change.name
+        )
+        clocks = (change.clock,) * limits.SLOTS
+        event = DropSuspects(NamespaceId(*change.name), ALL_SLOTS, clocks)
+        while await self._node.driver.apply(event):
+            pass
 
     async def _apply(self, action: Action, changes: Sequence[HostChange]) -> None:
         """Unlike on a host, timestamps decide, because a later store may already be here."""

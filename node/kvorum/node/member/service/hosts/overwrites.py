@@ -6,15 +6,22 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections import deque
 from collections.abc import Sequence
-from itertools import groupby
+from itertools import count, groupby
 from operator import attrgetter
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum.core.errors import KvorumError
+from kvorum.core.structures.fair_record import FairRecord
 from kvorum.node.control.holders.remote_blocks import RemoteBlocks
-from kvorum.node.engine.events import ListPins, ListPrefixes, MergePins, NamespaceRecord, PinMark
+from kvorum.node.engine.events import (
+    ListPins,
+    ListPrefixes,
+    MergePins,
+    NamespaceId,
+    NamespaceRecord,
+    PinMark,
+)
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.runtime.driver import EngineClient
 
@@ -40,7 +47,8 @@ class Overwrites:
     def __init__(self, driver: EngineClient, remote: RemoteBlocks) -> None:
         self._driver = driver
         self._remote = remote
-        self._waiting: deque[_Pins] = deque(maxlen=_WAITING_MAX)
+        self._waiting = FairRecord[NamespaceId, int, _Pins](_WAITING_MAX)
+        self._serials = count()
         self._is_due = asyncio.Event()
 
     async def apply(self, overwrites: Sequence[DropOverwritten]) -> None:
@@ -51,8 +59,8 @@ class Overwrites:
             if record is not None and not record.deleted:
                 pages += await self._affected_pins(record, list(run))
         await self._driver.apply_all(overwrites)
-        if pages:
-            self._waiting += pages
+        for page in pages:
+            self._waiting.put(page.record.id, next(self._serials), page)
             self._is_due.set()
 
     async def _affected_pins(
@@ -74,15 +82,13 @@ class Overwrites:
         """Restore pins until cancelled. The directory may name the writer only after seconds."""
         while True:
             await self._is_due.wait()
-            for _ in range(len(self._waiting)):
-                pins = self._waiting.popleft()
+            for name, serial, pins in list(self._waiting.items()):
                 if await self._restore(pins):
-                    continue
-                if time.monotonic() - pins.listed_s < _RETRIES_S_MAX:
-                    self._waiting.append(pins)
-                else:
+                    self._waiting.pop(name, serial)
+                elif time.monotonic() - pins.listed_s >= _RETRIES_S_MAX:
+                    self._waiting.pop(name, serial)
                     message = "pins ended, because no host has sent their new version: %s/%s"
-                    _LOG.warning(message, *pins.record.id)
+                    _LOG.warning(message, *name)
             if not self._waiting:
                 self._is_due.clear()
             await asyncio.sleep(_RETRY_S)
@@ -92,7 +98,8 @@ class Overwrites:
         record = pins.record
         marks = tuple(one._replace(size_bytes=max(one.size_bytes, 1)) for one in pins.marks)
         with contextlib.suppress(KvorumError):
-            found = await self._driver.apply(MergePins(record.id, record.created, marks))
+            lag_ms = round(1000 * (time.monotonic() - pins.listed_s))
+            found = await self._driver.apply(MergePins(record.id, record.created, marks, lag_ms))
             if not found.lacking:
                 return True
             await self._remote.copy(record, pins.slots)

@@ -129,7 +129,8 @@ class PinBackup:
 
     async def _send(self, record: NamespaceRecord, slot: int, pins: Sequence[PinMark]) -> None:
         for host in _candidates(self._registry, self._peers, str(slot)):
-            request = await pins_request(self._driver, self._own, record, pins)
+            # The members decide what is pinned, so a host accepts a pin of any age.
+            request = await pins_request(self._driver, self._own, record, pins, lag_ms=0)
             refused = await _offer(self._peers, host, request)
             self._record(record.id, host, (x.key for at, x in enumerate(pins) if at not in refused))
             if not (pins := [pin for at, pin in enumerate(pins) if at in refused]):
