@@ -251,8 +251,8 @@ class ListChangesResponse(_message.Message):
     DROPPED_CHANGES_FIELD_NUMBER: _builtins.int
     CONNECTED_FIELD_NUMBER: _builtins.int
     records: _builtins.bytes
-    """Records as in the log's files, without their checksums: at most 1,024 changes, or on the last
-    page the watermarks; at most 2 MiB.
+    """Records as in the log's files, without their checksums: at most 1,024 changes, or the
+    watermarks of those that the caller does not get; at most 2 MiB.
     """
     following: _builtins.int
     """Position of the next page; 0 after the last."""

@@ -36,6 +36,7 @@ from kvorum.node import Node
 from kvorum.node.control.cluster.group import Group
 from kvorum.node.data.tombstone_log import TombstoneLog
 from kvorum.node.engine.events import FindMissing, NamespaceId
+from kvorum.node.member.replication.catch_up import CatchUp
 from kvorum.node.member.service import migration
 from kvorum.node.migration import eventual
 from kvorum.placement import ClusterFile, MoveStep, SlotMap
@@ -313,8 +314,13 @@ async def test_strong_values_stay_linearizable_during_a_migration(tmp_path: Path
 
 
 @pytest.mark.timeout(900)
-async def test_block_in_a_slot_with_forgotten_tombstones_is_not_migrated() -> None:
+@pytest.mark.parametrize("is_current", [False, True])
+async def test_forgotten_tombstones_hold_back_only_the_blocks_of_a_source_that_is_behind(
+    monkeypatch: pytest.MonkeyPatch, *, is_current: bool
+) -> None:
     """Method: one member has forgotten deletes in all even slots, later than any store."""
+    if not is_current:
+        monkeypatch.setattr(CatchUp, "current_ms", lambda _: 1)
     file = founding()
     even, odd = (tuple(range(first, limits.SLOTS, 2)) for first in (0, 1))
     deletes = TombstoneLog(Path(state_of(file, "kvorum-b-0")))
@@ -328,7 +334,7 @@ async def test_block_in_a_slot_with_forgotten_tombstones_is_not_migrated() -> No
             await caller.put(parts)
         await rig.shards.rebalance(add=[1])
         await rig.over()
-        sound = set(rig.owned(1)).intersection(odd)
+        sound = set(rig.owned(1)).intersection(even + odd if is_current else odd)
         for name in ("kvorum-a-1", "kvorum-b-1"):
             came = await rig.held(nodes[name], rig.owned(1)) & {one.key for one in parts}
             assert came == {one.key for one in parts if one.ref.slot in sound}

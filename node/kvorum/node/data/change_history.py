@@ -260,7 +260,7 @@ class ChangeHistory:
     async def _load_own(self, missed: RestoreFilter, kind: ChangeKind, own_ms: int | None) -> None:
         since_ms, position = max((own_ms or 0) - _OWN_MARGIN_MS, 0), 0
         while True:
-            records, position = await self._logs[kind].read(since_ms, position)
+            records, position, _ = await self._logs[kind].read(since_ms, position)
             changes, watermarks = decode_page(records)
             for space, change in changes:
                 missed.add(kind, space, change)
@@ -277,15 +277,17 @@ class ChangeHistory:
     async def _apply(self, request: ApplyChanges) -> None:
         changes, watermarks = decode_page(request.records)
         names = {namespace_digest(one): one.id for one in self._driver.engine.namespaces()}
+        current_ms = 0
+        if request.lag_ms is not None:
+            current_ms = self._driver.clock.now_ms() + self._driver.engine.skew_ms - request.lag_ms
         for space, change in changes:
             is_new = self._filter is None or self._filter.add(request.kind, space, change)
             if is_new and space in names:
                 # A deleted namespace or a wrong clock must not hold up the other changes.
                 with contextlib.suppress(KvorumError):
-                    self._apply_change(request.kind, names[space], change)
-        if request.behind_ms:
-            now_ms = self._driver.clock.now_ms() + self._driver.engine.skew_ms
-            await self._drop_suspects(request.kind, watermarks.since(now_ms - request.behind_ms))
+                    self._apply_change(request.kind, names[space], change, current_ms)
+        if request.has_missed:
+            await self._drop_suspects(request.kind, watermarks.since(current_ms))
         if self._filter is None:
             return
         self._overwrites.forget(watermarks)  # for a member that returns after this one
@@ -326,16 +328,23 @@ class ChangeHistory:
             clocks = decode_page(request.watermarks)[1].namespaces
         self._filter.discard(clocks)
 
-    def _apply_change(self, kind: ChangeKind, namespace: NamespaceId, change: Tombstone) -> None:
+    def _apply_change(
+        self, kind: ChangeKind, namespace: NamespaceId, change: Tombstone, current_ms: int
+    ) -> None:
         key, slot, clock, _ = change
         is_delete = kind is ChangeKind.DELETE
         # A first start reads whole logs, which would overflow the engine and block the refill.
         is_first_start = self._filter is not None and self._last_contact_ms is None
-        if is_delete and not is_first_start:
+        # A peer that was away logs the deletes that this node has had. Logging them again would
+        # displace later ones, and send them back to that peer.
+        is_known = self._filter is None and clock >> COUNTER_BITS < current_ms
+        if is_delete and not is_first_start and not is_known:
             self._driver.apply(ApplyTombstone(namespace, key, slot, clock))
             return
         if slot < limits.SLOTS and self._driver.apply(DropOlder(namespace, key, clock, is_delete)):
             self._invalidations.append(Block(namespace, key, slot))
+            if is_delete and is_known:
+                self._driver.apply(ApplyTombstone(namespace, key, slot, clock))
         if self._filter is not None:  # only the filter can tell that the log lacks it
             self.record(kind, namespace, key, slot, clock)
 

@@ -108,6 +108,7 @@ async def _read(log: TombstoneLog, since_ms: int, position: int) -> tuple[bytes,
         page = await log.read(since_ms, position)
         if not page.following:
             return records, end
-        records += page.records
+        if not page.has_watermarks:
+            records += page.records
         position = page.following
     return records, position

@@ -122,9 +122,9 @@ class HostProgress:
     async def _queue_unlogged(self, since_ms: int) -> None:
         """Queue the overwrites that the previous run may not have logged."""
         records = {namespace_digest(one): one for one in self._driver.engine.namespaces()}
-        position = 0
+        log, position = self._history.log(ChangeKind.OVERWRITE), 0
         while True:
-            page, position = await self._history.log(ChangeKind.OVERWRITE).read(since_ms, position)
+            page, position, _ = await log.read(since_ms, position)
             overwrites, _ = decode_page(page)
             for space, (key, slot, clock, _) in overwrites:
                 if space in records and slot < limits.SLOTS:

@@ -246,27 +246,32 @@ class TombstoneLog:
             self._unpersisted.merge(watermarks)
 
     async def read(self, since_ms: int, position: int) -> ChangePage:
-        """Return the next changes recorded since a time, for `decode_page`.
+        """Return the next changes recorded since a time, or watermarks, for `decode_page`.
 
-        The watermarks are the last page, so they cover a file that was discarded meanwhile.
+        Watermarks come first, and again only if the reader misses a part of a file. So they do not
+        cover what is discarded after it was read.
         """
         first, start = divmod(position, _FILE_POSITIONS)
-        while numbers := [number for number in self._latest if number >= first]:
-            number = min(numbers)
-            latest, path = self._latest[number], self._path(number)
+        while first in self._latest:
+            latest, path = self._latest[first], self._path(first)
             try:
-                offset = start if number == first else 0
-                records, end = await asyncio.to_thread(_read_page, path, offset, since_ms)
+                records, end = await asyncio.to_thread(_read_page, path, start, since_ms)
             except OSError as error:
-                _LOG.warning("cannot read %s: %s", path, error)
-                self._forgotten.merge(latest)
-            else:
-                if records:
-                    return ChangePage(records, number * _FILE_POSITIONS + end)
-            first, start = number + 1, 0
+                if first in self._latest:  # otherwise it was discarded meanwhile
+                    _LOG.warning("cannot read %s: %s", path, error)
+                    self._forgotten.merge(latest)
+                return self._watermark_page(since_ms, first + 1)
+            if records:
+                return ChangePage(records, first * _FILE_POSITIONS + end)
+            first, start = first + 1, 0
+        if first < self._number:  # it does not exist, as for the first position
+            return self._watermark_page(since_ms, min(x for x in self._latest if x > first))
+        return ChangePage(b"", 0)
+
+    def _watermark_page(self, since_ms: int, next_file: int) -> ChangePage:
         watermarks = self._forgotten.since(since_ms)
         watermarks.merge(self._unpersisted)
-        return ChangePage(watermarks.encode(), 0)
+        return ChangePage(watermarks.encode(), next_file * _FILE_POSITIONS, has_watermarks=True)
 
     async def sync(self) -> None:
         """Wait until all deletes so far are durable; raise `UnavailableError` on disk failure."""

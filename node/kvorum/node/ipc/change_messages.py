@@ -24,6 +24,7 @@ class ChangePage(NamedTuple):
 
     records: bytes
     following: int
+    has_watermarks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,13 +45,15 @@ class ReadChanges(Event[ChangePage]):
 class ApplyChanges(Event[None]):
     """Apply a page of a peer's changes.
 
-    With `behind_ms`, this node has missed some of that long while it was running. So it drops the
-    blocks that the page's watermarks from that time cover.
+    Attributes:
+        lag_ms: this run has applied all changes up to so long ago; None if that is unknown.
+        has_missed: whether it lacks some later ones, so that the page's watermarks apply.
     """
 
     kind: ChangeKind
     records: bytes
-    behind_ms: int = 0
+    lag_ms: int | None = None
+    has_missed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

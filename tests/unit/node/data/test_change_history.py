@@ -69,14 +69,14 @@ class Member:
         await self.send(BeginRestore())
         await eventually_async(lambda: process._tiers.demoter.knows_use)
 
-    async def read_from(self, peer, since_ms, behind_ms=0):
+    async def read_from(self, peer, since_ms, lag_ms=None, *, has_missed=False):
         self.received = 0
         for kind in ChangeKind:
             position = None
             while position != 0:
-                records, position = await peer.send(ReadChanges(kind, since_ms, position or 0))
+                records, position, _ = await peer.send(ReadChanges(kind, since_ms, position or 0))
                 self.received += len(tombstone_log.decode_page(records)[0])
-                await self.send(ApplyChanges(kind, records, behind_ms))
+                await self.send(ApplyChanges(kind, records, lag_ms, has_missed))
 
     async def stop(self):
         self.time.pass_ms(10)
@@ -191,8 +191,19 @@ async def test_a_running_node_drops_what_the_changes_that_it_lacks_may_cover(
     await peer.send(ApplyNamespace(record))
     await peer.overwrite([0, 1, *range(10, 40)], record.id)
     node.time.pass_ms(10)
-    await node.read_from(peer, 0, behind_ms)
+    await node.read_from(peer, 0, behind_ms, has_missed=True)
     assert node.present() == kept
+
+
+async def test_a_current_node_logs_a_peers_old_delete_only_if_it_had_the_block(shard):
+    node, peer = shard
+    await eventually_async(lambda: node.process._changes.restore_filter is None)
+    for number in (0, 99):
+        await peer.delete(number)
+    node.time.pass_ms(10)
+    await node.read_from(peer, 0, lag_ms=5)
+    await peer.read_from(node, 0)
+    assert (node.present(), peer.received) == (BLOCKS[1:], 1)
 
 
 async def test_an_isolated_member_deletes_only_what_its_log_can_hold(shard, monkeypatch):

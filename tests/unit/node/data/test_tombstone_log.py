@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -69,6 +70,23 @@ def test_a_quiet_namespace_keeps_its_records_for_a_week(tmp_path: Path) -> None:
     for number in range(60, 90):
         log.append(RECORD, tombstone(number)._replace(noted_ms=tombstone_log.RETAINED_MS + 2))
     assert log.watermark(quiet) == tombstone(1).clock
+
+
+@pytest.mark.parametrize("keeps_up", [False, True])
+async def test_a_reader_gets_watermarks_only_for_what_it_misses(tmp_path: Path, keeps_up) -> None:
+    log, numbers = log_with(tmp_path, 1), iter(range(2, 30))
+    read, watermarks, position = set(), tombstone_log.Watermarks(), None
+    while position != 0:
+        records, position, _ = await log.read(0, position or 0)
+        changes, found = tombstone_log.decode_page(records)
+        read.update(one for _, one in changes)
+        watermarks.merge(found)
+        for number in itertools.islice(numbers, 1 if keeps_up else 14):
+            log.append(RECORD, tombstone(number))
+    assert log.forgotten
+    assert bool(watermarks) != keeps_up
+    for one in map(tombstone, range(1, 30)):
+        assert one in read or one.clock <= watermarks.slots[one.slot]
 
 
 def test_watermarks_of_a_release_without_those_of_namespaces_apply_to_all(tmp_path: Path) -> None:

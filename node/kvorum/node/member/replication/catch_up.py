@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -184,11 +184,14 @@ class CatchUp:
         since_ms = self._cursors.get(peer.name, max(first_ms, 0))
         if since_ms > status.now_ms:  # its clock was set back
             since_ms = 0
-        missed_ms = None
-        if self._has_missed(source, status):
-            missed_ms = max(self._current_ms, source.applied_ms, started_ms)
+        has_missed = self._has_missed(source, status)
+        current_ms = max(self._current_ms, source.applied_ms)
+        if has_missed:  # the restore filter has covered the time before the start
+            current_ms = max(current_ms, started_ms)
         for kind in ChangeKind if self._has_disk else (ChangeKind.DELETE,):
-            await self._read(peer, kind, since_ms, missed_ms)
+            async for records in self._pages(peer, kind, since_ms):
+                lag_ms = self._driver.clock.now_ms() - current_ms if current_ms else None
+                await self._driver.apply(ApplyChanges(kind, records, lag_ms, has_missed))
 
     def _has_missed(self, source: _Source, status: node_health_pb2.ListChangesResponse) -> bool:
         """Return whether a peer's watermarks may stand for changes that this node has not had.
@@ -201,18 +204,13 @@ class CatchUp:
         was_cut_off = self._driver.clock.now_ms() - current_ms > CURRENT_LAG_MS_MAX
         return was_cut_off and len(self._sources) > 1
 
-    async def _read(
-        self, peer: Member, kind: ChangeKind, since_ms: int, missed_ms: int | None
-    ) -> None:
+    async def _pages(self, peer: Member, kind: ChangeKind, since_ms: int) -> AsyncIterator[bytes]:
         request = node_health_pb2.ListChangesRequest(
             kind=node_health_pb2.ChangeKind.ValueType(kind), since_ms=since_ms
         )
         while True:
             page = await self._call(peer, request, CALL_S)
-            behind_ms = 0
-            if missed_ms is not None and not page.following:  # that page has the watermarks
-                behind_ms = max(self._driver.clock.now_ms() - missed_ms, 1)
-            await self._driver.apply(ApplyChanges(kind, page.records, behind_ms))
+            yield page.records
             if not page.following:
                 return
             request.position = page.following

@@ -68,7 +68,7 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
         check_range(request.kind, 0, max(ChangeKind), "kind")
         if request.kind:
             event = ReadChanges(ChangeKind(request.kind), request.since_ms, request.position)
-            response.records, response.following = await self._node.driver.apply(event)
+            response.records, response.following, _ = await self._node.driver.apply(event)
         return response
 
     async def Hold(

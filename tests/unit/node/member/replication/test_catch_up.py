@@ -116,7 +116,7 @@ async def following(shard):
 
 
 def is_behind(events):
-    return any(isinstance(one, ApplyChanges) and one.behind_ms for one in events)
+    return any(isinstance(one, ApplyChanges) and one.has_missed for one in events)
 
 
 @pytest.mark.parametrize("is_reached_by_the_other", [False, True])
