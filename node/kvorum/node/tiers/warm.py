@@ -262,7 +262,7 @@ class WarmTier:
                 self._namespaces[record.id] = _NamespaceState(shape, gain, is_raw)
 
     def _used_share(self) -> float:
-        status = self._driver.engine.status()
+        status = self._driver.engine.totals()
         return status.used_bytes / status.arena_bytes
 
     async def _encode(

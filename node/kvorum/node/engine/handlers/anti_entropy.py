@@ -246,17 +246,26 @@ class AntiEntropyHandler:
         node_room = (
             _is_full(self._reservations.index_bytes_total, self._index_bytes_max),
             _is_full(self._parts.allocator.used_bytes, self._capacity_bytes),
-            self._retention.pinnable_bytes,
             event.disk_state,
         )
         quota_room = self._quota_room()
+        namespaces: Sequence[Namespace] = self._namespaces.live()
+        if event.wanted is not None:
+            wanted, marked = frozenset(event.wanted), self._pins.last_serials()
+            namespaces = [
+                one
+                for one in namespaces
+                if one.rows or one.number in marked or one.record.id in wanted
+            ]
         found = []
-        for namespace in self._namespaces.live():
+        for namespace in namespaces:
             record, pins = namespace.record, self._pins.version(namespace)
             # With local placement, the most used blocks are copied to other zones.
             hits = namespace.lookup_hits if record.policy.local else 0
             contents = sum(namespace.sums.buckets), namespace.deletes, pins, hits
-            room = node_room, quota_room.get(namespace.number, ())
+            # Any pin changes this room, so it counts only where a pin waits for it.
+            pin_room = self._retention.pinnable_bytes if namespace.has_refused_pins else -1
+            room = node_room, pin_room, quota_room.get(namespace.number, ())
             version = hash((namespace.number, record.revision, contents, room)) & _VERSION_MASK
             found.append(NamespaceVersion(record.id, version, not namespace.rows and not pins))
         return tuple(found)
@@ -265,8 +274,7 @@ class AntiEntropyHandler:
         """Return, by namespace number, whether each of its quotas is full in memory and on disk."""
         room: dict[int, tuple[bool, ...]] = {}
         for quota in self._reservations.quotas.all():
-            used_bytes = sum(one.used_bytes for one in quota.namespaces)
-            in_memory = _is_full(used_bytes, quota.limit_bytes)
+            in_memory = _is_full(quota.usage.used_bytes, quota.limit_bytes)
             on_disk = _is_full(quota.disk_bytes, quota.disk_limit_bytes)
             for namespace in quota.namespaces:
                 room[namespace.number] = (*room.get(namespace.number, ()), in_memory, on_disk)
@@ -285,9 +293,7 @@ class AntiEntropyHandler:
         if _is_full(self._reservations.index_bytes_total, self._index_bytes_max):
             return 0
         quotas = self._reservations.quotas.of(namespace)
-        usages = [
-            (sum(one.used_bytes for one in quota.namespaces), quota.limit_bytes) for quota in quotas
-        ]
+        usages = [(quota.usage.used_bytes, quota.limit_bytes) for quota in quotas]
         usages.append((self._parts.allocator.used_bytes, self._capacity_bytes))
         in_memory = min(0 if _is_full(used, limit) else limit - used for used, limit in usages)
         # Blocks reach the disk through memory, so a round must not displace its own blocks.

@@ -211,6 +211,28 @@ def test_version_ignores_reads_and_the_stores_of_other_namespaces():
     assert versions(one, (True,))["chat"] != before["chat"]
 
 
+def test_room_for_pins_changes_only_the_version_of_a_namespace_that_refused_one():
+    one = engine("ab", pages=2)  # one page can be pinned
+    define(one, "other")
+    before = versions(one)["other"]
+    one.handle(on_block(Pin, "a", True), 0)
+    assert versions(one)["other"] == before
+    other = one.namespace(before.namespace)
+    mark = PinMark(key_of("x"), item("x").slot, 1, True, PAGE)
+    assert not one.handle(MergePins(other.id, other.created, (mark,)), 1)[0].lacking
+    refused = versions(one)["other"]
+    one.handle(on_block(Pin, "a", False), 1)
+    assert versions(one)["other"] != refused
+
+
+def test_empty_namespaces_are_listed_only_if_wanted():
+    one = engine("ab")
+    for name in ("empty", "wanted"):
+        define(one, name)
+    listed = one.handle(ListVersions(wanted=(CHAT._replace(name="wanted"),)), 0)[0]
+    assert [x.namespace.name for x in listed] == ["chat", "wanted"]
+
+
 def test_namespace_with_only_an_unpin_is_not_empty():
     one = engine()
     one.handle(on_block(Pin, "x", False), 0)
