@@ -62,7 +62,7 @@ def described(outcome: Outcome) -> str:
     if hosts := found["hosts"]:
         lines += [f"{name}: {count}" for name, count in (hosts["counts"] | hosts["errors"]).items()]
         lines += [f"trouble: too few {name}" for name in hosts["lacking"]]
-        lines += [f"violation: {one}" for one in hosts["returned"]]
+        lines += [f"violation: {one}" for one in (*hosts["returned"], *hosts["lost"])]
     lines.append(f"histories: {Path(found['histories'][0]).parent}")
     lines.append("all of it holds" if outcome.ok else "IT DOES NOT HOLD")
     return "\n".join(lines)

@@ -15,6 +15,7 @@ from kvorum.cli.chaos.timeline import Outage, Timeline
 from kvorum.cli.chaos.workloads.clients import RETRY_S, ClientFactory, RetryWindow
 from kvorum.cli.chaos.workloads.hosts import LOGGING_S, HostWorkload
 from kvorum.core.limits import HOST_LEASE_S_DEFAULT
+from tests.chaos.neighbours import Neighbours
 from tests.chaos.nemesis import SERVES_AGAIN_S, Nemesis
 from tests.chaos.zones import ZONES, ChaosCluster, Host, restart
 
@@ -33,6 +34,8 @@ _PATHS: Final = (
     "overwrites_while_away",
     "stored_again",
     "restarts_with_old_blocks",
+    "busy_discards",
+    "quiet_hits",
 )
 
 
@@ -43,6 +46,8 @@ class HostLoad:
         self.timeline = Timeline()
         self.counts: Counter[str] = Counter()
         self._names = [host.member.name for host in cluster.host_nodes]
+        self.neighbours = Neighbours(factory, self._names)
+        self._logs = [host.process.log for host in cluster.host_nodes]
         self._begun = time.monotonic()
         self._workload = HostWorkload(
             factory, self._names, self.timeline, self.now_s, seed,
@@ -59,14 +64,20 @@ class HostLoad:
         over = asyncio.Event()
         try:
             await self._workload.start(SERVES_AGAIN_S)
+            await self.neighbours.start(SERVES_AGAIN_S)
             async with asyncio.TaskGroup() as group:
+                group.create_task(self.neighbours.run(over))
                 group.create_task(self._workload.run(over, min(duration_s, _PACE_S_MAX)))
                 yield
                 over.set()
             await asyncio.sleep(LOGGING_S + HOST_LEASE_S_DEFAULT)
             self.counts.update(await self._workload.audit(self._window(SERVES_AGAIN_S)))
+            self.counts.update(
+                await self.neighbours.audit(self._logs, self._window(SERVES_AGAIN_S))
+            )
         finally:
             await self._workload.close()
+            await self.neighbours.close()
 
     @contextmanager
     def outage(self, *hosts: Host) -> Iterator[None]:
@@ -106,8 +117,8 @@ class HostLoad:
 
     @property
     def ok(self) -> bool:
-        """Whether all paths ran, and no removed block was served."""
-        return not self.lacking and not self._workload.returned
+        """Whether all paths ran, no removed block was served, and none was lost without need."""
+        return not (self.lacking or self._workload.returned or self.neighbours.lost)
 
     def as_json(self) -> dict[str, Any]:
         """Return the results as JSON values."""
@@ -115,6 +126,7 @@ class HostLoad:
             "counts": dict(sorted(self.counts.items())),
             "errors": dict(sorted(self.timeline.errors.items())),
             "lacking": self.lacking,
+            "lost": self.neighbours.lost,
             "returned": list(self._workload.returned.values()),
         }
 
@@ -149,6 +161,8 @@ class HostNemesis(Nemesis):
     async def _on_any_host(self, fault: Callable[[Host], Awaitable[None]]) -> None:
         host = self._draw.choice(self._cluster.host_nodes)
         pid = host.process.pid
+        if fault in (self._disk_full, self._sync_error):
+            self._load.neighbours.excused.add(host.member.name)
         await fault(host)
         if host.process.pid != pid:
             await self._load.count_restart(host.member.name)

@@ -31,6 +31,7 @@ _COLD_BYTES: Final = 384 * _MIB
 _HOST_ARENA_BYTES: Final = 4 * _MIB
 """Less than the prompts that are in use, so that hits also come from the drive."""
 _LOG_BYTES: Final = 4 * _MIB
+_SMALL_RECORDS: Final = Path(__file__).with_name("small_records")
 _PORT: Final = 7_411
 
 
@@ -136,8 +137,8 @@ class ChaosCluster:
         else:
             kind, machine = "host", member.name
             flags |= self._host_node_flags(member, disk)
-        command = [*self._network.command(machine), "env", *shim.environment, sys.executable]
-        command += ["-m", "kvorum.cli.main", kind]
+        command = [*self._network.command(machine), "env", *shim.environment]
+        command += [f"PYTHONPATH={_SMALL_RECORDS}", sys.executable, "-m", "kvorum.cli.main", kind]
         command += [f"--{name}={value}" for name, value in flags.items()]
         log = self._folder / f"{member.name}.log"
         return Host(member, NodeProcess(member.name, command, log), disk, shim)

@@ -153,7 +153,7 @@ class Eraser:
     def wait_for(self, blocks):
         while self.blocks < blocks:
             before = self.blocks
-            eventually(lambda: self.blocks > before + 10_000)  # noqa: B023  # called at once
+            eventually(lambda: self.blocks > before)  # noqa: B023  # called at once
             assert [one.result() for one in self._threads if one.done()] == []
 
     def _run(self, seed):
@@ -207,10 +207,10 @@ def test_a_million_deleted_blocks_cost_no_other_block_and_no_more_memory(tmp_pat
         names = [*(member.name for member in fleet.cluster.members), "host-0", "host-1"]
 
         eraser, memory = stack.enter_context(Eraser(busy[0]).running()), []
-        for blocks in range(0, 1_000_001, 250_000):
+        for blocks in range(0, 1_000_001, 20_000):
             eraser.wait_for(blocks)
             memory.append([private_mib(fleet, name) for name in names])
-        record_property("memory_mib", memory)
+        record_property("memory_mib", dict(zip(names, zip(*memory, strict=True), strict=True)))
         for local, remote, _ in (quiet, busy):
             assert_hits(fleet, local, remote, kept, pinned)
         assert not fleet.counter(1, "host_failed_copies")
@@ -225,5 +225,7 @@ def test_a_million_deleted_blocks_cost_no_other_block_and_no_more_memory(tmp_pat
         for client in (*quiet, *busy):
             assert not holders(client, doomed)
             assert not any(plain_reads(fleet, client.namespace, doomed))
-        for start, _, half, _, end in zip(*memory, strict=True):
-            assert end - half < (half - start) / 4, memory
+        # A member's memory rises and falls with its Raft log, which each snapshot shortens.
+        for samples in zip(*memory, strict=True):
+            earlier, later = max(samples[:30]), max(samples[30:])
+            assert later - earlier < (earlier - samples[0]) / 8, samples

@@ -109,6 +109,11 @@ class Member(Node):
                 commit.confirmed = covered.difference(settlement.unconfirmed())
             yield SETTLE_S_MAX / 10
 
+    def unpin(self, name, keys):
+        yield from self.append(
+            [HostChange(*name, Action.UNPIN, 0, self.timestamp(), k) for k in keys]
+        )
+
     def sync(self, stream, host, poll, serial, may_wait):
         request = LeaseRequest(host, poll, self.revision, self.world.now_s)
         if self._register(host).on_poll(stream, serial, may_wait=may_wait):
@@ -132,14 +137,15 @@ class Member(Node):
 
 
 class Host(Node):
-    """`drive` can lag behind `blocks`, but never behind the position in `saved`."""
+    """`drive` can lag behind `blocks` and `pins`, but never behind the position in `saved`."""
 
     def __init__(self, world, name, *, has_drives):
         super().__init__(world, name)
         self.has_drives = has_drives
         self.clock_rate = 1.0
         self.blocks = {}
-        self.drive = {}
+        self.pins = {}
+        self.drive = {}, {}
         self.saved = None
         self.outbox = []
         self.listed_s = -math.inf
@@ -148,7 +154,8 @@ class Host(Node):
         self.run = self.world.rng.getrandbits(63)
         self.follower = Follower()
         self.follower.start_at(self.saved)
-        self.blocks = dict(self.drive) if self.saved else {}
+        self.blocks, self.pins = map(dict, self.drive if self.saved else ({}, {}))
+        self.first_position = self.saved
         self.is_applying = False
         self.world.counts["restored blocks"] += len(self.blocks)
         for process in (*map(self._follow, self.world.members), self._save(), self._log()):
@@ -177,12 +184,22 @@ class Host(Node):
             if is_overwrite:
                 self.outbox.append(HostChange(*name, Action.OVERWRITE, 0, version.clock, key))
 
+    def pin(self, name, key):
+        if self.has_lease(name) and (name, key) in self.blocks:
+            self.pins[name, key] = self.world.oracle.pinned(name, key, self.timestamp())
+
     def copy(self, holder, name, key):
         if not self.has_lease(name):
             return
-        needed = self.follower.last_change(name, [key])
-        version = yield from self.world.call(self, holder, holder.fill(name, key, needed))
-        if version not in (None, FAILED) and self.follower.last_change(name, [key]) <= needed:
+        oracle, position = self.world.oracle, self.follower.position
+        with self.follower.copying(name, [key]) as copy:
+            oracle.check_needed(self.name, copy, self.first_position)
+            handler = holder.fill(name, key, copy.after_change)
+            version = yield from self.world.call(self, holder, handler)
+        if copy.is_outdated:
+            oracle.check_cancelled(self.name, copy, position)
+            self.world.counts["cancelled copies"] += 1
+        elif version not in (None, FAILED):
             self.blocks.setdefault((name, key), version)
             self.world.counts["copies"] += 1
 
@@ -228,15 +245,27 @@ class Host(Node):
         position, changes = self.follower.position, self.follower.receive(poll, page)
         if changes is None:
             return False
+        self.first_position = self.first_position or page.position
         if changes:
             yield self.world.delay_s()
         for change in changes:
+            if change.action is Action.UNPIN:
+                self._unpin(change, position)
             for version in self._removed_by(change):
                 self.world.oracle.check_dropped(self.name, version, position)
                 del self.blocks[version.name, version.key]
+                self.pins.pop((version.name, version.key), None)
                 self.world.counts[f"blocks removed by {change.action.name.lower()}"] += 1
         self.follower.advance(poll, page)
         return not page.more
+
+    def _unpin(self, change, position):
+        for (name, key), pin in list(self.pins.items()):
+            is_named = not change.keys or key in change.split_keys()
+            if name == change.name and is_named and pin.clock <= change.clock:
+                self.world.oracle.check_unpinned(self.name, pin, position)
+                del self.pins[name, key]
+                self.world.counts["pins ended" if change.keys else "pins released"] += 1
 
     def _removed_by(self, change):
         if change.action is Action.DISCARD:
@@ -254,7 +283,7 @@ class Host(Node):
     def _save(self):
         while self.has_drives:
             yield self.world.rng.expovariate(1)
-            self.drive = dict(self.blocks)
+            self.drive = dict(self.blocks), dict(self.pins)
             if not self.is_full and self.follower.confirmed_s > -math.inf:
                 self.saved = self.follower.position
 

@@ -18,7 +18,20 @@ ABLATIONS = {
     "lease-from-a-partial-page": (FOLLOWER + "advance", "not page.more", "True"),
     "changes-applied-twice": (FOLLOWER + "receive", "> self.position.number", "> 0"),
     "copy-from-a-stale-holder": (FOLLOWER + "has_applied", ">= number", ">= 0"),
-    "forgotten-keys-are-unchanged": (FOLLOWER + "last_change", "self._unknown", "0"),
+    "forgotten-keys-are-unchanged": (FOLLOWER + "last_change", "self._unknown.get(name)", "0"),
+    "forgotten-keys-of-any-namespace": (
+        FOLLOWER + "_remember",
+        "(other, number)",
+        "(name, number)",
+    ),
+    "copy-outlasts-its-delete": (
+        FOLLOWER + "_remember",
+        "is_outdated = True",
+        "is_outdated = False",
+    ),
+    "any-delete-cancels-a-copy": (FOLLOWER + "_remember", "copy.name == name and", "True or"),
+    "unpins-displace-deletes": (LOGS + "HostLogs._add", "change.action is Action.UNPIN", "False"),
+    "no-release-after-a-gap": (LOGS + "_UnpinLog.trim", "Action.UNPIN", "Action.EXPIRE"),
     "delete-by-timestamp": (
         "kvorum.placement.host_changes:HostChange.removes",
         "is Action.DELETE",
@@ -69,7 +82,8 @@ def check_seeds(seeds):
         totals += counts
     removals = [f"blocks removed by {action}" for action in ("delete", "overwrite", "discard")]
     paths = ("copies", "foreign positions", "restored blocks", "reads of removed blocks")
-    assert totals.keys() == {*FAULTS, *removals, *paths}
+    losses = ("cancelled copies", "pins ended", "pins released")
+    assert totals.keys() == {*FAULTS, *removals, *paths, *losses}
 
 
 def test_the_invariants_hold():

@@ -20,9 +20,15 @@ KEYS = [bytes([number]) * 64 for number in range(6)]
 NAMES = list(LEASES_MS)
 FAULTS = (
     "crash", "pause", "lag", "partition", "clock",
-    "full", "replace", "resize", "restore", "cleanup",
+    "full", "replace", "resize", "restore", "cleanup", "releases",
 )  # fmt: skip
-SMALL_LOGS = {"LOG_BYTES_MAX": 16_000, "ALL_LOGS_BYTES_MAX": 30_000, "PAGE_BYTES": 1_500}
+SMALL_LOGS = {
+    "LOG_BYTES_MAX": 16_000,
+    "ALL_LOGS_BYTES_MAX": 30_000,
+    "UNPINS_BYTES_MAX": 8_000,
+    "ALL_UNPINS_BYTES_MAX": 15_000,
+    "PAGE_BYTES": 1_500,
+}
 
 
 class World:
@@ -123,6 +129,10 @@ class World:
                 self._delete(name, [key])
             elif draw < 0.35 and host.paused_until_s <= self.now_s:
                 host.store(name, key, is_overwrite=draw < 0.11)
+            elif draw < 0.45 and host.paused_until_s <= self.now_s:
+                host.pin(name, key)
+            elif draw < 0.48:
+                self._unpin(name, [key])
             else:
                 self.spawn(host, host.copy(other, name, key))
 
@@ -131,6 +141,10 @@ class World:
         for member in self.rng.sample(self.members, self.rng.randint(1, 2)):
             sender = self.rng.choice((self._outside, self._other_shard))
             self.spawn(sender, self.call(sender, member, member.delete(name, keys)), self.delay_s())
+
+    def _unpin(self, name, keys):
+        for member in self.rng.sample(self.members, self.rng.randint(1, 2)):
+            self.spawn(self._outside, self.call(self._outside, member, member.unpin(name, keys)))
 
     def _readers(self):
         """A paused host counts too, because only its control process may be paused."""
@@ -219,6 +233,11 @@ class World:
         self._delete(NAMES[-1], [self.rng.randbytes(64) for _ in range(self.rng.randint(5, 70))])
         yield 0.0
 
+    def _releases(self, _node, _duration_s):
+        """Overflow the unpins of a namespace that has few deletes."""
+        self._unpin(NAMES[0], [self.rng.randbytes(64) for _ in range(self.rng.randint(5, 70))])
+        yield 0.0
+
     def start(self, hosts):
         """Start the members, some hosts, and the readers with which the oracle checks them."""
         for node in self.members + hosts:
@@ -235,6 +254,7 @@ class World:
         for host in self.hosts:
             if not host.has_lease(NAMES[0]) or host.follower.position != self.leader.end:
                 raise ViolationError(f"{host.name} has not recovered")
+            self.oracle.check_pins(host.name, host.pins.values())
         if len({tuple(member.host_logs.encoded(4_096)) for member in self.members}) > 1:
             raise ViolationError("the replicas differ")
 
@@ -242,7 +262,7 @@ class World:
 def simulate(seed):
     """Return what happened how often, and the violation if there was one."""
     world = World(seed)
-    named_max = world.rng.choice((2, host_changes.NAMED_MAX))
+    named_max = world.rng.choice((2, len(KEYS) * len(NAMES)))
     with (
         mock.patch.multiple(host_logs, **SMALL_LOGS),
         mock.patch.object(host_changes, "NAMED_MAX", named_max),
