@@ -124,7 +124,8 @@ class ChangeHistory:
         self._filter = None if tiers is None else RestoreFilter()
         self._has_current_view = False
         self._is_isolated = False
-        self._unshared = FairShares[NamespaceId](ISOLATED_DELETES_MAX)  # since the last contact
+        # The deletes since the last contact with a majority; None if they need none.
+        self._unshared: FairShares[NamespaceId] | None = None
         self._closing = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -140,8 +141,8 @@ class ChangeHistory:
             ReadChanges: self._read,
             ApplyChanges: self._apply,
             DiscardMissed: self._discard_missed,
-            SetCursor: self._set_cursor,
-            SetIsolated: lambda _: setattr(self, "_is_isolated", True),
+            SetCursor: lambda request: self._cursors.update({request.peer: request.time_ms}),
+            SetIsolated: self._set_isolated,
             BeginRestore: lambda _: self.begin_restore(),
         }
 
@@ -161,12 +162,12 @@ class ChangeHistory:
 
     def check_delete(self, namespace: NamespaceId) -> None:
         """Raise `UnavailableError` if the other members might never learn of a client's delete."""
-        if self._is_isolated and not self._unshared.has_room(namespace):
+        if self._is_isolated and self._unshared and not self._unshared.has_room(namespace):
             raise UnavailableError(
                 "too many deletes wait for the other members of the shard",
                 field=error_fields.NODE,
                 limit=f"{ISOLATED_DELETES_MAX} blocks",
-                hint="use another member, or try again when one is reachable from this one",
+                hint="use another member, or try again when this one reaches most of them",
             )
 
     def record(
@@ -180,7 +181,7 @@ class ChangeHistory:
             return
         change = Tombstone(key, slot, clock, self._driver.clock.now_ms())
         self._logs[kind].append(record, change)
-        if kind is ChangeKind.DELETE and (self._cursors or self._is_isolated):
+        if kind is ChangeKind.DELETE and self._unshared is not None:
             self._unshared.add(namespace)
         if self._filter is not None:
             self._filter.add(kind, namespace_digest(record), change)
@@ -269,10 +270,10 @@ class ChangeHistory:
             if not position:
                 return
 
-    def _set_cursor(self, request: SetCursor) -> None:
-        self._cursors[request.peer] = request.time_ms
-        self._is_isolated = False
-        self._unshared = FairShares(ISOLATED_DELETES_MAX)
+    def _set_isolated(self, request: SetIsolated) -> None:
+        self._is_isolated = request.is_isolated
+        if self._unshared is None or not request.is_isolated:
+            self._unshared = FairShares(ISOLATED_DELETES_MAX)
 
     async def _apply(self, request: ApplyChanges) -> None:
         changes, watermarks = decode_page(request.records)

@@ -58,7 +58,9 @@ class ApplyChanges(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class SetIsolated(Event[None]):
-    """Report that a majority of the shard does not respond, until the next `SetCursor`."""
+    """Report whether this member is in a minority of its shard; sent after each poll."""
+
+    is_isolated: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -210,14 +210,13 @@ async def test_an_isolated_member_deletes_only_what_its_log_can_hold(shard, monk
     node, _ = shard
     monkeypatch.setattr(change_history, "ISOLATED_DELETES_MAX", 4)
     await node.send(ApplyNamespace(OTHER))
-    await node.send(SetCursor("peer", 1))
-    await node.send(SetIsolated())
     for number in range(4):
+        await node.send(SetIsolated(is_isolated=number > 0))
         await node.delete(number, OTHER.id)
     with pytest.raises(UnavailableError, match="too many deletes"):
         await node.delete(4, OTHER.id)
     await node.delete(0)
-    await node.send(SetCursor("peer", 2))
+    await node.send(SetIsolated(is_isolated=False))
     await node.delete(4, OTHER.id)
     assert node.present() == BLOCKS[1:]
 

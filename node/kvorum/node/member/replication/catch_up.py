@@ -144,13 +144,13 @@ class CatchUp:
     async def _update_current(self) -> None:
         """A peer that no member reaches does not count: it accepts only what its log can hold."""
         responding = {name: x for name, x in self._sources.items() if x.connected is not None}
-        if 2 * len(responding) < len(self._sources):
-            if len(self._sources) > 1:  # in a shard of two, neither is a minority
-                await self._apply(SetIsolated())
-            return
-        active = set(responding).union(*(one.connected or () for one in responding.values()))
-        times_ms = [source.applied_ms for name, source in self._sources.items() if name in active]
-        self._current_ms = max(self._current_ms, min(times_ms))
+        has_majority = 2 * len(responding) >= len(self._sources)
+        if has_majority:
+            active = set(responding).union(*(one.connected or () for one in responding.values()))
+            times_ms = [one.applied_ms for name, one in self._sources.items() if name in active]
+            self._current_ms = max(self._current_ms, min(times_ms))
+        if len(self._sources) > 1:  # a shard of two must work without its other member
+            await self._apply(SetIsolated(not has_majority))
 
     async def _poll(self, peer: Member, source: _Source) -> None:
         """Apply what a peer's stream has not delivered, and advance its cursor."""

@@ -135,7 +135,7 @@ async def test_a_silent_peer_counts_only_while_the_other_reaches_it(
     second.error, second.status.incarnation = None, 2
     await second.polled()
     assert is_behind(events) == is_reached_by_the_other
-    assert SetIsolated() not in events
+    assert SetIsolated(is_isolated=True) not in events
 
 
 @pytest.mark.parametrize("dropped_changes", [0, 1])
@@ -145,7 +145,7 @@ async def test_a_cut_off_node_is_behind_only_if_a_queue_has_dropped_changes(
     first, second, events = await following(shard)
     before_ms = lifecycle.current_ms()
     first.error = second.error = UnavailableError("down")
-    await eventually_async(lambda: SetIsolated() in events)
+    await eventually_async(lambda: SetIsolated(is_isolated=True) in events)
     time.pass_ms(60_000)
     await first.polled()
     assert lifecycle.current_ms() == before_ms
