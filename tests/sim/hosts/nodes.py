@@ -102,7 +102,7 @@ class Member(Node):
         roster = self.host_logs.roster
         settlement = self.serials.settle([one for _, one in self.registered.values()], roster)
         # A return to an earlier state may have taken a host with a lease off the roster.
-        covered = {one.name for one in self.world.hosts if one.is_listed or not one.has_lease()}
+        covered = {one.name for one in self.world.hosts if one.is_listed or not one.may_serve()}
         covered.update(roster)
         for _ in range(10):
             for commit in commits:
@@ -157,6 +157,7 @@ class Host(Node):
         self.blocks, self.pins = map(dict, self.drive if self.saved else ({}, {}))
         self.first_position = self.saved
         self.is_applying = False
+        self.polls_sent_s = {}  # of the latest poll, by member
         self.world.counts["restored blocks"] += len(self.blocks)
         for process in (*map(self._follow, self.world.members), self._save(), self._log()):
             self.world.spawn(self, process)
@@ -176,6 +177,11 @@ class Host(Node):
     def has_lease(self, name=None):
         lease_ms = LEASES_MS[name] if name else max(LEASES_MS.values())
         return self.run and self._monotonic_s() < self.follower.confirmed_s + lease_s(lease_ms)
+
+    def may_serve(self):
+        """Whether it has a lease, or may get one from the members' lost history."""
+        polls_s = self.polls_sent_s.values() if self.run else ()
+        return self.has_lease() or any(sent_s < self.world.restored_s for sent_s in polls_s)
 
     def store(self, name, key, *, is_overwrite):
         if self.has_lease(name) and (is_overwrite or (name, key) not in self.blocks):
@@ -217,6 +223,7 @@ class Host(Node):
                 stream = SimpleNamespace(run=member.run)
             poll, sent_s = self.follower.poll(self._monotonic_s()), self.world.now_s
             is_serving, may_wait = self.has_lease(), contact.may_wait(needs_lease=poll.has_lapsed)
+            self.polls_sent_s[member] = sent_s
             handler = member.sync(stream, entry, poll, contact.serial, may_wait)
             response = yield from self.world.call(self, member, handler)
             if response is FAILED:
