@@ -46,7 +46,9 @@ class _HostActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HostAction
     HOST_ACTION_EXPIRE: _HostAction.ValueType  # 4
     """The blocks stored (slot 16,384) or last used (slot 16,385) before `clock` have expired."""
     HOST_ACTION_DISCARD: _HostAction.ValueType  # 5
-    """Removes all blocks of the namespace from hosts, and those up to `clock` from members."""
+    """Removes all blocks of the namespace from hosts. `clock` is the latest of the overwrites that it
+    stands for, or 0.
+    """
 
 class HostAction(_HostAction, metaclass=_HostActionEnumTypeWrapper):
     """What a change does."""
@@ -64,7 +66,9 @@ a host releases its own copy of all such pins of the namespace.
 HOST_ACTION_EXPIRE: HostAction.ValueType  # 4
 """The blocks stored (slot 16,384) or last used (slot 16,385) before `clock` have expired."""
 HOST_ACTION_DISCARD: HostAction.ValueType  # 5
-"""Removes all blocks of the namespace from hosts, and those up to `clock` from members."""
+"""Removes all blocks of the namespace from hosts. `clock` is the latest of the overwrites that it
+stands for, or 0.
+"""
 Global___HostAction: _TypeAlias = HostAction  # noqa: Y015
 
 class _LocatePurpose:

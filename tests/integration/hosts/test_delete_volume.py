@@ -28,7 +28,7 @@ from tests.integration.hosts.fleet import (
     prompt_of,
     wait_found,
 )
-from tests.integration.hosts.test_members_as_holders import channel_to, plain_reads
+from tests.integration.hosts.test_members_as_holders import channel_to, pinned_copies, plain_reads
 from tests.integration.support.prompts import TIMEOUT_S, store
 from tests.integration.support.settling import eventually
 
@@ -116,6 +116,27 @@ def test_a_member_that_missed_more_than_the_logs_hold_loses_only_the_deleted(
         assert quiet.namespace not in log
         if disk_bytes:
             assert fleet.member_counters("restored_blocks")[-1] == BLOCKS
+
+
+@pytest.mark.parametrize("locality", ["spread", "host"])
+def test_a_burst_of_deletes_through_one_member_ends_no_pin_on_the_others(tmp_path, locality):
+    prompt, policy = prompt_of(256, 7), NamespacePolicy(locality="spread")
+    with (
+        new_fleet(tmp_path, hosts=1) as fleet,
+        fleet.client(fingerprint=MODEL, policy=policy) as client,
+    ):
+        store(client, prompt)
+        eventually(lambda: client.pin(prompt.tokens) and pinned_copies(fleet) == 2 * 256)
+        fleet.admin(
+            lambda x: x.update(client.namespace, NamespacePolicy(locality=locality)), "alpha"
+        )
+        fleet.cluster.shut_down(["host-0"])  # so that no delete waits for it
+        change_all_slots(fleet, "Delete", client.namespace, 3 * RECORDS_MAX)
+        statuses = fleet.admin(lambda admin: admin.status())
+        assert not any(peer.overflowed_entries for one in statuses for peer in one.peers)
+        assert pinned_copies(fleet) == 2 * 256
+        for member in fleet.cluster.members:
+            assert "discard" not in fleet.cluster.process(member.name).log.read_text()
 
 
 def test_an_old_pin_reaches_a_new_host_after_more_unpins_than_it_remembers(tmp_path):

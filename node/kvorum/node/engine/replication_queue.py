@@ -58,6 +58,7 @@ class ReplicationQueue:
 
     Attributes:
         acknowledged: the last sequence number that the peer acknowledged.
+        deletes: the deletes that it has not acknowledged.
         overflowed: entries dropped from the queue, and blocks evicted before they were sent.
         lost_changes: deletes and invalidations among those.
         refused: number of entries that the peer rejected.
@@ -94,6 +95,7 @@ class ReplicationQueue:
         self._sequence = 0
         self._sent_last = 0
         self.acknowledged = 0
+        self.deletes = 0
         self.overflowed = 0
         self.lost_changes = 0
         self.refused = 0
@@ -134,6 +136,7 @@ class ReplicationQueue:
     def _append(self, effect: Queued, now_ms: int) -> None:
         self._sequence += 1
         entry = QueueEntry(self._sequence, effect, now_ms)
+        self.deletes += isinstance(effect, ReplicateTombstone)
         if isinstance(effect, Replicate):
             name = (effect.namespace, effect.key)
             earlier = self._stores.get(name)
@@ -153,7 +156,9 @@ class ReplicationQueue:
             return
         self._give_up(entry)
         self.overflowed += 1
-        self.lost_changes += isinstance(entry.effect, ReplicateTombstone)
+        if isinstance(entry.effect, ReplicateTombstone):
+            self.deletes -= 1
+            self.lost_changes += 1
 
     def _replace(self, entry: QueueEntry, later: Queued) -> None:
         """Let a later entry stand for `entry`, which only an overwrite does for an overwrite."""
@@ -215,6 +220,7 @@ class ReplicationQueue:
             gone.append(next(iter(self._waiting.values())))
             self._remove(gone[-1].sequence)
         for entry in gone:
+            self.deletes -= isinstance(entry.effect, ReplicateTombstone)
             if entry.sequence in refused:
                 self.refused += 1
                 self.refusals.append(entry.effect)

@@ -222,7 +222,14 @@ def _add_services(
     )
     passages = PassageService(node.authorizer, deps.strong, deps.migration.throttle)
     strong_pb2_grpc.add_PassageServiceServicer_to_server(passages, server)
-    cache = CacheService(node, config.part_bytes_max, blocks, deps.zone_copies, deps.holder.reads)
+    cache = CacheService(
+        node,
+        config.part_bytes_max,
+        blocks,
+        deps.zone_copies,
+        deps.holder.reads,
+        deps.replicator.delete_gate,
+    )
     forwarded = ForwardedPuts(node.driver, child.driver.areas.find, cache.put_staged)
     child.driver.on_handover = forwarded.start
     with_payload = (

@@ -140,9 +140,13 @@ class _Log:
         self._drop(0, bisect_right(self.changes, number, key=_NUMBER))
 
     def _replace_oldest(self, action: Action) -> None:
-        """Replace the oldest 64th of the changes with one that has no keys."""
+        """Replace the oldest 64th of the changes with one that has no keys.
+
+        Its timestamp leaves out the deletes, which members also get from each other.
+        """
         oldest = self.changes[: len(self.changes) // 64 + 2]
-        clock, last = max(change.clock for change in oldest), oldest[-1]
+        clocks = (change.clock for change in oldest if change.action is not Action.DELETE)
+        clock, last = max(clocks, default=0), oldest[-1]
         self.drop_until(last.number)
         self.changes.insert(0, HostChange(*last.name, action, clock=clock, number=last.number))
         self.size_bytes += _CHANGE_BYTES

@@ -37,6 +37,7 @@ from kvorum.node.engine.events.base import ReadAhead
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.member.cluster.membership import AbsenceTracker, Membership, MemberState
+from kvorum.node.member.replication.delete_gate import DeleteGate
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.member.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.node.runtime.driver import EngineClient
@@ -248,6 +249,7 @@ class Replicator:
             if peer != own
         }
         peers = [stream.peer for stream in self.streams.values()]
+        self.delete_gate = DeleteGate(self.streams.values())
         self.absences = AbsenceTracker(peers, membership, config.heal_after_s)
         self.hot = membership.hot
         self.throttle = NodeThrottle(config, channels, lifecycle)

@@ -19,6 +19,7 @@ from kvorum.node.control.rpc import proto_conversion
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.engine.events import Delete, NamespaceId, NamespaceRecord
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.replication.delete_gate import DeleteGate
 from kvorum.node.member.replication.zone_copies import ZoneCopies
 from kvorum.node.member.service.creations import CreationCheck
 from kvorum.node.member.service.hosts.reads import HostReads
@@ -42,10 +43,12 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
         strong: StrongBlocks,
         zone_copies: ZoneCopies,
         hosts: HostReads,
+        delete_gate: DeleteGate,
     ) -> None:
         super().__init__(node, node.groups.view.policies, part_bytes_max)
         self._zone_copies = zone_copies
         self._hosts = hosts
+        self._delete_gate = delete_gate
         self._strong = strong
         self._host_log = node.host_log
         self._member = node
@@ -153,7 +156,8 @@ class CacheService(EventualBlocks, cache_pb2_grpc.CacheServiceServicer):  # type
             tuple(block.key for block in request.blocks),
             tuple(block.slot for block in request.blocks),
         )
-        deleted = await self._driver.apply(event)
+        async with self._delete_gate.admit(len(event.keys), remaining_s() / 2):
+            deleted = await self._driver.apply(event)
         unconfirmed = await self._log_for_hosts(namespace, Action.DELETE, request)
         answerer = self._node.lifecycle.answerer()
         return cache_pb2.DeleteResponse(

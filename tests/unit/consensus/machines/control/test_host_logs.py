@@ -49,6 +49,13 @@ def test_only_the_largest_log_is_cut_and_it_states_where(control, monkeypatch, l
     assert logged(control, Position(1, 9)) == [(10, "n", "DELETE")]
 
 
+def test_a_discard_has_the_timestamp_of_the_dropped_overwrites(control, monkeypatch):
+    monkeypatch.setattr(host_logs, "LOG_BYTES_MAX", 600)
+    overwrite = delete(0, action=Action.OVERWRITE, clock=5)
+    record(control, overwrite, *[delete(number, clock=9) for number in range(1, 9)])
+    assert control.machine.host_logs.read(START).changes[0].clock == 5
+
+
 def unpin(number, **fields):
     return delete(number, action=Action.UNPIN, **fields)
 

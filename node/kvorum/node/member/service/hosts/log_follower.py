@@ -17,6 +17,7 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
+from kvorum.node.engine.clock import COUNTER_BITS
 from kvorum.node.engine.events import ApplyTombstone, NamespaceId
 from kvorum.node.engine.events.base import host_leases_ms
 from kvorum.node.engine.events.blocks import DropOverwritten
@@ -31,6 +32,7 @@ _LOG: Final = logging.getLogger(__name__)
 _POLL_S: Final = 1.0
 _PAUSE_S: Final = 0.02
 _WAIT_S: Final = 1.0
+_CATCH_UP_MS: Final = 10_000
 
 
 def has_host_namespace(node: ServiceContext) -> bool:
@@ -59,6 +61,7 @@ class LogFollower:
         self._state = state
         self._on_changes = on_changes
         self._drop_overwritten = drop_overwritten
+        self._complete_ms = 0  # the members' time when it last had all changes
         self._is_due = asyncio.Event()
         self._polled = asyncio.Event()
 
@@ -79,7 +82,8 @@ class LogFollower:
             self._is_due.clear()
             try:
                 if has_host_namespace(self._node) and await self._apply_page():
-                    self._is_due.set()
+                    await asyncio.sleep(0)
+                    continue
             except KvorumError as error:
                 _LOG.debug("cannot follow the hosts' logs: %s", error)
             self._polled.set()
@@ -98,27 +102,45 @@ class LogFollower:
         if changes is None:
             return True
         self._on_changes()
+        is_lagging = poll.position is not None and poll.position.pending > 0
         for action, run in groupby(filter(self._is_relevant, changes), attrgetter("action")):
             if action is Action.DISCARD:
+                if page.more:  # otherwise the log is short, and nothing is missing before it
+                    await self._wait_for_deletes()
                 for change in run:
-                    await self._discard(change)
+                    await self._discard(change, is_lagging=is_lagging)
             else:
                 await self._apply(action, list(run))
         self._state.advance(poll, page)
+        if not page.more:
+            self._complete_ms = self._node.host_log.cluster_ms()
         return page.more
 
     def _is_relevant(self, change: HostChange) -> bool:
-        if change.action is Action.DISCARD:  # that of a changed locality has no timestamp
-            return change.clock > 0
+        if change.action is Action.DISCARD:
+            return True
         return change.action in (Action.DELETE, Action.OVERWRITE) and self._node.owns(change.slot)
 
-    async def _discard(self, change: HostChange) -> None:
-        """Drop the blocks from before changes that are not in the log."""
-        _LOG.warning(
-            "discarding a namespace's older blocks, as its log requires: %s/%s", *change.name
-        )
-        clocks = (change.clock,) * limits.SLOTS
-        event = DropSuspects(NamespaceId(*change.name), ALL_SLOTS, clocks)
+    async def _wait_for_deletes(self) -> None:
+        """Wait until the other members have passed on the deletes that the log has dropped."""
+        clock = self._node.driver.clock
+        found_ms = clock.now_ms()
+        while self._node.lifecycle.current_ms() < found_ms:
+            if clock.now_ms() > found_ms + _CATCH_UP_MS:  # they are away
+                return
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _discard(self, change: HostChange, *, is_lagging: bool) -> None:
+        """Drop the blocks from before overwrites that are not in the log.
+
+        Under load, all members can lag at once. An overwrite from before that must not cost them
+        their pins.
+        """
+        was_applied = is_lagging and change.clock >> COUNTER_BITS < self._complete_ms
+        if not change.clock or was_applied:
+            return
+        _LOG.warning("discarding older blocks, as their log requires: %s/%s", *change.name)
+        event = DropSuspects(NamespaceId(*change.name), ALL_SLOTS, (change.clock,) * limits.SLOTS)
         while await self._node.driver.apply(event):
             pass
 

@@ -14,17 +14,21 @@ from tests.unit.node.control.copies.test_receiver import stored
 from tests.unit.node.fake_node import OPAQUE, SPACE, DirectDriver, fake_node
 
 
-@pytest.mark.parametrize("cause", ["a full log", "a changed locality"])
-async def test_it_drops_its_blocks_only_if_it_has_missed_changes(monkeypatch, cause):
+@pytest.mark.parametrize(
+    ("action", "is_kept"),
+    [(Action.OVERWRITE, False), (Action.DELETE, True), (Action.DISCARD, True)],
+)
+async def test_it_drops_older_blocks_only_for_missed_overwrites(monkeypatch, action, is_kept):
+    """A discard without a timestamp is that of a changed locality."""
     monkeypatch.setattr(host_logs, "LOG_BYTES_MAX", 1_000)
     node, logs, state = fake_node(), host_logs.HostLogs(lambda *_: True), Follower()
     node.driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(1, on_hosts=True), 9)))
     block, driver = (await stored(node, b"payload")).block, DirectDriver(node.driver)
     changes = [HostChange(*SPACE, Action.DISCARD)]
-    if cause == "a full log":
+    if action is not Action.DISCARD:
         clock = node.driver.engine.timestamp()
-        keys = [block.key, *(bytes([number]) * 64 for number in range(9))]
-        changes = [HostChange(*SPACE, Action.DELETE, block.slot, clock, key) for key in keys]
+        keys = [bytes([number]) * 64 for number in range(9)]
+        changes = [HostChange(*SPACE, action, block.slot, clock, key) for key in keys]
     logs.record_hosts(None, host_logs.encode_body(1, list(map(host_logs.Append, changes))))
     state.start_at(Position(1, 0))
 
@@ -34,13 +38,14 @@ async def test_it_drops_its_blocks_only_if_it_has_missed_changes(monkeypatch, ca
     context = SimpleNamespace(
         driver=driver,
         owns=lambda _: True,
-        host_log=SimpleNamespace(changes_after=changes_after),
+        host_log=SimpleNamespace(changes_after=changes_after, cluster_ms=driver.clock.now_ms),
+        lifecycle=SimpleNamespace(current_ms=driver.clock.now_ms),
         groups=SimpleNamespace(view=SimpleNamespace(caught_up=asyncio.Event())),
     )
     context.groups.view.caught_up.set()
-    task = asyncio.create_task(LogFollower(context, state, lambda: None, None).run())
+    task = asyncio.create_task(LogFollower(context, state, lambda: None, driver.apply_all).run())
     await eventually_async(lambda: state.position == logs.end)
     task.cancel()
     await asyncio.wait([task])
     (info,) = node.driver.apply(Stat(SPACE, OPAQUE.digest(), (block.key,)))
-    assert (info.miss is None) == (cause == "a changed locality")
+    assert (info.miss is None) == is_kept
