@@ -201,7 +201,8 @@ def pin_until(client, blocks):
     """Pin new prompts, as far as their members have room, and return them."""
     prompts = []
     while len(prompts) * BLOCKS < blocks:
-        prompt = stored(client)
+        prompt = Prompt.draw(BLOCKS, next(SEEDS), fingerprint=FINGERPRINT)
+        client.store(prompt.tokens, prompt.kv, deadline_s=TIMEOUT_S)  # pins may fill a quota
         with suppress(OverloadedError):
             if client.pin(prompt.tokens) == BLOCKS:
                 prompts.append(prompt)
