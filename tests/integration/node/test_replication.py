@@ -84,12 +84,14 @@ async def test_a_store_arrives_at_every_replica_and_a_delete_too() -> None:
         for caller in made:
             await eventually_async(partial(holds, caller, parts))
             assert [g.group for g in await caller.get_parts(parts)] == [r.group for r in results]
-        await eventually_async(
-            made[0].status, holds=lambda state: not any(peer.lag_entries for peer in state.peers)
-        )
-        states = [await caller.status() for caller in made]
+        # The refill after the start may have queued some of them on the other members too.
+        states = [
+            await eventually_async(
+                caller.status, holds=lambda state: not state.counters["under_replicated_copies"]
+            )
+            for caller in made
+        ]
         assert [state.counters["replica_blocks"] for state in states] == [0, 5, 5]
-        assert all(state.counters["under_replicated_copies"] == 0 for state in states)
         assert {(p.lag_entries, p.lag_bytes) for p in states[0].peers} == {(0, 0)}
 
         await made[1].on_blocks("Delete", parts[:2])
