@@ -211,7 +211,7 @@ class Auditor:
         return self.must_stop or (self._is_advisory and self.policy.has_failed)
 
     def _may_audit(self, state: RequestState[Any], end: int) -> bool:
-        if not self.is_enabled or state.audit or state.preemptions:
+        if not self.is_enabled or state.audit or state.preemptions or state.unknown_param:
             return False
         # Callers may name their media, so one could otherwise cause differences on purpose.
         return all(item.mm_position.offset >= end for item in state.request.mm_features)

@@ -37,6 +37,7 @@ from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
+from kvorum.client.engines.vllm.provenance.transfer_params import unknown_param
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Found,
@@ -72,6 +73,10 @@ _WARN_INTERVAL_S: Final = 10.0
 _UNSAVED_WARNING: Final = "Kvorum saves skipped, because stores are too slow or fail"
 _UNVERIFIED_WARNING: Final = "Kvorum saves skipped, because the origin of their KV is unknown"
 _NON_FINITE_WARNING: Final = "Kvorum saves refused, because their KV has a NaN or an infinity"
+_UNKNOWN_PARAM_WARNING: Final = (
+    "Kvorum does not save or audit requests with the key %s in kv_transfer_params, "
+    "because it may change their KV"
+)
 _GIVEN_UP_WARNING: Final = "Kvorum hits recomputed, because earlier loads were too slow"
 _UNLOADED_WARNINGS: Final = {
     Unloaded.HOST_CACHE: "Kvorum hits recomputed, because the host cache has no room",
@@ -136,6 +141,7 @@ class Planner(ABC, Generic[Found]):
         self._prefilling: dict[str, Request] = {}
         self._waited_s = 0.0
         self._logged_reasons: set[str] = set()
+        self._logged_params: set[str] = set()
         self._tokens_to_log: Counter[str] = Counter()
         self._warn_at_s = 0.0
 
@@ -255,6 +261,8 @@ class Planner(ABC, Generic[Found]):
         """Return the leading tokens of a finished request that its host may have for a next one."""
         if state.lookup is None or state.is_disputed or not self.provenance.is_known(state):
             return 0
+        if state.unknown_param:
+            return 0
         found = state.lookup.found
         at_home = self._at_home(found)
         # What vLLM had itself was neither copied from another host nor saved.
@@ -329,6 +337,8 @@ class Planner(ABC, Generic[Found]):
             usable_tokens=request.num_tokens - 1,
             adapter=self.provenance.expect(request, restarts, self._threads),
             pending_since_s=time.monotonic(),
+            # Other connectors add keys of their own while the request runs.
+            unknown_param=earlier.unknown_param if earlier else unknown_param(request),
         )
         self._states[request.request_id] = state
         self._timings.setdefault(request.request_id, Timing())
@@ -340,8 +350,20 @@ class Planner(ABC, Generic[Found]):
             state.params, state.error = earlier.params, earlier.error
         elif given.get("kvorum") is not None:
             state.params, state.error = self._parse(given["kvorum"])
+        if state.unknown_param:
+            self._ignore_params(state, state.unknown_param)
         self._start_lookup(state)
         return state
+
+    def _ignore_params(self, state: RequestState[Found], name: str) -> None:
+        """Keep a request with an unknown transfer parameter from pinning and filing."""
+        if state.params.pins or state.params.user is not None:
+            state.error = f"not saved, because of the key {name} in kv_transfer_params"
+        state.params = RequestParams(save=state.params.save)
+        # Callers choose the names, so they must not use up the limit of `_warn_once`.
+        if name not in self._logged_params and len(self._logged_params) < _REASONS_MAX:
+            self._logged_params.add(name)
+            _LOG.warning(_UNKNOWN_PARAM_WARNING, name)
 
     def _release_state(self, state: RequestState[Found]) -> None:
         """Count what a finished request has not loaded or saved, and cancel its lookup."""
@@ -391,6 +413,9 @@ class Planner(ABC, Generic[Found]):
             self.auditor.conclude(state.request.request_id, audit)
 
     def _may_save(self, state: RequestState[Found]) -> bool:
+        return self._would_save(state) and not state.unknown_param
+
+    def _would_save(self, state: RequestState[Found]) -> bool:
         return self.may_save and state.params.save and not state.is_disputed
 
     def _file(self, state: RequestState[Found], timing: Timing | None) -> None:
@@ -594,11 +619,12 @@ class Planner(ABC, Generic[Found]):
 
     def _count_unverified(self, state: RequestState[Found]) -> bool:
         """Count a request's computed tokens if their origin is unknown; return whether it is."""
-        has_keys = self._poll(state) is not None or state.pending is not None
+        has_lookup = self._poll(state) is not None or state.pending is not None
+        has_keys = has_lookup and not state.unknown_param
         if state.start_tokens is None or (has_keys and self.provenance.is_known(state)):
             return False
         tokens = state.end_tokens - max(state.start_tokens, state.saved_tokens)
-        is_wanted = self._may_save(state) and state.load is not LoadPhase.REMOTE
+        is_wanted = self._would_save(state) and state.load is not LoadPhase.REMOTE
         if is_wanted and tokens > 0:
             if has_keys:
                 self._count_refused(state, tokens)

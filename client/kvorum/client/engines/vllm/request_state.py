@@ -135,6 +135,7 @@ class RequestState(Generic[Found]):
         origin: set once `adapter` is known, and before it gets pages.
         params: what its caller asked for.
         error: why that is ignored.
+        unknown_param: a key of its `kv_transfer_params` that may change its KV. It then only loads.
         pending: the lookup in progress. Its result is None if the request bypasses the cache.
         lookup: the latest finished lookup.
         audit: set from the choice of its hit until its last comparison starts.
@@ -164,6 +165,7 @@ class RequestState(Generic[Found]):
     origin: Origin | None = None
     params: RequestParams = field(default_factory=RequestParams)
     error: str | None = None
+    unknown_param: str | None = None
     pending: futures.Future[Lookup[Found] | None] | None = None
     lookup: Lookup[Found] | None = None
     audit: Audit | None = None

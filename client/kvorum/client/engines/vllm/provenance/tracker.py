@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable
 from concurrent import futures
 from typing import Any, Final
@@ -31,6 +32,8 @@ class Provenance:
         self.origins = Origins()
         self.steps = Steps()
         self.on_rehash: Callable[[Request], None] = lambda _: None
+        self._unsaved: weakref.WeakKeyDictionary[Origin, Origin] = weakref.WeakKeyDictionary()
+        """For each origin, that of the requests which also have an unknown transfer parameter."""
 
     def expect(
         self, request: Request, restarts: int, threads: futures.Executor
@@ -47,6 +50,8 @@ class Provenance:
             state.adapter = resolved(UNKNOWN_ADAPTER)
             state.drop_lookup()
         origin = self.origins.get(state.request.lora_request, state.adapter.result().identity)
+        if state.unknown_param:
+            origin = self._unsaved_origin(origin)
         return self._set_origin(state, origin)
 
     def isolate(self, state: RequestState[Any]) -> None:
@@ -82,6 +87,16 @@ class Provenance:
             return False
         is_foreign = state.request.request_id in self.foreign.requests
         return state.origin is not None and state.origin.is_known and not is_foreign
+
+    def _unsaved_origin(self, plain: Origin) -> Origin:
+        """Return an origin whose pages and rows no request that saves or audits can hit.
+
+        It is shared, so that vLLM's prefix cache works if a router adds a key to every request.
+        """
+        origin = self._unsaved.get(plain)
+        if origin is None or not origin.is_valid:
+            origin = self._unsaved[plain] = self.origins.private(plain.adapter)
+        return origin
 
     def _set_origin(self, state: RequestState[Any], origin: Origin) -> bool:
         state.origin = origin

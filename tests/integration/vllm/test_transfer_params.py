@@ -1,0 +1,103 @@
+"""Requests whose `kv_transfer_params` may change their KV, on both routes."""
+
+import contextlib
+import secrets
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum.client.engines.connector import audit_link
+from kvorum.client.engines.connector.settings import process_metrics
+from tests.integration.vllm import direct_engine, tier_engine
+
+PROMPT = direct_engine.tokens(1100, "prompt")
+SHIFTED = {"mrope_position_delta": -5}
+PREFILL = {"do_remote_decode": True, "do_remote_prefill": False, "remote_block_ids": None}
+
+
+def _direct(engine):
+    return SimpleNamespace(serve=engine.serve, side=engine.side)
+
+
+def _tier(engine):
+    return SimpleNamespace(serve=engine.generate, side=engine.scheduler)
+
+
+@pytest.fixture(params=["direct", "tier"])
+def start(request, shared_cluster, monkeypatch):
+    """Return a function that starts an engine. Those of one test have the same weights."""
+    monkeypatch.setattr(audit_link, "_FIRST_LEDGER_WAIT_S", 60.0)
+    options = {"endpoints": shared_cluster.endpoints, "host": "host-0", "break_even": False}
+    options["weights_revision"] = secrets.token_hex(8)
+    with contextlib.ExitStack() as stack:
+        start_tier = stack.enter_context(tier_engine.engines(shared_cluster.endpoints))
+
+        def start(**more):
+            if request.param == "tier":
+                return _tier(start_tier(**more))
+            engine = direct_engine.Engine(secrets.token_hex(8), **options, **more)
+            return _direct(stack.enter_context(contextlib.closing(engine)))
+
+        yield start
+
+
+def unverified_tokens():
+    samples = (sample for family in process_metrics().collect() for sample in family.samples)
+    return sum(at.value for at in samples if at.name == "kvorum_client_unverified_tokens_total")
+
+
+def test_its_kv_is_not_saved_but_counted_and_its_key_is_logged_once(start, caplog):
+    engine, before = start(), unverified_tokens()
+    params = {"new\nkey" + "x" * 1000: 1}
+    assert engine.serve(PROMPT, kv_transfer_params=params) == 0
+    assert unverified_tokens() - before == len(PROMPT)
+    assert engine.serve(PROMPT, kv_transfer_params=params) > 0  # vLLM's own caches still work
+    (line,) = (line for line in caplog.messages if "kv_transfer_params" in line)
+    assert "'new\\nkey" in line
+    assert len(line) < 200
+    assert start().serve(PROMPT) == 0
+
+
+@pytest.mark.parametrize("more", [{}, {"do_remote_prefill": True}])
+def test_a_plain_request_does_not_hit_its_pages_or_rows_and_so_saves(start, more):
+    engine = start()
+    engine.serve(PROMPT, kv_transfer_params=SHIFTED | more)
+    assert engine.serve(PROMPT) == 0
+    assert start().serve(PROMPT) > 0
+
+
+def test_a_prefill_request_is_saved(start):
+    start().serve(PROMPT, kv_transfer_params=PREFILL)
+    assert start().serve(PROMPT) > 0
+
+
+def test_it_loads_but_is_never_audited_or_announced(start, monkeypatch):
+    start().serve(PROMPT)
+    engine, announced = start(), []
+    side = engine.side
+    monkeypatch.setattr(side.auditor.policy, "admit", lambda *_, **__: True)
+    monkeypatch.setattr(side.auditor.policy, "admit_whole", lambda *_, **__: True)
+
+    def finished(state):
+        announced.append(side.host_tokens(state))
+
+    monkeypatch.setattr(side, "announcer", SimpleNamespace(finished=finished, close=lambda: None))
+    assert engine.serve(PROMPT, kv_transfer_params=SHIFTED) >= 1024
+    assert announced == [0]
+    assert engine.serve(PROMPT) == 0  # the policy does choose every other hit
+
+
+def test_it_neither_pins_nor_files(start, monkeypatch):
+    engine, calls = start(), []
+    actions = SimpleNamespace(
+        filing=SimpleNamespace(is_working=True),
+        pin=lambda *_: calls.append("pin"),
+        file=lambda *_: calls.append("file"),
+        close=lambda: None,
+    )
+    monkeypatch.setattr(engine.side, "actions", actions)
+    params = {"kvorum": {"user": "ann", "pin_tokens": 512}}
+    engine.serve(PROMPT, kv_transfer_params=params | SHIFTED)
+    assert calls == []
+    engine.serve(PROMPT, kv_transfer_params=params)
+    assert "file" in calls
