@@ -99,7 +99,7 @@ class _AuditEngineStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Audi
     AUDIT_ENGINE_STATE_FAULTY_READER: _AuditEngineState.ValueType  # 3
     """It is stopped, because its audits differ on blocks that other engines confirm."""
     AUDIT_ENGINE_STATE_FAULTY_WRITER: _AuditEngineState.ValueType  # 4
-    """It is stopped and its blocks are removed, because other engines agree that its KV is wrong."""
+    """It is stopped and its blocks need an audit, because other engines agree that its KV is wrong."""
 
 class AuditEngineState(_AuditEngineState, metaclass=_AuditEngineStateEnumTypeWrapper):
     """Whether an engine may use the cache. A reader takes an unknown state for PAUSED."""
@@ -113,7 +113,7 @@ AUDIT_ENGINE_STATE_PAUSED: AuditEngineState.ValueType  # 2
 AUDIT_ENGINE_STATE_FAULTY_READER: AuditEngineState.ValueType  # 3
 """It is stopped, because its audits differ on blocks that other engines confirm."""
 AUDIT_ENGINE_STATE_FAULTY_WRITER: AuditEngineState.ValueType  # 4
-"""It is stopped and its blocks are removed, because other engines agree that its KV is wrong."""
+"""It is stopped and its blocks need an audit, because other engines agree that its KV is wrong."""
 Global___AuditEngineState: _TypeAlias = AuditEngineState  # noqa: Y015
 
 @_typing.final
@@ -251,6 +251,70 @@ class WatchAuditResponse(_message.Message):
 Global___WatchAuditResponse: _TypeAlias = WatchAuditResponse  # noqa: Y015
 
 @_typing.final
+class ShareMatchesRequest(_message.Message):
+    """Blocks are identified as in `AuditOpinion.block`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    MATCHED_FIELD_NUMBER: _builtins.int
+    UNKNOWN_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """Name of the namespace."""
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    @_builtins.property
+    def matched(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Blocks that the caller has matched; at most 4,096."""
+
+    @_builtins.property
+    def unknown(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Blocks whose matches it needs; at most 4,096."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        namespace: _builtins.str = ...,
+        matched: _abc.Iterable[_builtins.int] | None = ...,
+        unknown: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "matched", b"matched", "namespace", b"namespace", "unknown", b"unknown"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShareMatchesRequest: _TypeAlias = ShareMatchesRequest  # noqa: Y015
+
+@_typing.final
+class ShareMatchesResponse(_message.Message):
+    """What the node knows of the caller's unknown blocks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MATCHED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def matched(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those that an engine has matched."""
+
+    def __init__(
+        self,
+        *,
+        matched: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["matched", b"matched"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShareMatchesResponse: _TypeAlias = ShareMatchesResponse  # noqa: Y015
+
+@_typing.final
 class AuditReport(_message.Message):
     """What an engine sends after an audit, and at least every 60 seconds."""
 
@@ -346,7 +410,7 @@ class AuditLedger(_message.Message):
     FINDINGS_FIELD_NUMBER: _builtins.int
     ENGINES_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    """Grows with each removal of a block, or of all blocks of a writer."""
+    """Grows with each removal of a block, and with each faulty writer."""
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditFinding]:
         """At most 128, oldest first."""

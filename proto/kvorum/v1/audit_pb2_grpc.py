@@ -46,6 +46,11 @@ class AuditServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_audit__pb2.WatchAuditRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_audit__pb2.WatchAuditResponse.FromString,
                 _registered_method=True)
+        self.ShareMatches = channel.unary_unary(
+                '/kvorum.v1.AuditService/ShareMatches',
+                request_serializer=kvorum_dot_v1_dot_audit__pb2.ShareMatchesRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_audit__pb2.ShareMatchesResponse.FromString,
+                _registered_method=True)
 
 
 class AuditServiceServicer(object):
@@ -68,6 +73,14 @@ class AuditServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ShareMatches(self, request, context):
+        """Exchanges the blocks of faulty writers that whole audits have matched, so that one audit serves
+        all engines. Each node keeps its own list of the latest ones, in memory only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AuditServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -80,6 +93,11 @@ def add_AuditServiceServicer_to_server(servicer, server):
                     servicer.WatchAudit,
                     request_deserializer=kvorum_dot_v1_dot_audit__pb2.WatchAuditRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_audit__pb2.WatchAuditResponse.SerializeToString,
+            ),
+            'ShareMatches': grpc.unary_unary_rpc_method_handler(
+                    servicer.ShareMatches,
+                    request_deserializer=kvorum_dot_v1_dot_audit__pb2.ShareMatchesRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_audit__pb2.ShareMatchesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -138,6 +156,33 @@ class AuditService(object):
             '/kvorum.v1.AuditService/WatchAudit',
             kvorum_dot_v1_dot_audit__pb2.WatchAuditRequest.SerializeToString,
             kvorum_dot_v1_dot_audit__pb2.WatchAuditResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ShareMatches(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.AuditService/ShareMatches',
+            kvorum_dot_v1_dot_audit__pb2.ShareMatchesRequest.SerializeToString,
+            kvorum_dot_v1_dot_audit__pb2.ShareMatchesResponse.FromString,
             options,
             channel_credentials,
             insecure,

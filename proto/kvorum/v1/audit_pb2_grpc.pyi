@@ -41,6 +41,10 @@ class AuditServiceStub:
     """
     WatchAudit: _grpc.UnaryUnaryMultiCallable[_audit_pb2.WatchAuditRequest, _audit_pb2.WatchAuditResponse]
     """Returns the ledger from the node's own replica, optionally after waiting for a change."""
+    ShareMatches: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ShareMatchesRequest, _audit_pb2.ShareMatchesResponse]
+    """Exchanges the blocks of faulty writers that whole audits have matched, so that one audit serves
+    all engines. Each node keeps its own list of the latest ones, in memory only.
+    """
 
 @_typing.type_check_only
 class AuditServiceAsyncStub(AuditServiceStub):
@@ -55,6 +59,10 @@ class AuditServiceAsyncStub(AuditServiceStub):
     """
     WatchAudit: _aio.UnaryUnaryMultiCallable[_audit_pb2.WatchAuditRequest, _audit_pb2.WatchAuditResponse]  # type: ignore[assignment]
     """Returns the ledger from the node's own replica, optionally after waiting for a change."""
+    ShareMatches: _aio.UnaryUnaryMultiCallable[_audit_pb2.ShareMatchesRequest, _audit_pb2.ShareMatchesResponse]  # type: ignore[assignment]
+    """Exchanges the blocks of faulty writers that whole audits have matched, so that one audit serves
+    all engines. Each node keeps its own list of the latest ones, in memory only.
+    """
 
 class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
     """Only the nodes of shard 0 serve it. Every call needs a tenant's token, and is safe to retry at any
@@ -78,5 +86,15 @@ class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_audit_pb2.WatchAuditResponse, _abc.Awaitable[_audit_pb2.WatchAuditResponse]]:
         """Returns the ledger from the node's own replica, optionally after waiting for a change."""
+
+    @_abc_1.abstractmethod
+    def ShareMatches(
+        self,
+        request: _audit_pb2.ShareMatchesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_audit_pb2.ShareMatchesResponse, _abc.Awaitable[_audit_pb2.ShareMatchesResponse]]:
+        """Exchanges the blocks of faulty writers that whole audits have matched, so that one audit serves
+        all engines. Each node keeps its own list of the latest ones, in memory only.
+        """
 
 def add_AuditServiceServicer_to_server(servicer: AuditServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -8,7 +8,7 @@ import pytest
 from kvorum.client.engines.connector.audit_calls import AuditCalls
 from kvorum.client.engines.connector.audit_evidence import Evidence, Part
 from kvorum.client.engines.connector.audit_link import AuditLink
-from kvorum.client.engines.connector.hit_blocks import HitBlocks
+from kvorum.client.engines.connector.hit_blocks import HitBlocks, Placed
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.audit.ledger import Ledger, Report
 from kvorum.core.audit.stamps import Stamp
@@ -56,7 +56,8 @@ def test_a_copy_on_a_drive_names_its_writer_and_stays_removed(fleet):
         fleet.cluster.restart("host-1")
         wait_held(other, prompt, ["host-1"] * BLOCKS)
         hit = other.lookup(prompt.tokens, budget_s=TIMEOUT_S)
-        blocks = HitBlocks(hit.blocks, range(0, hit.tokens, 128), [True] * BLOCKS, 0)
+        starts, ends = range(0, hit.tokens, 128), range(128, hit.tokens + 1, 128)
+        blocks = HitBlocks.of(Placed(hit.blocks, starts, ends, [True] * BLOCKS), 0)
         assert blocks.writers.tolist() == [WRITER] * BLOCKS
 
         fleet.cluster.kill("host-1")

@@ -43,7 +43,7 @@ ALLOWED = {
     "MembershipService.Join": "member",
 }
 """The nodes on which a host may call each RPC. Every other call must be denied."""
-DENIED = 90
+DENIED = 91
 """The number of other RPCs, so that adding one takes a decision here."""
 
 METHODS = {

@@ -14,6 +14,8 @@ ENGINES_MAX: Final = 256
 """Engines that a ledger has a record of."""
 OPINIONS_MAX: Final = 32
 """Opinions in one report."""
+MATCHES_MAX: Final = 4_096
+"""Blocks in each list of one exchange of matches."""
 HEARTBEAT_S: Final = 60.0
 """An engine reports at least this often."""
 ACTIVE_S: Final = 150.0
@@ -126,7 +128,7 @@ class EngineState(StrEnum):
     FAULTY_READER = "faulty_reader"
     """Its audits differ on blocks that other engines confirm. It is stopped until a restart."""
     FAULTY_WRITER = "faulty_writer"
-    """Other engines agree that its KV is wrong. It is stopped, and all its blocks are removed."""
+    """Other engines agree that its KV is wrong. It is stopped, and its blocks need an audit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,10 +155,29 @@ class Ledger:
     """The audit state of a namespace. It stays empty until an audit differs.
 
     Attributes:
-        epoch: grows with each removal of a block, or of all blocks of a writer.
+        epoch: grows with each removal of a block, and with each faulty writer.
         findings: oldest first.
     """
 
     epoch: int = 0
     findings: tuple[Finding, ...] = ()
     engines: tuple[EngineRecord, ...] = ()
+
+    def removals(self) -> list[Finding]:
+        """Return the findings whose blocks are removed."""
+        return [finding for finding in self.findings if finding.state is FindingState.REMOVED]
+
+    def faulty_writers(self) -> set[int]:
+        """Return the engines in the state `FAULTY_WRITER`."""
+        return {x.engine for x in self.engines if x.state is EngineState.FAULTY_WRITER}
+
+    def last_unlisted(self, epoch_max: int) -> int:
+        """Return the latest epoch up to a limit whose removal names no key; 0 if there is none.
+
+        It began with a faulty writer, or with a finding that has since been dropped.
+        """
+        listed = {finding.epoch for finding in self.removals()}
+        epoch = epoch_max
+        while epoch and epoch in listed:
+            epoch -= 1
+        return epoch

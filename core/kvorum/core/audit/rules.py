@@ -114,6 +114,8 @@ class _Update:
         self._active = active
         self._now_ms = now_ms
         self._epoch = ledger.epoch
+        self._stopped_writers: set[int] = set()
+        """Those that this report has shown to be faulty."""
         self._engines = {record.engine: record for record in ledger.engines}
         self._findings = {
             finding.block: finding
@@ -168,11 +170,17 @@ class _Update:
             if is_repeated and self._agree(witnesses[writer]):
                 self._set_state(writer, EngineState.FAULTY_WRITER)
                 self._epoch = min(self._epoch + 1, EPOCH_MAX)
+                self._stopped_writers.add(writer)
 
     def decide_findings(self) -> None:
         """Remove or dismiss the blocks for which there is enough evidence."""
         for finding in list(self._findings.values()):
             if finding.state not in _AGAINST_READER:
+                continue
+            if finding.writer in self._stopped_writers and not finding.differing:
+                # Its removal would start at the writer's first block, which may be right.
+                # Readers audit all blocks of that writer in any case.
+                del self._findings[finding.block]
                 continue
             state = self._verdict(finding)
             epoch = 0
@@ -246,10 +254,10 @@ class _Update:
         )
 
     def _verdict(self, finding: Finding) -> FindingState:
-        if self._state_of(finding.writer) is EngineState.FAULTY_WRITER:
-            return FindingState.REMOVED
         against = self._counted(dissenters(finding))
         matching = self._counted(finding.matching)
+        if finding.writer in self._stopped_writers and against and not matching:
+            return FindingState.REMOVED
         if matching and self._agree(self._counted(finding.after_load)):
             return FindingState.REMOVED
         if not against or self._is_confirmed(finding, len(against)):
@@ -267,7 +275,10 @@ class _Update:
         that writer after a restart, with the same fault.
         """
         others = self._counted(finding.matching) - {finding.writer}
-        if finding.state is FindingState.DISMISSED or self._report.engine == finding.writer:
+        has_writer = (
+            finding.state is FindingState.DISMISSED or self._report.engine == finding.writer
+        )
+        if has_writer and self._state_of(finding.writer) is not EngineState.FAULTY_WRITER:
             return len(others) + 1 > against
         return len(others.intersection(self._active)) > against
 

@@ -109,6 +109,26 @@ def test_a_second_witness_stops_the_writer_and_ends_the_pause_of_the_first(runni
     assert (fleet.findings(), fleet.stopped()) == ({}, {"pod-4": "faulty_writer"})
 
 
+def test_a_faulty_writer_loses_only_the_blocks_that_whole_audits_found_wrong(fleet):
+    fleet.audit(C, DIFFERS, 7)
+    fleet.audit(B, MATCHES, 7)
+    fleet.audit(A, SHORT, 8)  # its removal would start at the first token
+    fleet.audit(A, DIFFERS, 1, 2)
+    fleet.audit(B, DIFFERS, 3)
+    assert fleet.stopped() == {"pod-4": "faulty_writer"}
+    assert fleet.findings() == {7: "disputed", 1: "removed", 2: "removed", 3: "removed"}
+
+
+def test_one_engine_cannot_remove_a_block_that_a_faulty_writer_has_kept(fleet):
+    fleet.audit(A, DIFFERS, 1, 2)
+    fleet.audit(B, DIFFERS, 3)
+    fleet.audit(C, DIFFERS, 7)
+    assert fleet.findings()[7] == "disputed"
+    fleet.audit(A, MATCHES, 7)
+    fleet.audit(B, MATCHES, 7)
+    assert fleet.findings()[7] == "dismissed"
+
+
 @pytest.mark.parametrize("weakness", ["short", "old", "outvoted", "unknown"])
 def test_weak_evidence_stops_no_writer(fleet, weakness):
     writer = UNKNOWN_ENGINE if weakness == "unknown" else F

@@ -6,6 +6,7 @@ These calls count in neither the client's node health nor its request metrics.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import random
 import time
@@ -15,7 +16,7 @@ from typing import Final
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.sync import Client
 from kvorum.client.transport.rpc import request_context
-from kvorum.core.audit.ledger import Ledger, Report
+from kvorum.core.audit.ledger import MATCHES_MAX, Ledger, Report
 from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
@@ -32,6 +33,8 @@ REPORT_S: Final = 4.0
 """Timeout of a report at one member, which covers an election."""
 READ_S: Final = 2.0
 """Timeout of a read at one member, in addition to its wait."""
+SHARE_S: Final = 0.25
+"""Timeout of an exchange of matches, for which a lookup waits."""
 
 _CONTROL_SHARD: Final = 0
 _VERSION_BITS: Final = 64
@@ -98,6 +101,32 @@ class AuditCalls:
             while self._latest()[0] <= known_version and time.monotonic() < ends_s:
                 await self._read(meta, ends_s)
         return self._latest()
+
+    async def share_matches(self, matched: Sequence[int], unknown: Sequence[int]) -> set[int]:
+        """Send matches to all members, and return the `unknown` blocks that any of them has.
+
+        A member that fails, or lacks this call, has none. Blocks beyond `MATCHES_MAX` are ignored.
+
+        Raises:
+            KvorumError: the client has no connection to the cluster.
+        """
+        meta = await self._metadata()
+        request = audit_pb2.ShareMatchesRequest(
+            context=request_context(meta.map_digest),
+            namespace=meta.namespace,
+            matched=matched[:MATCHES_MAX],
+            unknown=unknown[:MATCHES_MAX],
+        )
+        known: set[int] = set()
+
+        async def share(member: Member) -> None:
+            with contextlib.suppress(KvorumError):
+                method = self._rpc.link(member).audit.ShareMatches
+                response = await self._rpc.unary_untracked(member.name, method, request, SHARE_S)
+                known.update(response.matched)
+
+        await asyncio.gather(*map(share, self._members))
+        return known
 
     async def _read(self, meta: ClusterMetadata, ends_s: float) -> None:
         """Read the ledger from the first current replica, or else from all that respond.

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import Any, Final, NamedTuple
 
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
-from kvorum.core.audit.ledger import Comparison, EngineState, FindingState, Ledger, Opinion
+from kvorum.core.audit.ledger import Comparison, FindingState, Ledger, Opinion
 from kvorum.core.audit.rules import RECHECK_MS, dissenters, distrusted_writers
 
 _CHECKS_PER_SUSPICION: Final = 2
@@ -62,8 +62,7 @@ class Evidence:
             elif finding.state is FindingState.DISMISSED:
                 # An engine that was outvoted may compute wrongly, and so write wrongly too.
                 checks.update({(engine, finding.block): 1 for engine in dissenters(finding)})
-        faulty = {x.engine for x in ledger.engines if x.state is EngineState.FAULTY_WRITER}
-        exempt = faulty | {self._engine}
+        exempt = ledger.faulty_writers() | {self._engine}
         self._distrusted -= exempt
         self._checks = {key: count for key, count in checks.items() if key[0] not in exempt}
         self._checks_done = {key: self._checks_done.get(key, 0) for key in self._checks}
@@ -90,7 +89,7 @@ class Evidence:
             if checked_s is not None and now_s < checked_s + RECHECK_MS / 1_000:
                 return False
             self._checked_s[disputed[0]] = now_s
-            _trim(self._checked_s, _DISPUTES_MAX)
+            trim(self._checked_s, _DISPUTES_MAX)
             return True
         writers = {int(blocks.writers[at]) for at in self._unmatched(blocks, self._suspects())}
         for key in self._checks:
@@ -179,9 +178,10 @@ def _opinion(result: Comparison, blocks: HitBlocks, index: int, first: int, end:
 
 def _add(entries: dict[int, None], ids: list[int], count_max: int) -> None:
     entries.update(dict.fromkeys(ids))
-    _trim(entries, count_max)
+    trim(entries, count_max)
 
 
-def _trim(entries: dict[int, Any], count_max: int) -> None:
+def trim(entries: dict[int, Any], count_max: int) -> None:
+    """Drop the oldest entries beyond a limit."""
     for key in list(itertools.islice(entries, max(0, len(entries) - count_max))):
         del entries[key]

@@ -13,7 +13,7 @@ from concurrent import futures
 from dataclasses import replace
 from typing import Final
 
-from kvorum.client.engines.connector.audit_calls import AuditCalls
+from kvorum.client.engines.connector.audit_calls import SHARE_S, AuditCalls
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.sync import Client
 from kvorum.core.audit.ledger import HEARTBEAT_S, OPINIONS_MAX, Ledger, Opinion, Report
@@ -67,9 +67,23 @@ class AuditLink:
         """Report an audit in the background. Without `differing_hit`, it has matched."""
         self._client.submit(self._queue(opinions, differing_hit))
 
-    def delete(self, blocks: HitBlocks, first_token: int) -> None:
-        """Start to delete the blocks from a position on, and wait briefly."""
-        futures.wait([self._client.submit(self._delete(blocks, first_token))], _DELETE_WAIT_S)
+    def delete(self, blocks: HitBlocks, indices: Sequence[int], *, waits: bool = True) -> None:
+        """Start to delete some of the blocks, and wait briefly."""
+        deleted = self._client.submit(self._delete(blocks, indices))
+        futures.wait([deleted], _DELETE_WAIT_S if waits else 0.0)
+
+    def send_matches(self, ids: Sequence[int]) -> None:
+        """Send the members the ids of matched blocks, in the background."""
+        self._client.submit(self._share(ids, ()))
+
+    def find_matches(self, ids: Sequence[int]) -> set[int]:
+        """Return those of the ids that other engines have matched, as far as is known in time."""
+        if self.is_cut_off:
+            return set()
+        try:
+            return self._client.submit(self._share((), ids)).result(2 * SHARE_S)
+        except TimeoutError:
+            return set()
 
     def close(self) -> None:
         """Stop following and reporting."""
@@ -138,27 +152,37 @@ class AuditLink:
         self._version = version
         self.ledger = ledger
         self._has_ledger.set()
-        hits = {hit: hit.first_removed(ledger) for hit in self._differing_hits}
-        removed = {hit: token for hit, token in hits.items() if token is not None}
+        hits = {hit: hit.removed(ledger) for hit in self._differing_hits}
+        removed = {hit: indices for hit, indices in hits.items() if indices}
         for hit in removed:
             self._differing_hits.remove(hit)
-        await asyncio.gather(*(self._delete(hit, token) for hit, token in removed.items()))
+        await asyncio.gather(*(self._delete(hit, at) for hit, at in removed.items()))
         if any(record.engine == self._totals.engine for record in ledger.engines):
             self._report_due.set()  # agreement needs proof that this engine still runs
 
-    async def _delete(self, blocks: HitBlocks, first_token: int) -> None:
-        last_key = blocks.keys[-1]
+    async def _share(self, matched: Sequence[int], unknown: Sequence[int]) -> set[int]:
+        try:
+            return await self._calls.share_matches(matched, unknown)
+        except KvorumError as error:
+            _LOG.debug("audit matches not shared: %s", error)
+            return set()
+
+    async def _delete(self, blocks: HitBlocks, indices: Sequence[int]) -> None:
+        last_key = blocks.keys[indices[-1]]
         if last_key in self._deleting or len(self._deleting) >= _DELETES_MAX:
             return
-        keys = KnownKeys(tuple(blocks.keys), self._client.fingerprint.block_tokens)
-        first = blocks.index_at(first_token)
+        # The earlier keys of a chain determine where the later ones are stored.
+        kept = blocks.without(indices).keys
+        keys = KnownKeys(
+            (*kept, *blocks.keys_to_delete(indices)), self._client.fingerprint.block_tokens
+        )
         self._deleting.add(last_key)
         try:
-            await self._client.core.operations.delete(keys, None, first)
+            await self._client.core.operations.delete(keys, None, len(kept))
         except KvorumError as error:
             _LOG.warning("Kvorum could not delete blocks that an audit removed: %s", error)
         else:
-            deleted = self._totals.deleted_blocks + len(blocks.keys) - first
+            deleted = self._totals.deleted_blocks + len(indices)
             self._totals = replace(self._totals, deleted_blocks=deleted)
         finally:
             self._deleting.discard(last_key)

@@ -229,6 +229,8 @@ class KeyedStore:
     def block_keys(self, keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
         """Return the keys of the blocks of values that have this size; raises `KvorumError`."""
         pieces = OpaqueKeys(_piece_names(keys, value_bytes), 0)
+        if meta := self.client.core.operations.meta:  # the client's own loop may then call this
+            return list(meta.chain(pieces).keys)
         return self.client.run(self.client.core.operations.keys(pieces, None))
 
     def clear(self) -> None:

@@ -6,23 +6,28 @@ KV with the cluster's where it would otherwise save it. docs/design/audit.md has
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import secrets
 import socket
 import time
-from collections.abc import Iterable
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
 
 from kvorum.client import Client
 from kvorum.client.engines.connector.audit import REQUEST_KEY, AuditMode, AuditPolicy
 from kvorum.client.engines.connector.audit_evidence import Evidence, Part
 from kvorum.client.engines.connector.audit_link import AuditLink
+from kvorum.client.engines.connector.exposure import Exposure
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.kv_distance import TOLERANCES, Distance
+from kvorum.client.engines.connector.quarantine import Quarantine
 from kvorum.client.engines.connector.settings import process_metrics
-from kvorum.client.engines.vllm.request_state import Audit, RequestState
+from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.request_state import Audit, Lookup, RequestState
 from kvorum.client.metrics import AuditResult, Unloaded
+from kvorum.core import limits
 from kvorum.core.audit.ledger import EngineState, Ledger, Report
 from kvorum.core.audit.rules import pause_ms
 from kvorum.core.audit.stamps import ENGINE_MAX, Stamp
@@ -39,8 +44,16 @@ _FAILURES: Final = {
 }
 
 
+class Screening(NamedTuple):
+    """What is left of a hit, the keys of its other blocks, and its `Lookup.suspects`."""
+
+    blocks: HitBlocks
+    unusable: set[bytes]
+    suspects: Sequence[int]
+
+
 class Auditor:
-    """The audits of one engine. Lookups call `ledger` and `delete` in their own threads.
+    """The audits of one engine. Lookups call `ledger` and `screen` in their own threads.
 
     Attributes:
         is_enabled: False if the model has no layer that can be compared.
@@ -58,6 +71,8 @@ class Auditor:
         self._tolerance = TOLERANCES[bits]
         self._is_advisory = mode is not AuditMode.STOP
         self._evidence = Evidence(self.engine)
+        self._quarantine = Quarantine(self.engine)
+        self._exposure = Exposure(self.engine)
         self._namespace = ""
         self._state_in_ledger = EngineState.SERVING
         self._has_suspect_cache = False
@@ -88,16 +103,46 @@ class Auditor:
             return Ledger()
         return self.link.known_ledger() if is_needed else self.link.ledger
 
-    def delete(self, blocks: HitBlocks, first_token: int) -> None:
-        """Delete the removed blocks of a hit."""
-        if self.link:
-            self.link.delete(blocks, first_token)
+    def screen(self, request: Request, blocks: HitBlocks, ledger: Ledger) -> Screening:
+        """Delete the removed blocks of a hit, and find those that need an audit. It blocks."""
+        quarantine, keys = self._quarantine, set(blocks.keys)
+        if self.link and (unknown := quarantine.unknown(blocks, ledger)):
+            quarantine.observe_matches(self.link.find_matches(unknown), are_shared=True)
+        self._share_matches(blocks, ledger)
+        end_max = self._auditable_tokens(request)
+        unverifiable = [
+            at for at in quarantine.suspects(blocks, ledger) if blocks.ends[at] > end_max
+        ]
+        if removed := blocks.removed(ledger, [*quarantine.wrong(blocks, ledger), *unverifiable]):
+            if self.link:
+                self.link.delete(blocks, removed)
+            blocks = blocks.without(removed)
+        suspects = self._suspects(blocks, ledger)
+        if not suspects:  # only windows can be unverified then, and the hit may end at one
+            blocks = blocks.without(quarantine.unverified(blocks, ledger))
+        return Screening(blocks, keys.difference(blocks.keys), suspects)
+
+    def is_outdated(self, lookup: Lookup[Any]) -> bool:
+        """Return whether an audit has decided on a suspect since a lookup."""
+        if not lookup.suspects:
+            return False
+        blocks, ledger = lookup.blocks(), self.ledger(is_needed=False)
+        is_wrong = bool(self._quarantine.wrong(blocks, ledger))
+        return is_wrong or self._suspects(blocks, ledger) != lookup.suspects
+
+    def observe_load(self, lookup: Lookup[Any]) -> None:
+        """Record that a hit enters vLLM's own caches."""
+        self._exposure.add(lookup.blocks())
+        ledger = self._evidence.ledger
+        if lookup.epoch < ledger.epoch and self._exposure.is_affected(ledger, lookup.epoch):
+            self._has_suspect_cache = True  # which undoes the load before its request runs
 
     def refresh(self) -> bool:
         """Update `state`, and return whether new requests must not use the KV that vLLM has now."""
         if self.link and (ledger := self.link.ledger) is not self._evidence.ledger:
             if ledger.epoch != self._evidence.ledger.epoch:
-                self._has_suspect_cache = True
+                if self._exposure.is_affected(ledger, self._evidence.ledger.epoch):
+                    self._has_suspect_cache = True
                 message = (
                     "Kvorum audits have removed KV; see `kvorum status`: namespace=%s epoch=%d"
                 )
@@ -108,6 +153,8 @@ class Auditor:
         self._update_state()
         has_suspect_cache = self._has_suspect_cache
         self._has_suspect_cache = False
+        if has_suspect_cache:
+            self._exposure.clear()
         return has_suspect_cache
 
     def writer(self, lookup_epoch: int) -> str:
@@ -116,6 +163,22 @@ class Auditor:
         Its KV is free of the removals that both its lookup and vLLM's own cache have applied.
         """
         return Stamp(self.engine, min(lookup_epoch, self._evidence.ledger.epoch)).writer
+
+    def writers(self, lookup: Lookup[Any], blocks: range) -> Iterator[tuple[range, str]]:
+        """Divide consecutive blocks of one chain by the writer name for their saves.
+
+        A second copy of a block keeps the first one's epoch, so that it counts as no replacement.
+        """
+        epochs = lookup.blocks().epochs.tolist() if lookup.epoch else []
+
+        def writer_of(index: int) -> str:
+            return self.writer(
+                min(epochs[index], lookup.epoch) if index < len(epochs) else lookup.epoch
+            )
+
+        for writer, run in itertools.groupby(blocks, writer_of):
+            indices = list(run)
+            yield range(indices[0], indices[-1] + 1), writer
 
     def is_disputed(self, state: RequestState[Any]) -> bool:
         """Return whether a request's hit has a block that may be wrong."""
@@ -128,6 +191,27 @@ class Auditor:
         has_loaded = (state.start_tokens or 0) > state.local_tokens
         if state.lookup and has_loaded and self.is_enabled and not state.request.mm_features:
             self._evidence.doubt(state.lookup.blocks(), state.local_tokens)
+
+    def consider_suspects(self, state: RequestState[Any]) -> bool:
+        """Choose whether a request computes its prompt, to verify the suspects of its hit."""
+        lookup = state.lookup
+        if lookup is None or not lookup.suspects or not self._may_audit(state, 0):
+            return False
+        if not self._quarantine.start_audit(lookup.suspects, time.monotonic()):
+            return False
+        blocks, faulty = lookup.blocks(), self.ledger(is_needed=False).faulty_writers()
+        indices = blocks.select(lookup.suspects)
+        ends, window_ends = blocks.ends[indices].tolist(), set()
+        end_max = self._auditable_tokens(state.request)
+        for at, successor in zip(indices, blocks.successors(indices), strict=True):
+            if blocks.is_chained[at]:
+                continue
+            if successor is not None and blocks.ends[successor] <= end_max:
+                ends.append(int(blocks.ends[successor]))
+            if successor is None or int(blocks.writers[successor]) not in faulty:
+                window_ends.add(int(blocks.ends[at]))
+        state.audit = Audit(0, max(ends), Unloaded.DISPUTED, lookup.suspects, sorted(window_ends))
+        return True
 
     def consider_whole(self, state: RequestState[Any], end: int) -> bool:
         """Choose whether a request computes its whole hit, which ends at `end`."""
@@ -167,11 +251,18 @@ class Auditor:
         """Act on an audit whose comparisons have ended."""
         blocks = audit.blocks
         differing, deciding = self._judge(audit)
+        wrong = None if blocks is None else self._verify(blocks, audit, differing)
         if blocks is None or deciding is None or (audit.has_gaps and differing is None):
             self.record(request_id, self._namespace, ())
             return
-        is_repeated = False
-        if differing is not None and not self._is_advisory:
+        layers = audit.distances[deciding]
+        # The ledger has room for few findings, and needs no further one against a faulty writer.
+        listed = blocks.select([finding.block for finding in self._evidence.ledger.findings])
+        if wrong is not None and wrong not in listed:
+            self.record(request_id, self._namespace, layers, is_repeated=True)
+            return
+        is_repeated = wrong is not None
+        if differing is not None and not (self._is_advisory or is_repeated):
             is_repeated = self._evidence.is_repeated(blocks, differing)
         if audit.start == 0:
             opinions = self._evidence.record_whole(blocks, audit.distances, differing)
@@ -179,7 +270,6 @@ class Auditor:
             opinions = self._evidence.record_short(blocks, differing)
         if self.link and self.policy.mode is not AuditMode.DOCTOR:
             self.link.report(opinions, None if differing is None else blocks)
-        layers = audit.distances[deciding]
         self.record(request_id, self._namespace, layers, is_repeated=is_repeated)
 
     def record(
@@ -213,8 +303,43 @@ class Auditor:
     def _may_audit(self, state: RequestState[Any], end: int) -> bool:
         if not self.is_enabled or state.audit or state.preemptions or state.unknown_param:
             return False
+        return end <= self._auditable_tokens(state.request)
+
+    def _auditable_tokens(self, request: Request) -> int:
+        """Return the leading tokens of a prompt that an audit can compare."""
+        if not self.is_enabled:
+            return 0
         # Callers may name their media, so one could otherwise cause differences on purpose.
-        return all(item.mm_position.offset >= end for item in state.request.mm_features)
+        offsets = (item.mm_position.offset for item in request.mm_features)
+        return min(offsets, default=limits.PROMPT_TOKENS_MAX)
+
+    def _suspects(self, blocks: HitBlocks, ledger: Ledger) -> list[int]:
+        ids: list[int] = blocks.ids[self._quarantine.suspects(blocks, ledger)].tolist()
+        return ids
+
+    def _verify(self, blocks: HitBlocks, audit: Audit, differing: Part | None) -> int | None:
+        """Apply an audit to the faulty writers' blocks; return the first one that it deletes."""
+        quarantine, ledger = self._quarantine, self.ledger(is_needed=False)
+        matching = [
+            part
+            for part, layers in audit.distances.items()
+            if (differing is None or part.start < differing.start)
+            and (distance := Distance.of(layers))
+            and not distance.exceeds(self._tolerance)
+        ]
+        quarantine.observe_agreement([part.writer for part in matching], ledger)
+        if audit.start:
+            return None
+        quarantine.observe_matches([block for part in matching for block in audit.ids[part]])
+        self._share_matches(blocks, ledger)
+        wrong = quarantine.end_audit(blocks, ledger, audit.suspects, differing)
+        if self.link and wrong is not None:
+            self.link.delete(blocks, blocks.removed(ledger, [wrong]), waits=False)
+        return wrong
+
+    def _share_matches(self, blocks: HitBlocks, ledger: Ledger) -> None:
+        if self.link and (ids := self._quarantine.take_unshared(blocks, ledger)):
+            self.link.send_matches(ids)
 
     def _is_new(self, state: RequestState[Any], *, is_whole: bool) -> bool:
         lookup = state.lookup
@@ -231,7 +356,8 @@ class Auditor:
             for part, layers in sorted(audit.distances.items())
             if (distance := Distance.of(layers))
         }
-        most_groups = max((len(audit.groups[part]) for part in distances), default=0)
+        counts = (len(audit.groups[part]) for part in distances)
+        most_groups = audit.all_groups or max(counts, default=0)
         first_beyond, matching = None, []
         for part, distance in distances.items():
             if not distance.exceeds(self._tolerance):

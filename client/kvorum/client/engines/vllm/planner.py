@@ -158,8 +158,8 @@ class Planner(ABC, Generic[Found]):
         """Return the blocks that a lookup has found."""
 
     @abstractmethod
-    def _cut(self, found: Found, token: int) -> Found:
-        """Return what a lookup has found before a position."""
+    def _without(self, found: Found, keys: set[bytes]) -> Found:
+        """Return what a lookup would have found if the blocks with these keys were missing."""
 
     @abstractmethod
     def _at_home(self, found: Found) -> int:
@@ -400,10 +400,13 @@ class Planner(ABC, Generic[Found]):
         would_load = state.loadable_tokens > state.local_tokens
         if state.load is not LoadPhase.UNDECIDED or not (would_load or (state.is_disputed and end)):
             return False
-        if any(other.audit and other.load is LoadPhase.AUDITED for other in self._states.values()):
-            return False
-        if not self.auditor.consider_whole(state, end):
-            return False
+        # Many may run at once to verify suspects, because those requests cannot load in any case.
+        if not self.auditor.consider_suspects(state):
+            others = self._states.values()
+            if any(other.audit and other.load is LoadPhase.AUDITED for other in others):
+                return False
+            if not self.auditor.consider_whole(state, end):
+                return False
         state.load = LoadPhase.AUDITED
         self.provenance.isolate(state)
         return True
@@ -482,7 +485,10 @@ class Planner(ABC, Generic[Found]):
     def _is_waiting(self, state: RequestState[Found]) -> bool:
         """Return whether the request must wait for its lookup until a later step."""
         lookup, now = self._poll(state), time.monotonic()
-        if lookup is not None and state.pending is None and now > lookup.started_s + _REFRESH_S:
+        if lookup and state.load is LoadPhase.UNDECIDED and self.auditor.is_outdated(lookup):
+            state.drop_lookup()
+            self._start_lookup(state)
+        elif lookup is not None and state.pending is None and now > lookup.started_s + _REFRESH_S:
             self._start_lookup(state)
         may_wait = state.pending is not None and self._wait_briefly(state, state.pending)
         is_pending = self._poll(state) is None and state.pending is not None
@@ -519,7 +525,7 @@ class Planner(ABC, Generic[Found]):
             extras, started_s = self._compute_extras(state), time.monotonic()
             found = self._find(tokens, extras, budget_s)
             self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
-            return self._without_removed(found, extras, started_s)
+            return self._screen(request, found, extras, started_s)
         except (KvorumError, OSError) as error:
             if not self.is_suspended:  # the connector has logged that
                 self._warn_once("request bypasses Kvorum: %s", str(error))
@@ -527,15 +533,17 @@ class Planner(ABC, Generic[Found]):
             _LOG.exception("Kvorum lookup failed")
         return None
 
-    def _without_removed(self, found: Found, extras: KeyExtras, started_s: float) -> Lookup[Found]:
+    def _screen(
+        self, request: Request, found: Found, extras: KeyExtras, started_s: float
+    ) -> Lookup[Found]:
         """Run in a thread. Cut off and delete the blocks that audits have removed."""
         ledger = self.auditor.ledger(is_needed=self._extent(found, limits.PROMPT_TOKENS_MAX)[1] > 0)
-        blocks = functools.cache(lambda: self._list_blocks(found, ledger.epoch))
-        if ledger.epoch and (token := blocks().first_removed(ledger)) is not None:
-            self.auditor.delete(blocks(), token)
-            found = self._cut(found, token)
-            blocks.cache_clear()
-        return Lookup(found, extras, started_s, ledger.epoch, blocks)
+        if not ledger.epoch:
+            blocks = functools.cache(lambda: self._list_blocks(found, 0))
+            return Lookup(found, extras, started_s, 0, blocks)
+        left = self.auditor.screen(request, self._list_blocks(found, ledger.epoch), ledger)
+        usable = self._without(found, left.unusable) if left.unusable else found
+        return Lookup(usable, extras, started_s, ledger.epoch, lambda: left.blocks, left.suspects)
 
     def _poll(self, state: RequestState[Found]) -> Lookup[Found] | None:
         """Return the request's latest finished lookup."""
@@ -552,7 +560,7 @@ class Planner(ABC, Generic[Found]):
         if state.load is LoadPhase.AUDITED and state.audit:
             state.unloaded = state.audit.reason
             return False
-        if state.is_disputed:
+        if state.is_disputed or (state.lookup and state.lookup.suspects):
             state.audit = None
             state.unloaded = Unloaded.DISPUTED
             return False
@@ -574,6 +582,8 @@ class Planner(ABC, Generic[Found]):
             state.pending = None
         if state.load is LoadPhase.WANTED:
             state.load = LoadPhase.QUEUED
+        if state.lookup is not None:
+            self.auditor.observe_load(state.lookup)
         tokens = max(0, state.hit_tokens - state.local_tokens)
         return self._load_queue.add(key, tokens, size_bytes, time.monotonic())
 

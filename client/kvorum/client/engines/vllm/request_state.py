@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
@@ -34,7 +34,8 @@ class Lookup(NamedTuple, Generic[Found]):
 
     Attributes:
         epoch: of the audit ledger whose removed blocks have been cut off `found`.
-        blocks: lists the blocks of `found`, which few requests need.
+        blocks: lists the blocks of `found`, which a request without a load may not need.
+        suspects: the ids of a faulty writer's blocks. If there are any, nothing may be loaded.
     """
 
     found: Found
@@ -42,6 +43,7 @@ class Lookup(NamedTuple, Generic[Found]):
     started_s: float
     epoch: int
     blocks: Callable[[], HitBlocks]
+    suspects: Sequence[int] = ()
 
 
 class Phase(IntEnum):
@@ -91,15 +93,26 @@ class SavePhase(Enum):
     """A save was skipped or failed, and no lookup could reach the blocks after it."""
 
 
+class Contents(NamedTuple):
+    """What one comparison of a part adds to `Audit.groups` and `Audit.ids`."""
+
+    groups: Collection[int]
+    ids: Collection[int]
+
+
 @dataclass(slots=True)
 class Audit:
     """The tokens of a hit from `start` to `end`, which the engine computes to compare them.
 
     Attributes:
         reason: `DISPUTED` if it follows a difference, and so is outside of the budget.
+        suspects: the `Lookup.suspects` that it is to verify.
+        window_ends: the ends of those that are windows or states, and that others may have loaded.
+        all_groups: the number of KV cache groups with attention layers, if a part may lack some.
         blocks: those of the hit, from the first comparison on.
         distances: of each layer, for the parts that have been compared.
         groups: the KV cache groups of which each part has layers.
+        ids: the blocks that each part covers to their end.
         has_gaps: whether a stored block could not be fetched.
         copied: on the tier route, the keys of the host cache that have the computed KV.
         running: on the tier route, the comparisons that have not ended.
@@ -108,20 +121,25 @@ class Audit:
     start: int
     end: int
     reason: Unloaded = Unloaded.AUDIT
+    suspects: Sequence[int] = ()
+    window_ends: Sequence[int] = ()
+    all_groups: int = 0
     blocks: HitBlocks | None = None
     distances: dict[Part, list[float]] = field(default_factory=dict)
     groups: dict[Part, set[int]] = field(default_factory=dict)
+    ids: dict[Part, set[int]] = field(default_factory=dict)
     has_gaps: bool = False
     copied: set[bytes] = field(default_factory=set)
     running: int = 0
 
-    def add(self, parts: Mapping[Part, set[int]], distances: Sequence[Sequence[float]]) -> None:
-        """Record a comparison of parts with their groups. It ends at a block that is missing."""
+    def add(self, parts: Mapping[Part, Contents], distances: Sequence[Sequence[float]]) -> None:
+        """Record a comparison of parts. It ends at a block that is missing."""
         if len(distances) < len(parts):
             self.has_gaps = True
-        for (part, groups), layers in zip(parts.items(), distances, strict=False):
+        for (part, contents), layers in zip(parts.items(), distances, strict=False):
             self.distances.setdefault(part, []).extend(layers)
-            self.groups.setdefault(part, set()).update(groups)
+            self.groups.setdefault(part, set()).update(contents.groups)
+            self.ids.setdefault(part, set()).update(contents.ids)
 
 
 @dataclass(slots=True)

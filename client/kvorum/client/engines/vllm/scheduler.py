@@ -25,7 +25,7 @@ import numpy as np
 from kvorum.client import Fingerprint, Hit, KeyExtras
 from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.engines.connector.audit_evidence import Part
-from kvorum.client.engines.connector.hit_blocks import HitBlocks
+from kvorum.client.engines.connector.hit_blocks import HitBlocks, Placed
 from kvorum.client.engines.connector.kv_distance import merge_ranks
 from kvorum.client.engines.connector.load_queue import BYTES_PER_S_MIN
 from kvorum.client.engines.connector.settings import ConnectorSettings
@@ -44,6 +44,7 @@ from kvorum.client.engines.vllm.messages import (
 from kvorum.client.engines.vllm.planner import Checks, Planner
 from kvorum.client.engines.vllm.request_state import (
     Audit,
+    Contents,
     LoadPhase,
     Lookup,
     Phase,
@@ -177,8 +178,7 @@ class Scheduler(Planner[Hit]):
                 continue
             if audit := self._plan_audit(state, output):
                 saves.append(audit)
-            if save := self._plan_save(state, output):
-                saves.append(save)
+            saves += self._plan_saves(state, output)
         self._unsent.update({save.save_id: (self.provenance.steps.planned, save) for save in saves})
         loads, self._new_loads = self._new_loads, []
         late = self._load_queue.step(time.monotonic(), output.total_num_scheduled_tokens)
@@ -321,10 +321,11 @@ class Scheduler(Planner[Hit]):
 
     def _list_blocks(self, found: Hit, epoch: int) -> HitBlocks:
         starts = np.arange(0, found.tokens, self._block_tokens)
-        return HitBlocks(found.blocks, starts, np.ones_like(starts), epoch)
+        placed = Placed(found.blocks, starts, starts + self._block_tokens, np.ones_like(starts))
+        return HitBlocks.of(placed, epoch)
 
-    def _cut(self, found: Hit, token: int) -> Hit:
-        return part_of(found, 0, token // self._block_tokens)
+    def _without(self, found: Hit, keys: set[bytes]) -> Hit:
+        return part_of(found, 0, min(x.index for x in found.blocks if x.key in keys))
 
     def _plan_audit(self, state: RequestState[Hit], output: Any) -> Save | None:
         """Return a request's audit, in the step that completes its last block."""
@@ -341,29 +342,30 @@ class Scheduler(Planner[Hit]):
         stored = part_of(lookup.found, blocks.start, blocks.stop)
         return self._hold(state, lookup, table, blocks, audit)._replace(stored=stored)
 
-    def _plan_save(self, state: RequestState[Hit], output: Any) -> Save | None:
-        """Return a save of the blocks that are complete after this step."""
+    def _plan_saves(self, state: RequestState[Hit], output: Any) -> list[Save]:
+        """Return the saves of the blocks that are complete after this step."""
         request, lookup = state.request, self._poll(state)
         if not self._may_save(state):
-            return None
+            return []
         # `num_tokens` excludes draft tokens and those that are still being sampled.
         tokens = self._whole_blocks(min(state.end_tokens, request.num_tokens))
         if lookup or (state.pending and tokens > state.local_tokens):
             state.complete_tokens = tokens
         first, end = state.saved_tokens // self._block_tokens, tokens // self._block_tokens
         if lookup is None or state.save is SavePhase.STOPPED or first >= end:
-            return None
+            return []
         (table,) = output.kv_connector_block_state.get_block_ids(request.request_id)
         while first < end and self._is_saved(table[(first + 1) * self._block_pages - 1], lookup):
             first += 1
         state.saved_tokens = tokens
-        if first == end:
-            return None
-        earlier = (at for at, one in self._saves.items() if one.state is state and not one.audit)
-        previous_id = max(earlier, default=-1)
-        save = self._hold(state, lookup, table, range(first, end))._replace(previous_id=previous_id)
-        self._mark_saved(self._saves[save.save_id].pages, float("inf"))
-        return save
+        saves = []
+        for blocks, writer in self.auditor.writers(lookup, range(first, end)):
+            earlier = (at for at, x in self._saves.items() if x.state is state and not x.audit)
+            previous_id = max(earlier, default=-1)
+            save = self._hold(state, lookup, table, blocks)
+            self._mark_saved(self._saves[save.save_id].pages, float("inf"))
+            saves.append(save._replace(previous_id=previous_id, writer=writer))
+        return saves
 
     def _hold(
         self,
@@ -384,8 +386,7 @@ class Scheduler(Planner[Hit]):
             state.request.all_token_ids[: blocks.stop * self._block_tokens], np.uint32
         )
         timeout_s = _SAVE_BASE_S + len(pages) * self._page_bytes / BYTES_PER_S_MIN
-        save = Save(save_id, token_ids, lookup.extras, blocks.start, page_ids, timeout_s)
-        return save._replace(writer=self.auditor.writer(lookup.epoch))
+        return Save(save_id, token_ids, lookup.extras, blocks.start, page_ids, timeout_s)
 
     def _take_confirmed(self) -> list[Save]:
         """Return the unsent saves whose steps have succeeded, with the expected adapters."""
@@ -498,11 +499,14 @@ class Scheduler(Planner[Hit]):
         self._trace_transfer("save", save.state, save.started_s, pages * is_stored, pages)
         self._release(save, time.monotonic() if is_stored else 0.0)
 
-    def _parts_of(self, audit: Audit) -> dict[Part, set[int]]:
+    def _parts_of(self, audit: Audit) -> dict[Part, Contents]:
         """Return the blocks of an audit. This route has one KV cache group."""
-        writers, size = audit.blocks.writers.tolist() if audit.blocks else [], self._block_tokens
-        starts = range(audit.start, audit.end, size)
-        return {Part(start, start + size, writers[start // size]): {0} for start in starts}
+        parts, size = {}, self._block_tokens
+        if blocks := audit.blocks:
+            for at in range(audit.start // size, audit.end // size):
+                part = Part(at * size, (at + 1) * size, int(blocks.writers[at]))
+                parts[part] = Contents(groups=[0], ids=[int(blocks.ids[at])])
+        return parts
 
     def _release(self, save: _RunningSave, stored_s: float) -> None:
         if save.holds_pages:

@@ -1,17 +1,19 @@
-"""`AuditService`: the engines' audit reports, and long polls of the ledgers."""
+"""`AuditService`: the engines' audit reports and matches, and long polls of the ledgers."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from functools import cached_property
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvorum.consensus.machines.control.audit import NamespaceAudit
+from kvorum.core.audit.ledger import MATCHES_MAX
+from kvorum.core.structures.fair_record import FairRecord
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.control.cluster.group import require_control
 from kvorum.node.control.rpc.interceptor import ConcurrencyLimit, Context, WatchStreams
 from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups.audit import AuditRecorder, LedgerWatches
+from kvorum.node.groups.audit import AuditRecorder, LedgerWatches, find_audit
 from kvorum.node.member.context import ServiceContext
 from kvorum.v1 import audit_pb2, audit_pb2_grpc
 from kvorum.v1.audit_messages import report_of
@@ -20,6 +22,12 @@ WAIT_MS_MAX: Final = 60_000
 TENANT_WATCHES_MAX: Final = 8_192
 """One member can serve a whole fleet, even while all its engines are being replaced."""
 WATCHES_MAX: Final = 2 * TENANT_WATCHES_MAX
+KEPT_MATCHES_MAX: Final = 131_072
+"""About 16 million tokens, in 16 MiB. A forgotten match costs another audit."""
+
+_Request: TypeAlias = (
+    audit_pb2.ReportAuditRequest | audit_pb2.WatchAuditRequest | audit_pb2.ShareMatchesRequest
+)
 
 
 class AuditService(audit_pb2_grpc.AuditServiceServicer):
@@ -28,6 +36,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
     def __init__(self, node: ServiceContext, recorder: AuditRecorder) -> None:
         self._node = node
         self._recorder = recorder
+        self._matches = FairRecord[NamespaceId, int, bool](KEPT_MATCHES_MAX)
         self._watches = WatchStreams("audit watches", WATCHES_MAX)
         self._tenant_watches: defaultdict[str, ConcurrencyLimit] = defaultdict(
             lambda: ConcurrencyLimit("audit watches", TENANT_WATCHES_MAX)
@@ -67,9 +76,20 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
             may_be_stale=self._may_be_stale(),
         )
 
-    def _authorize(
-        self, request: audit_pb2.ReportAuditRequest | audit_pb2.WatchAuditRequest, context: Context
-    ) -> NamespaceId:
+    async def ShareMatches(
+        self, request: audit_pb2.ShareMatchesRequest, context: Context
+    ) -> audit_pb2.ShareMatchesResponse:
+        """Keep the caller's matches, and return those of its unknown blocks."""
+        name = self._authorize(request, context)
+        check_range(len(request.matched), 0, MATCHES_MAX, "matched")
+        check_range(len(request.unknown), 0, MATCHES_MAX, "unknown")
+        find_audit(require_control(self._node.groups.control).machine, name)  # it must exist
+        known = [block for block in request.unknown if self._matches.get(name, block)]
+        for block in (*request.matched, *known):  # those in use are dropped last
+            self._matches.put(name, block, True)
+        return audit_pb2.ShareMatchesResponse(matched=known)
+
+    def _authorize(self, request: _Request, context: Context) -> NamespaceId:
         tenant = self._node.authorizer.tenant(request.context, context)
         request.DiscardUnknownFields()  # it is held during a wait
         return NamespaceId(tenant, check_name(request.namespace, "namespace"))

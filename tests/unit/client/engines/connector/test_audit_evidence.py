@@ -55,7 +55,7 @@ def test_whole_audits_trace_a_difference_to_its_first_block(engines):
     for engine in (B, A):
         opinions = set(engines.audit(engine, FIRST, PARTS[1]))
         assert opinions == {("superseded", F, 256, 128), ("differs", F, 128, 256)}
-    assert FIRST.first_removed(engines.ledger) == 128
+    assert FIRST.removed(engines.ledger) == [1, 2]
 
 
 def test_only_the_engine_that_differed_avoids_a_dismissed_block_until_it_matches(engines):

@@ -12,9 +12,16 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from kvorum.client.engines.connector.audit_evidence import Part
+from kvorum.client.engines.connector.hit_blocks import ids_of
 from kvorum.client.engines.connector.kv_distance import Span
 from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.request_state import Audit, LoadPhase, Lookup, RequestState
+from kvorum.client.engines.vllm.request_state import (
+    Audit,
+    Contents,
+    LoadPhase,
+    Lookup,
+    RequestState,
+)
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 
@@ -49,13 +56,27 @@ class TierAudit:
         if not (self._groups and any(group.is_sparse for group in found.groups.values())):
             return 0
         if state.audit:
-            return state.audit.end  # to compare the windows too
+            return 0 if state.audit.suspects else state.audit.end  # to compare the windows too
         end = self._rows.hit_end(state.request.num_prompt_tokens - 1)
         group = min(self._groups)
         count = min(end // found.groups[group].tokens, len(found.names[group]))
         if not count or zlib.crc32(found.names[group][count - 1]) % _PROMPTS_PER_START:
             return 0
         return max(0, end - self._rows.audit_tokens)
+
+    def suspect_boundaries(self, state: RequestState[StoredRows], found: StoredRows) -> list[int]:
+        """Return the fewest positions whose windows have the suspects that an audit compares."""
+        ends = state.audit.window_ends if state.audit else ()
+        sparse = {row for row in found.sparse if self._rows.end_of(row) in ends}
+        boundaries = []
+        while sparse:
+            first = min(sparse, key=self._rows.end_of)
+            covering = (
+                end for end in map(self._rows.round_up, ends) if self._rows.needs(first, end)
+            )
+            boundaries.append(max(covering, default=self._rows.round_up(self._rows.end_of(first))))
+            sparse = {row for row in sparse if self._rows.end_of(row) > boundaries[-1]}
+        return boundaries
 
     def select(
         self, audit: Audit, lookup: Lookup[StoredRows], offered: Mapping[Row, tuple[bytes, int]]
@@ -70,6 +91,8 @@ class TierAudit:
             and row in found
             and audit.start <= found.start_of(row) < audit.end
         ]
+        if audit.suspects:  # it may have no window, and so lack the first layers
+            audit.all_groups = len(self._groups)
         audit.blocks = audit.blocks or lookup.blocks()
         if audit.blocks is not lookup.blocks():  # a repeated lookup may have found other blocks
             return {}
@@ -83,6 +106,15 @@ class TierAudit:
             start -= (start - origin) % size
             parts.setdefault(Part(start, min(start + size, audit.end), writer), []).append(row)
         return dict(sorted(parts.items()))
+
+    def contents(self, found: StoredRows, parts: Mapping[Part, list[Row]]) -> dict[Part, Contents]:
+        """Return the groups of each part, and the blocks whose last row it has."""
+        contents = {}
+        for part, rows in parts.items():
+            lasts = [row for row in rows if self._rows.run_of(found.names, row).last == row]
+            blocks = [block for row in lasts for block in found.blocks_of(row)]
+            contents[part] = Contents({row.group for row in rows}, ids_of(blocks))
+        return contents
 
 
 def merge_spans(ranks: Iterable[Mapping[int, list[Span]]]) -> dict[int, list[Span]]:

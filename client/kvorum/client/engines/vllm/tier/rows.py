@@ -27,14 +27,14 @@ import bisect
 import itertools
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.hit_blocks import HitBlocks
+from kvorum.client.engines.connector.hit_blocks import Placed
 from kvorum.client.engines.connector.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
@@ -152,11 +152,13 @@ class StoredRows:
         if row.group in self.leading:
             self.leading[row.group] = min(self.leading[row.group], row.number)
 
-    def cut(self, token: int) -> None:
-        """Discard the rows that start at a position or later."""
-        for index in self.leading:
-            self.discard(Row(index, -(-token // self.groups[index].tokens)))
-        self.sparse = {row for row in self.sparse if self.start_of(row) < token}
+    def discard_blocks(self, keys: set[bytes]) -> None:
+        """Discard the rows that have a block with one of these keys."""
+        for row in self.rows_with(lambda block: block.key in keys):
+            self.discard(row)
+        for row in list(self.sparse):
+            if any(block.key in keys for block in self.sparse_blocks[row]):
+                self.discard(row)
 
     def start_of(self, row: Row) -> int:
         """Return the position of a row's first token."""
@@ -164,39 +166,48 @@ class StoredRows:
 
     def first_block(self, row: Row) -> LocatedBlock:
         """Return the first block of a row that was found."""
+        return next(self.blocks_of(row))
+
+    def blocks_of(self, row: Row) -> Iterator[LocatedBlock]:
+        """Yield the blocks of all parts of the value in which a row was found."""
         for start, pieces, blocks in self.chains:
             at = (row.number - start.first) // start.size * pieces
-            if start.group == row.group and 0 <= at < len(blocks):
-                return blocks[at]
-        return self.sparse_blocks[row][0]
+            if start.group == row.group and at >= 0:
+                yield from blocks[at : at + pieces]
+        yield from self.sparse_blocks.get(row, ())
 
     def tokens_before(self, is_selected: Callable[[LocatedBlock], bool]) -> int:
         """Return the prefix in which no block of full attention is selected."""
-        end = self.tokens
+        return min([self.tokens, *map(self.start_of, self.rows_with(is_selected))])
+
+    def rows_with(self, is_selected: Callable[[LocatedBlock], bool]) -> Iterator[Row]:
+        """Yield the first row of each chain that has a selected block."""
         for start, pieces, blocks in self.chains:
             at = next((at for at, block in enumerate(blocks) if is_selected(block)), None)
             if at is not None:
-                row = Row(start.group, start.first + at // pieces * start.size)
-                end = min(end, self.start_of(row))
-        return end
+                yield Row(start.group, start.first + at // pieces * start.size)
 
-    def list_blocks(self, epoch: int) -> HitBlocks:
-        """Return the blocks of all rows, for a reader whose audit ledger has this epoch."""
+    def placed(self) -> Placed:
+        """Return the blocks of all rows."""
         blocks: list[LocatedBlock] = []
         starts: list[int] = []
+        sizes: list[int] = []
         for (group, first, size), pieces, chain in self.chains:
             runs = len(range(first, self.leading[group], size))
             kept = chain[: runs * pieces]
             numbers = first + np.arange(len(kept)) // pieces * size
             blocks += kept
             starts += (numbers * self.groups[group].tokens).tolist()
+            sizes += [size * self.groups[group].tokens] * len(kept)
         is_chained = [True] * len(blocks)
         for row in sorted(self.sparse):
+            count = len(self.sparse_blocks[row])
             blocks += self.sparse_blocks[row]
-            starts += [self.start_of(row)] * len(self.sparse_blocks[row])
+            starts += [self.start_of(row)] * count
+            sizes += [self.groups[row.group].tokens] * count
         # Without full attention, only earlier windows show what a later one depends on.
         is_chained += [not self.leading] * (len(blocks) - len(is_chained))
-        return HitBlocks(blocks, starts, is_chained, epoch)
+        return Placed(blocks, starts, np.add(starts, sizes), is_chained)
 
 
 class RowStore:
@@ -494,17 +505,16 @@ class RowStore:
         located = self.store.locate([_name(names, run, part) for run in runs])
         return {run: blocks for run, blocks in zip(runs, located, strict=True) if blocks}
 
-    def delete_singles(self, found: StoredRows, token: int) -> None:
-        """Delete the single rows that a lookup would find once the packs from `token` are gone."""
+    def hidden_keys(self, names: Names, token: int) -> list[bytes]:
+        """Return the keys of the single rows that a lookup would find without a position's pack."""
+        if self.store.client.core.operations.meta is None:  # the client's loop must not wait for it
+            return []
         runs = []
-        for index, packed in found.names.packed.items():
-            size = self.pack_rows[index]
-            first = -(-token // (size * self.groups[index].tokens)) * size
-            if size > 1 and first < packed:
-                runs += [Run(index, number, 1) for number in range(first, first + size)]
-        for part in range(len(self.part_bytes)):
-            if present := self.present(found.names, runs, part):
-                self.store.delete([_name(found.names, run, part) for run in present])
+        for index, packed in names.packed.items():
+            row = Row(index, token // self.groups[index].tokens)
+            if self.pack_rows[index] > 1 and row.number < packed:
+                runs += [Run(*single, 1) for single in self.pack_of(row).rows()]
+        return self._block_keys(names, runs)
 
     def needed_names(self, names: Names, rows: Collection[Row]) -> Names:
         """Return the names that a move of these rows uses. A long prompt has thousands more."""

@@ -34,6 +34,7 @@ from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Checks, Planner
 from kvorum.client.engines.vllm.request_state import (
     Audit,
+    Contents,
     LoadPhase,
     Lookup,
     Phase,
@@ -87,7 +88,7 @@ class _Job:
         selection: what is saved of those.
         move_id: the load or save, once it is queued.
         unfinished: the moves that still read or write its rows, including an audit.
-        audit: the audit that compares its `parts`.
+        audit: the audit that compares its `parts`, which have these `contents`.
     """
 
     job: Any
@@ -103,6 +104,7 @@ class _Job:
     queued_s: float = 0.0
     audit: Audit | None = None
     parts: dict[Part, list[Row]] = field(default_factory=dict)
+    contents: dict[Part, Contents] = field(default_factory=dict)
 
 
 class TierScheduler(Planner[StoredRows]):
@@ -247,6 +249,8 @@ class TierScheduler(Planner[StoredRows]):
             ends.add(self.capacity_tokens)
         if not shared and max(ends) <= computed_tokens:
             ends.add(self._audit.boundary(state, found))
+        if audited := self._audit.suspect_boundaries(state, found):
+            ends = set(audited)
         if self.needs_last_boundary:
             ends.add(self._rows.hit_end(request.num_prompt_tokens - 1))
         later = sorted(end for end in ends if end > computed_tokens)
@@ -336,7 +340,7 @@ class TierScheduler(Planner[StoredRows]):
         state, rows = running.state, list(running.rows)
         if state is None and request_id in self._states:
             self._states[request_id].unloaded = Unloaded.HOST_CACHE
-        if state is None or state.lookup is None or not rows:
+        if state is None or state.lookup is None or state.lookup.suspects or not rows:
             return
         found = state.lookup.found
         known = [row for row in rows if row in found]  # a later lookup may lack some
@@ -472,11 +476,11 @@ class TierScheduler(Planner[StoredRows]):
         return found.tokens_before(lambda block: meta is not None and meta.is_remote(block.nodes))
 
     def _list_blocks(self, found: StoredRows, epoch: int) -> HitBlocks:
-        return found.list_blocks(epoch)
+        hidden_keys = functools.partial(self._rows.hidden_keys, found.names)
+        return HitBlocks.of(found.placed(), epoch, hidden_keys)
 
-    def _cut(self, found: StoredRows, token: int) -> StoredRows:
-        self._rows.delete_singles(found, token)
-        found.cut(token)
+    def _without(self, found: StoredRows, keys: set[bytes]) -> StoredRows:
+        found.discard_blocks(keys)
         return found
 
     def _prefers_host_cache(self, state: RequestState[StoredRows]) -> bool:
@@ -527,6 +531,7 @@ class TierScheduler(Planner[StoredRows]):
         if audit is None or lookup is None or not audit.copied:
             return
         running.parts = self._audit.select(audit, lookup, running.rows)
+        running.contents = self._audit.contents(lookup.found, running.parts)
         if rows := [row for part in running.parts.values() for row in part]:
             running.audit = audit
             audit.running += 1
@@ -656,8 +661,7 @@ class TierScheduler(Planner[StoredRows]):
         if (state := running.state) is None:
             return
         if running.audit and result.move_id != running.move_id:
-            groups = {part: {row.group for row in rows} for part, rows in running.parts.items()}
-            running.audit.add(groups, result.distances)
+            running.audit.add(running.contents, result.distances)
             running.audit.running -= 1
             self._end_audit(state, running.audit)
             return
