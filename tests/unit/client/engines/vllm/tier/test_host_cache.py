@@ -1,5 +1,6 @@
 """The tier route's host cache, at the sizes of real models."""
 
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from kvorum.client.engines.vllm import releases, routes
 from kvorum.client.engines.vllm.tier import host_cache
 from kvorum.core.errors import InvalidArgumentError
+from tests.engines.environments import ROOT
 
 GIB = 1 << 30
 GEMMA4_ROW_BYTES = 10 << 20
@@ -70,3 +72,11 @@ def test_requests_get_room_in_order_and_wait_while_loads_advance():
     assert not host.should_wait("large", 50, now_s=11.0)
     host.release("first", now_s=11.0)
     assert host.promise("large", 50)
+
+
+def test_the_kubernetes_example_requests_the_memory_of_its_host_cache(default_bytes):
+    example = (ROOT / "examples/kubernetes/vllm.yaml").read_text()
+    request = int(re.search(r"requests: \{memory: (\d+)Gi", example)[1]) * GIB
+    shared = int(re.search(r"sizeLimit: (\d+)Gi", example)[1]) * GIB
+    engine_bytes = 9 * GIB
+    assert default_bytes(shared=shared, gpus=1, length=1 << 20) + engine_bytes <= request
