@@ -381,13 +381,17 @@ def test_a_model_that_the_direct_route_has_stored_keeps_it_and_its_pins(cluster,
         assert engine.client.unpin(prompt) == 5
 
 
-def test_sliding_windows_take_the_direct_route_without_room_for_a_host_cache(
+def test_sliding_windows_take_the_direct_route_only_while_a_host_cache_has_no_room(
     cluster, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(routes, "_SHARED_MEMORY_BYTES_MIN", 1 << 62)
-    with start(save_family(tmp_path, "gemma3_text", seed=6), cluster) as engine:
-        assert engine.route == "direct"
-        engine.assert_restores(tokens(700, "no room"), 640)
+    model = save_family(tmp_path, "gemma3_text", seed=6)
+    with monkeypatch.context() as patch:
+        patch.setattr(routes, "_SHARED_MEMORY_BYTES_MIN", 1 << 62)
+        with start(model, cluster) as engine:
+            assert engine.route == "direct"
+            engine.assert_restores(tokens(700, "no room"), 640)
+    with start(model, cluster) as engine:
+        assert engine.route == "tier"
 
 
 @pytest.mark.parametrize("config", [{"compress_ratios": [4]}, {"sconv_kernel_size": 4}])

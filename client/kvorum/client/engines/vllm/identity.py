@@ -11,13 +11,14 @@ import contextlib
 import math
 import secrets
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvorum.client import Consistency, Fingerprint, KeyExtras, MediaHash, environment
+from kvorum.client.admin.hosts import HostInfo
 from kvorum.client.engines.connector.keyed import keyed_fingerprint
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import ranks, releases, weights
@@ -25,6 +26,7 @@ from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import Formats, Session
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.weights import digest
+from kvorum.client.topology import NodeStatus
 from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
@@ -40,6 +42,10 @@ _MODEL_OPTIONS: Final = (
 _MEDIA_OPTIONS: Final = ("mm_processor_kwargs", "video_pruning_rate")
 _VIDEO_LOADER: Final = "opencv"
 _LIST_S: Final = 5.0
+_REPORTS_S: Final = 5.0
+"""Time within which a member has a report from every host node that serves."""
+
+Result = TypeVar("Result")
 
 
 def session_of(
@@ -128,26 +134,59 @@ def stored_fingerprints(
     vllm_config: Any, settings: ConnectorSettings, weights_revision: str | None, release: str | None
 ) -> list[Fingerprint]:
     """Return those that the cluster has for these weights and this release; none if it is down."""
+    return list(stored_namespaces(vllm_config, settings, weights_revision, release).values())
+
+
+def stored_namespaces(
+    vllm_config: Any, settings: ConnectorSettings, weights_revision: str | None, release: str | None
+) -> dict[str, Fingerprint]:
+    """Return `stored_fingerprints` by the names of their namespaces."""
     prefix = f"vllm {release or releases.version()} "
 
-    async def list_namespaces() -> list[Fingerprint]:
+    async def list_namespaces() -> dict[str, Fingerprint]:
         async with settings.open_admin(_LIST_S) as admin:
             # An engine must also find its namespace while the members have no quorum.
             namespaces = await admin.namespaces(consistency=Consistency.REPLICA)
-            return [
-                namespace.fingerprint
+            return {
+                namespace.name: namespace.fingerprint
                 for namespace in namespaces
                 if settings.namespace in (None, namespace.name)
                 and namespace.fingerprint.model == vllm_config.model_config.architecture
                 and namespace.fingerprint.rope.startswith(prefix)
-            ]
+            }
 
-    # In a thread, because the caller's may be running an event loop.
-    with contextlib.suppress(KvorumError, OSError), ThreadPoolExecutor(1) as thread:
-        stored = thread.submit(asyncio.run, list_namespaces()).result()
+    with contextlib.suppress(KvorumError, OSError):
+        stored = _run(list_namespaces())
         revision = stored and _weights(vllm_config, weights_revision)
-        return [fingerprint for fingerprint in stored if fingerprint.weights_revision == revision]
-    return []
+        return {name: kept for name, kept in stored.items() if kept.weights_revision == revision}
+    return {}
+
+
+def may_have_blocks(settings: ConnectorSettings, namespaces: Collection[str]) -> set[str]:
+    """Return the namespaces that are not known to be empty: all, unless every node has reported."""
+
+    async def read_status() -> tuple[list[NodeStatus], list[HostInfo]]:
+        async with settings.open_admin(_LIST_S) as admin:
+            return await admin.status(), await admin.hosts()
+
+    try:
+        members, hosts = _run(read_status())
+    except (KvorumError, OSError):
+        return set(namespaces)
+    has_reports = all(
+        member.reachable and member.uptime_s > _REPORTS_S for member in members
+    ) and not any(host.problem or host.silent_s > _REPORTS_S for host in hosts)
+    counters = [member.counters for member in members] + [host.counters for host in hosts]
+    if not has_reports or any(node.get("cold_restoring") for node in counters):
+        return set(namespaces)
+    uses = (use for member in members for use in member.namespaces)
+    return {use.name for use in uses if use.blocks or use.hosts.get("blocks")} & {*namespaces}
+
+
+def _run(call: Coroutine[Any, Any, Result]) -> Result:
+    """Use a thread, because the caller's may be running an event loop."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, call).result()
 
 
 def _weights(vllm_config: Any, revision: str | None) -> str:

@@ -12,9 +12,10 @@ import logging
 import re
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any, Final, Self
 
+from kvorum.client import Fingerprint
 from kvorum.client.engines.connector.audit import AuditMode
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import identity, ranks, releases
@@ -38,6 +39,7 @@ _TIER_KINDS: Final = FULL_KINDS | {
     "SlidingWindowMLA",
 }
 _SHARED_MEMORY_BYTES_MIN: Final = 1 << 30
+_FALLBACK_MARK: Final = " fallback"
 _PIN_TTL_S: Final = 3600.0
 _PIN_BYTES: Final = 4 << 30
 
@@ -138,9 +140,12 @@ def prepare(vllm_config: Any) -> bool:
     obstacle = _tier_obstacle(vllm_config, options)
     # Earlier releases of Kvorum took the direct route for these engines.
     was_direct = model.get_sliding_window() or divides_host_cache(vllm_config)
-    if not obstacle and was_direct and _is_stored_directly(vllm_config, options):
-        obstacle = "the cluster has this model's KV only from that route"
-    if obstacle and _may_widen_windows(vllm_config):
+    may_widen = _may_widen_windows(vllm_config)
+    if not obstacle and was_direct and may_widen:
+        obstacle = _stored_obstacle(vllm_config, options)
+    elif obstacle and obstacle == reuse_obstacle(vllm_config):
+        obstacle += "; for the tier route, pass --enable-prefix-caching if vLLM accepts that"
+    if obstacle and may_widen:
         _LOG.warning(
             "Kvorum takes the direct route, which keeps all tokens of windows: %s", obstacle
         )
@@ -151,27 +156,66 @@ def prepare(vllm_config: Any) -> bool:
 
 def _may_widen_windows(vllm_config: Any) -> bool:
     """Return whether the model may have windows, and they can be treated as full attention."""
-    model = vllm_config.model_config
-    config = model.hf_text_config
+    config = vllm_config.model_config.hf_text_config
     # DeepSeek V4's compressor states are windows of a few tokens, and far larger than its KV.
     if getattr(config, "compress_ratios", None) or getattr(config, "compress_rates", None):
         return False
     if getattr(config, "sconv_kernel_size", None):  # vLLM cannot widen Inkling's convolutions
         return False
+    return _has_windows(vllm_config) or bool(vllm_config.speculative_config)  # or its draft does
+
+
+def _has_windows(vllm_config: Any) -> bool:
+    config = vllm_config.model_config.hf_text_config
     return bool(
-        model.get_sliding_window()
+        vllm_config.model_config.get_sliding_window()
         or getattr(config, "attention_chunk_size", None)
         or set(getattr(config, "layer_types", None) or ()) - {"full_attention"}
-        or vllm_config.speculative_config  # a draft model may have them
     )
 
 
-def _is_stored_directly(vllm_config: Any, options: Options) -> bool:
-    """Return whether only the direct route has stored this model's KV, and perhaps pinned it."""
-    stored = identity.stored_fingerprints(
-        vllm_config, options.settings, options.weights_revision, options.compatible_release
-    )
-    return bool(stored) and all(map(identity.is_direct, stored))
+def _stored_obstacle(vllm_config: Any, options: Options) -> str | None:
+    """Return why the cluster's contents keep an engine on the direct route.
+
+    KV from a fallback does not count, or one start with a small /dev/shm would decide for good.
+    """
+    settings, release = options.settings, options.compatible_release
+    stored = identity.stored_namespaces(vllm_config, settings, options.weights_revision, release)
+    chosen = {name: kept for name, kept in stored.items() if not _is_fallback(kept)}
+    if not any(map(identity.is_direct, chosen.values())):
+        return None
+    if settings.namespace:  # it holds one fingerprint, even if it is empty
+        return "its namespace is from that route; for the tier route, name another or delete it"
+    used = [chosen[name] for name in identity.may_have_blocks(settings, chosen)]
+    if used and all(map(identity.is_direct, used)):
+        return (
+            "the cluster has this model's KV only from that route; "
+            "to give up that KV and its pins, set route to tier"
+        )
+    return None
+
+
+def _is_fallback(fingerprint: Fingerprint) -> bool:
+    return fingerprint.rope.endswith(_FALLBACK_MARK)
+
+
+def direct_fingerprint(vllm_config: Any, plain: Fingerprint, revision: str | None) -> Fingerprint:
+    """Return the fingerprint of an engine on the direct route, marked if that is a fallback.
+
+    The mark says only why a namespace was created. So an engine joins one that exists, with or
+    without the mark, and thereby also finds the KV of earlier releases.
+    """
+    options = Options.of(vllm_config)
+    has_draft_on_hosts = vllm_config.speculative_config and divides_host_cache(vllm_config)
+    if options.settings.namespace or not (_has_windows(vllm_config) or has_draft_on_hosts):
+        return plain  # `prepare` does not ask how it was created
+    marked = replace(plain, rope=plain.rope + _FALLBACK_MARK)
+    release = options.compatible_release
+    stored = identity.stored_fingerprints(vllm_config, options.settings, revision, release)
+    if plain in stored:
+        return plain
+    is_widened = vllm_config.scheduler_config.disable_hybrid_kv_cache_manager
+    return marked if marked in stored or (is_widened and options.route == AUTO) else plain
 
 
 def choose(vllm_config: Any, kv_cache_config: Any) -> str:
