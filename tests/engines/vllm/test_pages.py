@@ -5,6 +5,7 @@ import gc
 import itertools
 import mmap
 import tempfile
+import threading
 import weakref
 
 import numpy as np
@@ -21,6 +22,8 @@ from vllm.v1.kv_cache_interface import (
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvorum.client.buffers.shm import StagingArea
+from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm.finite import FiniteCheck
 from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.pinning import PinnedAreas
 from tests.engines.vllm import deferred_cuda
@@ -172,6 +175,23 @@ def test_a_window_takes_one_transfer_and_one_indexed_copy():
     assert "lift_fresh" not in calls.names  # `torch.tensor`, which spins on a GPU's stream
 
 
+def test_no_indexed_copy_slices_the_layers_whose_offsets_exceed_32_bits():
+    layers, indices = random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC), []
+
+    class Indices(TorchDispatchMode):
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            if "index" in function.overloadpacket.__name__:
+                indices.append([index is not None for index in args[1]])
+            return function(*args, **(kwargs or {}))
+
+    buffer, check = buffer_of(layers, on_device=True), FiniteCheck(layers, PAGES)
+    with Indices():
+        buffer.gather(range(12), None)
+        buffer.scatter(range(12), 0, None)
+        check.launch([1, 2])
+    assert indices == [[True, True]] * 3
+
+
 @pytest.mark.parametrize("model", REAL_MODELS)
 def test_the_extensible_cache_takes_one_indexed_copy_per_kind_of_layer(model):
     kinds, saved, loaded = REAL_MODELS[model], [15, 0, 7], [1, 14, 2]
@@ -246,6 +266,17 @@ def test_copies_are_ordered_with_forward_passes_and_no_thread_spins(monkeypatch,
     assert gpu.waits == ["sleep"] * 4
     assert len(gpu.runtime.pinned) == (2 if target == "stage" else 0)
     assert ["_host" in vars(buffer) for buffer in gpu.buffers] == [target != "stage"] * 2
+
+
+def test_threads_that_copy_or_pin_let_the_engine_capture_graphs(monkeypatch):
+    threads = set()
+
+    def relax():
+        threads.add(threading.current_thread().name)
+
+    monkeypatch.setattr(releases, "relax_stream_capture", relax)
+    copy_between_forward_passes(monkeypatch, "stage")
+    assert threads == {threading.current_thread().name, "kvorum-pin_0"}
 
 
 @pytest.mark.parametrize("target", TARGETS)

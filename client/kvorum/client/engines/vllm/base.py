@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar
 
@@ -27,6 +27,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     SupportsHMA,
 )
 
+from kvorum.client.engines.connector.kv_distance import Span
 from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
@@ -35,7 +36,15 @@ from kvorum.client.engines.vllm.events.host_pages import HostPages
 from kvorum.client.engines.vllm.events.own_pages import OwnPages
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.loaded_weights import checksum_weights
-from kvorum.client.engines.vllm.messages import Formats, Handshake, PageFormat, Results, Transfers
+from kvorum.client.engines.vllm.messages import (
+    Coverage,
+    Formats,
+    Handshake,
+    PageFormat,
+    Results,
+    Transfers,
+    total_coverage,
+)
 from kvorum.client.engines.vllm.page_formats import page_format
 from kvorum.client.engines.vllm.planner import Checks, Planner
 from kvorum.client.engines.vllm.precision import arithmetic_bits
@@ -113,13 +122,14 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         earlier = release and identity.stored_fingerprints(
             self._vllm_config, settings, self._monitor.revision, release
         )
-        is_auditable = any(page.is_auditable for page in metadata.values())
+        coverage = total_coverage(metadata)
+        is_auditable = coverage.audit > 0
         bits = arithmetic_bits(self._vllm_config)
         auditor = Auditor(self._options.audit, bits, is_enabled=is_auditable)
         checks = Checks(keys, self._monitor.provenance, auditor)
         self._scheduler, details = self._open(metadata, checks)
         audit = f"{self._options.audit} audit_bits={bits}" if is_auditable else "unavailable"
-        details += f" audit={audit} engine={auditor.engine:06x}"
+        details += f" {coverage} audit={audit} engine={auditor.engine:06x}"
         side = self._scheduler
         if earlier and side.client.fingerprint not in earlier:
             message = "Kvorum cannot use the KV of vLLM %s: its pages or settings differ"
@@ -256,10 +266,25 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     def _worker_settings(self) -> ConnectorSettings:
         return self._process_settings(1 + self._vllm_config.parallel_config.rank)
 
-    def _describe(self, kv_caches: dict[str, Any], page_bytes: int = 0, **audit: Any) -> None:
-        """Set this worker's format. `audit` has its fields about the audit."""
+    def _describe(
+        self,
+        kv_caches: dict[str, Any],
+        page_bytes: int = 0,
+        *,
+        checked: Iterable[str],
+        audited: Iterable[str],
+        spans: Mapping[int, list[Span]] | None = None,
+    ) -> None:
+        """Set this worker's format, with the layers that the NaN check and the audit read."""
         page = page_format(self._vllm_config, self._kv_cache_config, kv_caches, page_bytes)
-        self._format = replace(page, **audit)
+        modules = self._vllm_config.compilation_config.static_forward_context
+        own = {
+            name
+            for name in kv_caches
+            if not getattr(modules[name], "kv_sharing_target_layer_name", None)
+        }
+        coverage = Coverage(len(own), len(own & {*checked}), len(own & {*audited}))
+        self._format = replace(page, coverage=coverage, spans=spans or {})
 
     def get_handshake_metadata(self) -> Any:
         """Describe this worker's pages to the scheduler, unless this is in a `MultiConnector`."""

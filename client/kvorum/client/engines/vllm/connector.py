@@ -66,7 +66,9 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
         session = identity.session_of(
             config, self._page_tokens, formats, settings, revision, release=release
         )
-        block_tokens = session.fingerprint.block_tokens
+        fingerprint = routes.direct_fingerprint(config, session.fingerprint, revision)
+        session = session._replace(fingerprint=fingerprint)
+        block_tokens = fingerprint.block_tokens
         page_bytes = max(page.page_bytes for page in formats.values())
         needed = 2 * page_bytes * block_tokens // self._page_tokens  # a block in each direction
         if settings.memory_bytes < needed:
@@ -119,7 +121,7 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
         self._finite = FiniteCheck(views.values(), self._kv_cache_config.num_blocks)
         audited = audited_layers(self._vllm_config, kv_caches)
         self._audited = {kv_caches[name].data_ptr(): kind for name, kind in audited.items()}
-        self._describe(kv_caches, self._kv.page_bytes, is_auditable=bool(audited))
+        self._describe(kv_caches, self._kv.page_bytes, checked=views, audited=audited)
 
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Start the saves. Their pages are from earlier steps, so they need not follow this one."""

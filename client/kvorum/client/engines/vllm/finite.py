@@ -15,8 +15,8 @@ import torch
 from vllm.platforms import current_platform
 
 from kvorum.client.engines.connector.floats import FORMATS, FloatFormat
-from kvorum.client.engines.vllm.pages import PagedKv
-from kvorum.client.engines.vllm.precision import audited_layers
+from kvorum.client.engines.vllm.pages import PagedKv, layer_index
+from kvorum.client.engines.vllm.precision import plain_layers
 
 _PIECE_BYTES: Final = {"cuda": 64 << 20, "cpu": 4 << 20}
 """Copied and reduced at a time. A GPU's cost is per call, and a CPU should stay in its cache."""
@@ -83,11 +83,12 @@ class Verdict:
 def _finite_pages(by_page: torch.Tensor, dtype: torch.dtype, index: torch.Tensor) -> torch.Tensor:
     count = max(1, min(len(index), _PIECE_BYTES[by_page.device.type] // by_page[0].nbytes))
     scratch = by_page.new_empty((count, *by_page.shape[1:]))
+    layers = layer_index(by_page.shape[1], by_page.device)
     results = []
     for start in range(0, len(index), count):
         some = index[start : start + count]
         copied = scratch[: len(some)]
-        torch.ops.aten.index.Tensor_out(by_page, [some], out=copied)
+        torch.ops.aten.index.Tensor_out(by_page, [some[:, None], layers], out=copied)
         results.append(_reduce(copied.flatten(1), dtype))
     reduced = torch.cat(results)
     return reduced.isfinite() if dtype in _SUMMED else reduced
@@ -106,27 +107,21 @@ def _reduce(rows: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 def float_views(vllm_config: Any, tensors: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     """Return the part of each layer that can be checked, with the true type of its elements."""
     modules = vllm_config.compilation_config.static_forward_context
-    attention, views = audited_layers(vllm_config, tensors), {}
+    attention, views = plain_layers(vllm_config, tensors), {}
     for name, tensor in tensors.items():
         view = None
         if hasattr(modules[name], "get_state_shape"):
             view = _state_view(modules[name], tensor)
         elif name in attention:
-            view = _attention_view(modules[name], tensor, attention[name])
+            view = _attention_view(tensor, attention[name])
         if view is not None and view.dtype in (*_SUMMED, *_MASKS, torch.float8_e4m3fnuz):
             views[name] = view
     return views
 
 
-def _attention_view(layer: Any, tensor: torch.Tensor, kind: FloatFormat) -> torch.Tensor | None:
-    key_size = getattr(layer, "head_size", 0)
-    value_size = getattr(layer, "head_size_v", None) or key_size
-    if tensor.shape[-1] not in (key_size, key_size + value_size):  # it also has scales or padding
-        return None
+def _attention_view(tensor: torch.Tensor, kind: FloatFormat) -> torch.Tensor | None:
     if tensor.itemsize > 1:
-        return tensor if layer.kv_cache_dtype in ("auto", "float16", "bfloat16") else None
-    if layer.kv_cache_dtype not in ("fp8", "fp8_e4m3", "fp8_e5m2"):
-        return None
+        return tensor
     native = current_platform.fp8_dtype()  # which some backends write whatever the option says
     if kind == FORMATS["e5m2"]:
         return tensor.view(torch.float8_e5m2) if native == torch.float8_e4m3fn else None

@@ -18,6 +18,20 @@ if TYPE_CHECKING:
     from kvorum.client.engines.connector.kv_distance import Span
 
 
+class Coverage(NamedTuple):
+    """The number of layers with KV or state of their own, and how many of them each check reads."""
+
+    layers: int = 0
+    nan_check: int = 0
+    audit: int = 0
+
+    def __str__(self) -> str:
+        return (
+            f"nan_check_layers={self.nan_check}/{self.layers} "
+            f"audit_layers={self.audit}/{self.layers}"
+        )
+
+
 @dataclass(frozen=True)
 class PageFormat:
     """How one worker stores its pages.
@@ -32,7 +46,7 @@ class PageFormat:
         host: name of its host.
         prefix_caching: False if it is off in this worker, which an attention backend can cause.
         spans: by group, where a row of the tier route has the layers that an audit compares.
-        is_auditable: whether the worker has such layers, on either route.
+        coverage: how many of the worker's layers are checked, on either route.
         token_split: how context parallelism divides the tokens among the ranks, if at all.
     """
 
@@ -45,7 +59,7 @@ class PageFormat:
     host: str
     prefix_caching: bool
     spans: Mapping[int, list[Span]] = field(default_factory=dict)
-    is_auditable: bool = False
+    coverage: Coverage = field(default_factory=Coverage)
     token_split: str = ""
 
     @property
@@ -61,6 +75,14 @@ class PageFormat:
 
 Formats: TypeAlias = Mapping[tuple[int, int], PageFormat]
 """The format of each worker, by the stage and shard of its `ranks.Position`."""
+
+
+def total_coverage(formats: Formats) -> Coverage:
+    """Add up the pipeline stages. The ranks of a stage have the same layers."""
+    by_stage: dict[int, Coverage] = {}
+    for (stage, _), page in formats.items():
+        by_stage[stage] = max(page.coverage, by_stage.get(stage, Coverage()))
+    return Coverage(*map(sum, zip(*by_stage.values(), strict=True)))
 
 
 @dataclass

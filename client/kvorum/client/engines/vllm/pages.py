@@ -20,6 +20,7 @@ import torch
 
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.shm import StagingArea
+from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.pinning import PinnedAreas
 from kvorum.client.engines.vllm.worker import BufferTooSmallError
 from kvorum.core.errors import InvalidArgumentError
@@ -80,6 +81,7 @@ class PagedKv:
         with contextlib.ExitStack() as stack:
             if self._stream is not None:
                 stack.enter_context(torch.cuda.device(self.device))  # a new thread is on device 0
+                releases.relax_stream_capture()
                 stack.enter_context(torch.cuda.stream(self._stream))
             if after is not None:
                 after.synchronize()
@@ -103,6 +105,15 @@ class PagedKv:
             if self._device_buffer is None or len(self._device_buffer) < len(host):
                 self._device_buffer = torch.empty_like(host, device=self.device)
             yield self._device_buffer[: len(host)]
+
+
+def layer_index(layers: int, device: torch.device) -> torch.Tensor:
+    """Return an index of all layers of a stack, to use instead of a slice.
+
+    CUDA's indexed copy has 32-bit offsets on the axes that it slices, so torch would launch a
+    kernel for each 2 GiB of the stack. Those on an indexed axis have 64 bits.
+    """
+    return torch.arange(layers, device=device)
 
 
 def _by_page(tensor: torch.Tensor, pages: int) -> torch.Tensor:
@@ -231,12 +242,13 @@ class StagingBuffer:
             index = self._index(pages)
             if window is not host:
                 window.copy_(host, non_blocking=True)
-            for stack, staged in self._stacks(window):
+            for stack, layers, staged in self._stacks(window):
                 for begin, end in ((0, head), (head, tail), (tail, len(pages))):
                     if width := min(end - begin, size):
                         block, page = divmod(skipped + begin, size)
                         rows = index[begin:end].view(-1, width)
-                        stack[:, rows] = staged[:, block : block + len(rows), page : page + width]
+                        source = staged[:, block : block + len(rows), page : page + width]
+                        stack[layers, rows] = source
 
     def _source(self, blocks: int, area: StagingArea | None) -> torch.Tensor:
         """Return the leading blocks of an area or the buffer, in memory that the device reads."""
@@ -254,13 +266,15 @@ class StagingBuffer:
     def _allocate(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         is_cuda = self._kv.device.type == "cuda"
         with torch.cuda.device(self._kv.device) if is_cuda else contextlib.nullcontext():
+            if is_cuda:
+                releases.relax_stream_capture()
             return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=is_cuda)
 
     def _gather(self, pages: Sequence[int], host: torch.Tensor, after: Any) -> None:
         with self._kv.on_device(host, after) as window:
             index = self._index(pages).view(len(host), -1)
-            for stack, staged in self._stacks(window):
-                torch.ops.aten.index.Tensor_out(stack, [None, index], out=staged)
+            for stack, layers, staged in self._stacks(window):
+                torch.ops.aten.index.Tensor_out(stack, [layers, index], out=staged)
             if window is not host:
                 host.copy_(window, non_blocking=True)
 
@@ -269,9 +283,10 @@ class StagingBuffer:
         self._page_numbers[: len(pages)] = pages
         return self._pages[: len(pages)].to(self._kv.device, non_blocking=True)
 
-    def _stacks(self, window: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield each stack with its part of a window, as [layer, block, page, ...]."""
+    def _stacks(self, window: torch.Tensor) -> Iterator[tuple[torch.Tensor, ...]]:
+        """Yield each stack, its layers' index and its part of a window: [layer, block, page]."""
         pieces = window.split_with_sizes(self._stack_bytes, dim=1)
         for stack, piece in zip(self._kv.stacks, pieces, strict=True):
             shape = (-1, stack.shape[0], self._block_pages, *stack.shape[2:])
-            yield stack, piece.view(stack.dtype).view(shape).transpose(0, 1)
+            layers = layer_index(len(stack), stack.device).view(-1, 1, 1)
+            yield stack, layers, piece.view(stack.dtype).view(shape).transpose(0, 1)

@@ -13,6 +13,7 @@ from typing import Any, Final
 import torch
 
 from kvorum.client.buffers.shm import StagingArea
+from kvorum.client.engines.vllm import releases
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 
@@ -80,6 +81,7 @@ class PinnedAreas:
         def call() -> int:
             runtime: Any = torch.cuda.cudart()
             with torch.cuda.device(self._device):
+                releases.relax_stream_capture()
                 return int(getattr(runtime, function)(*arguments))
 
         try:

@@ -16,6 +16,9 @@ from kvorum.client.engines.vllm import releases
 _COARSEST_BITS: Final = 4
 _PLAIN_FP8: Final = ("fp8", "fp8_e4m3", "fp8_e5m2", "fp8_inc")
 """Types of KV whose pages have neither scales nor 16-bit parts."""
+_CHECKED_FP8: Final = ("fp8", "fp8_e4m3", "fp8_e5m2")
+"""Those of them whose non-finite values are known."""
+_UNQUANTIZED: Final = ("auto", "float16", "bfloat16")
 _E5M2_BACKENDS: Final = ("FLASHINFER", "CPU_ATTN")
 """Others, such as Triton's, may accept `fp8_e5m2` and write the platform's E4M3."""
 
@@ -92,8 +95,9 @@ def _cache_types(vllm_config: Any) -> Iterator[object]:
     if _fields(vllm_config, "model_config.hf_text_config.index_topk"):
         yield "fp8"  # what workers make of "auto" for the index of sparse attention, or its KV
     for modules in _fields(vllm_config, "compilation_config.static_forward_context"):
+        drafts = _draft_layers(vllm_config)
         for name, module in modules.items():
-            if not _is_draft(vllm_config, name):
+            if name not in drafts:
                 yield from _fields(module, "kv_cache_dtype")
 
 
@@ -138,17 +142,55 @@ def _children(value: Any, name: str) -> list[Any]:
 
 def audited_layers(vllm_config: Any, tensors: Mapping[str, Any]) -> dict[str, FloatFormat]:
     """Return the element type of each of a worker's layers whose KV can be compared."""
+    # Inkling 2's passes may overwrite one cache, whose KV then depends on where the steps end.
+    if any(_fields(vllm_config, "model_config.hf_text_config.loop_share_cache")):
+        return {}
+    return _attention_formats(vllm_config, tensors)
+
+
+def plain_layers(vllm_config: Any, tensors: Mapping[str, Any]) -> dict[str, FloatFormat]:
+    """Return the element type of each attention layer whose pages have only keys and values."""
+    modules, plain = vllm_config.compilation_config.static_forward_context, {}
+    for name, float_format in _attention_formats(vllm_config, tensors).items():
+        layer, tensor = modules[name], tensors[name]
+        key_size = getattr(layer, "head_size", None) or getattr(layer, "head_dim", 0)
+        value_size = getattr(layer, "head_size_v", None) or key_size
+        encodings = _UNQUANTIZED if tensor.itemsize > 1 else _CHECKED_FP8
+        # Any other width also has scales or padding.
+        is_dense = tensor.shape[-1] in (key_size, key_size + value_size)
+        if is_dense and _encoding(vllm_config, layer, tensor) in encodings:
+            plain[name] = float_format
+    return plain
+
+
+def _attention_formats(vllm_config: Any, tensors: Mapping[str, Any]) -> dict[str, FloatFormat]:
     modules = vllm_config.compilation_config.static_forward_context
+    drafts = _draft_layers(vllm_config)
     return {
         name: float_format
         for name, tensor in tensors.items()
-        if not _is_draft(vllm_config, name)
-        and (float_format := _layer_format(modules[name], tensor))
+        if name not in drafts
+        and (float_format := _layer_format(vllm_config, modules[name], tensor))
     }
 
 
-def _layer_format(layer: Any, tensor: Any) -> FloatFormat | None:
-    encoding = getattr(layer, "kv_cache_dtype", None)  # only attention has one
+def _encoding(vllm_config: Any, layer: Any, tensor: Any) -> Any:
+    """Return vLLM's name for the type of a layer's KV; None unless the layer is attention."""
+    if hasattr(layer, "kv_cache_dtype"):
+        return layer.kv_cache_dtype
+    # Inkling 2's attention uses the engine's type. An indexer has no values, and so half the width.
+    has_heads = hasattr(layer, "num_kv_heads") and hasattr(layer, "head_dim")
+    if (
+        has_heads
+        and not hasattr(layer, "get_state_shape")
+        and tensor.shape[-1] == 2 * layer.head_dim
+    ):
+        return vllm_config.cache_config.cache_dtype
+    return None
+
+
+def _layer_format(vllm_config: Any, layer: Any, tensor: Any) -> FloatFormat | None:
+    encoding = _encoding(vllm_config, layer, tensor)
     if encoding is None:
         return None
     if tensor.itemsize > 1:
@@ -170,10 +212,17 @@ def _fp8_format(layer: Any, tensor: Any, encoding: str) -> FloatFormat | None:
     return FORMATS["e5m2"]._replace(non_finite_min=native.non_finite_min)
 
 
-def _is_draft(vllm_config: Any, layer: str) -> bool:
+def _draft_layers(vllm_config: Any) -> set[str]:
     """A draft model's KV changes no answer, and vLLM may update or skip that model."""
     if vllm_config.speculative_config is None:
-        return False
+        return set()
+    modules = vllm_config.compilation_config.static_forward_context
+    flagged = {name for name, layer in modules.items() if getattr(layer, "is_draft_layer", False)}
+    # Not every release and runner sets the flag.
+    return flagged or {name for name in modules if _has_draft_name(vllm_config, name)}
+
+
+def _has_draft_name(vllm_config: Any, layer: str) -> bool:
     number = re.search(r"\.(\d+)\.", layer)
     if number is None or re.search("draft|mtp", layer):
         return True

@@ -6,8 +6,11 @@ The connector's logic reaches vLLM only through this module, which imports it on
 
 from __future__ import annotations
 
+import ctypes
+import functools
 import importlib
 import inspect
+import logging
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -17,9 +20,13 @@ from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.status.supply import Source
 
+_LOG: Final = logging.getLogger("vllm.kvorum")
+
 OLDEST: Final = (0, 31)
 NEWEST: Final = (0, 36)
 """The newest release that was tested. A later one must have the names below."""
+
+_CAPTURE_MODE_RELAXED: Final = 2
 
 _CONNECTORS: Final = "distributed.kv_transfer.kv_connector.v1"
 NEEDS: Final = {
@@ -107,6 +114,30 @@ def parallel_state() -> Any:
 def tracing() -> Any:
     """Return vLLM's module that exports spans."""
     return importlib.import_module("vllm.tracing")
+
+
+def relax_stream_capture() -> None:
+    """Let this thread allocate, pin and wait while the engine's thread captures a CUDA graph.
+
+    Such a call would otherwise fail the capture. Elastic expert parallelism captures while
+    transfers run. vLLM's offload does the same in its thread, but only in later releases.
+    """
+    if functions := _capture_mode_functions():
+        exchange_mode, clear_error = functions
+        if exchange_mode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED))):
+            clear_error()  # or torch would raise it at this thread's next kernel
+
+
+@functools.cache
+def _capture_mode_functions() -> tuple[Any, Any] | None:
+    try:
+        wrapper = importlib.import_module("vllm.distributed.device_communicators.cuda_wrapper")
+        runtime, prefix = wrapper.CudaRTLibrary().lib, "hip" if platform().is_rocm() else "cuda"
+        exchange_mode = getattr(runtime, f"{prefix}ThreadExchangeStreamCaptureMode")
+        return exchange_mode, getattr(runtime, f"{prefix}GetLastError")
+    except (ImportError, AssertionError, AttributeError, OSError) as error:
+        _LOG.warning("Kvorum's transfers may fail a later capture of CUDA graphs: %r", error)
+        return None
 
 
 def check(needs: Mapping[str, str] = NEEDS) -> None:

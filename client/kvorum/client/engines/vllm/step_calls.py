@@ -46,6 +46,14 @@ class StepCalls(ABC):
     def _open_worker(self, session: Session) -> Worker:
         """Return this rank's worker, in the first step that has a session."""
 
+    @property
+    def has_unordered_loads(self) -> bool:
+        """A load waits for all work that precedes it on the engine's stream, as in vLLM's offload.
+
+        Otherwise each step's output would wait for the draft model.
+        """
+        return False
+
     def shutdown(self) -> None:
         """Finish the saves and close the client."""
         if side := self._worker or self._scheduler:

@@ -51,7 +51,7 @@ from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
 from kvorum.client.engines.vllm.tier.secondary import KvorumTier, VllmPrimaryTier
 from kvorum.client.engines.vllm.tier.shares import Share
 from kvorum.client.engines.vllm.tier.worker_movers import ShareWorker, WorkerMovers
-from kvorum.client.engines.vllm.tier.worker_pages import CopyChecks, row_spans
+from kvorum.client.engines.vllm.tier.worker_pages import CopyChecks, layers_in, row_spans
 from kvorum.client.engines.vllm.weight_updates import WeightsId, caller_with, intercept
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
@@ -273,7 +273,8 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         intercept(spec, "get_worker", get_worker)  # only this call shows how vLLM fills a row
         super().register_kv_caches(kv_caches)
         del spec.get_worker
-        self._describe(kv_caches, spans=spans, is_auditable=bool(spans))
+        audited = layers_in(spans)
+        self._describe(kv_caches, checked=self._checks.layers, audited=audited, spans=spans)
         if self._share:
             settings = self._worker_settings()
             self._share_worker = ShareWorker(

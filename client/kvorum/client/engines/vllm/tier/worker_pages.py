@@ -14,7 +14,11 @@ from kvorum.client.engines.vllm.tier.cpu import host_page_sizes
 
 
 class CopyChecks:
-    """The checks of one worker. The arguments are those of `row_spans`."""
+    """The checks of one worker. The arguments are those of `row_spans`.
+
+    Attributes:
+        layers: the names of those that are checked.
+    """
 
     def __init__(
         self,
@@ -28,12 +32,15 @@ class CopyChecks:
         groups = releases.groups_of(vllm_config, kv_cache_config)
         self._caches = caches
         self._checks = []
+        self.layers: set[str] = set()
         for group in spec.config.groups:
-            layers = [views[name] for name in group.layer_names if name in views]
+            names = [name for name in group.layer_names if name in views]
             kinds = groups[group.group_id].kinds
             # The windows of latent attention include compressor states, which are not KV of tokens.
             if vllm_config.model_config.use_mla and not kinds <= routes.FULL_KINDS | {"Mamba"}:
-                layers = []
+                names = []
+            self.layers.update(names)
+            layers = [views[name] for name in names]
             self._checks.append(FiniteCheck(layers, kv_cache_config.num_blocks))
         self._verdicts: dict[int, list[Verdict]] = {}
 
@@ -93,6 +100,11 @@ def row_spans(
                 for at in range(row_pages)
             )
     return spans
+
+
+def layers_in(spans: Mapping[int, list[Span]]) -> set[str]:
+    """Return the names of the layers in a result of `row_spans`."""
+    return {span.layer.partition(" ")[2] for group in spans.values() for span in group}
 
 
 def _is_dense(page: Any) -> bool:
