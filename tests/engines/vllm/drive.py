@@ -302,8 +302,10 @@ def check_events(model):
             ChainOps(side.client).delete(side.spans().keys(prompt, KeyExtras()), 3, set())
             wait_for_credit(engine, router, prompt, 384)
             side.provenance.origins.invalidate_all()
-            wait_for_credit(engine, router, prompt, 0)
-            assert router.credit(prompt, "GPU") == 0
+            engine.collect([[9, 9]])
+            assert (router.credit(prompt, "GPU"), router.credit(prompt)) == (0, 384)
+            engine.collect([prompt])
+            wait_for_credit(engine, router, prompt, 640)
             engine.close()
     return True
 

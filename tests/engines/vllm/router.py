@@ -17,11 +17,19 @@ class Router:
 
     def __init__(self, scheduler):
         self.events = []
-        self._prefixes = {}
-        self._held = set()
-        self._host_stores = Counter()
         self._page_tokens = 0
+        self.restart()
         scheduler.kv_event_publisher.publish = self._receive
+
+    def restart(self):
+        self._prefixes = {}
+        self._held = {}
+        self._host_stores = Counter()
+
+    def hashes(self, prompt, medium="CPU"):
+        """Return the hashes under which one tier has the pages of a prompt."""
+        ends = range(self._page_tokens, len(prompt) + 1, self._page_tokens)
+        return [self._held[medium, (None, None, *prompt[:end])] for end in ends]
 
     def credit(self, prompt, medium="CPU", adapter=None, salt=None):
         """Return the leading tokens that the router expects in one tier."""
@@ -50,17 +58,17 @@ class Router:
         if event["parent_block_hash"] is None:
             salts = set(event["extra_keys"][0] or ()) - {event["lora_name"]}
             prefix = (event["lora_name"], min(salts, default=None))
-        else:
-            prefix = self._prefixes[group, event["parent_block_hash"]]
+        elif (prefix := self._prefixes.get((group, event["parent_block_hash"]))) is None:
+            return
         for count, page in enumerate(hashes, 1):
             self._prefixes[group, page] = (*prefix, *event["token_ids"][: count * size])
-            self._held.add((medium, self._prefixes[group, page]))
+            self._held[medium, self._prefixes[group, page]] = page
             if medium == "CPU":
                 self._host_stores[page] += 1
                 assert self._host_stores[page] == 1, "llm-d needs a removal for each store"
 
     def _remove(self, event):
         for page in event["block_hashes"]:
-            self._held.discard((event["medium"], self._prefixes.get((event["group_idx"], page))))
+            self._held.pop((event["medium"], self._prefixes.get((event["group_idx"], page))), None)
             if event["medium"] == "CPU":
                 self._host_stores.pop(page, None)

@@ -11,6 +11,7 @@ from vllm.lora.request import LoRARequest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.vllm.events import host_index
 from kvorum.client.prompts.chains import ChainOps
 from tests.engines.vllm.engine import metric, start
 from tests.engines.vllm.models import save_adapter, save_family, tokens
@@ -19,8 +20,17 @@ from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
+PAGE_TOKENS = 32
+"""The smallest that vLLM's attention has on CPUs. A block then has several pages."""
 STORED = 640
+WHOLE_PAGES = 672
+RESTORED = {"llama": STORED, "gemma3_text": WHOLE_PAGES}
 NUMBERS = itertools.count(1)
+
+
+@pytest.fixture(autouse=True)
+def short_rounds(monkeypatch):
+    monkeypatch.setattr(host_index, "ROUND_S_MIN", 2.0)
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +41,8 @@ def hosts():
 
 @contextlib.contextmanager
 def publishing(model, cluster, options=None, **arguments):
-    with start(model, cluster, options, kv_events_config=events_config(), **arguments) as engine:
+    arguments |= {"kv_events_config": events_config(), "block_size": PAGE_TOKENS}
+    with start(model, cluster, options, **arguments) as engine:
         engine.router = Router(engine.core.scheduler)
         yield engine
 
@@ -56,7 +67,7 @@ class TestOneEngine:
     def engine(self, request, hosts, tmp_path_factory):
         model = save_family(tmp_path_factory.mktemp("model"), request.param, seed=91)
         arguments = {"enable_lora": True, "max_lora_rank": 8, "max_model_len": 1024}
-        arguments |= {"block_size": 32, "num_gpu_blocks_override": 160, "asynchronous": True}
+        arguments |= {"num_gpu_blocks_override": 160, "asynchronous": True}
         with publishing(model, hosts, {"host": "host-0"}, **arguments) as running:
             yield running
 
@@ -71,14 +82,22 @@ class TestOneEngine:
         assert engine.router.credit(prompt) == STORED
         assert engine.generate_all([prompt])[0].cached_tokens >= STORED
 
-    def test_a_later_turn_announces_only_its_new_pages(self, engine, prompt):
-        engine.generate_all([prompt[:300]])
-        wait_for_credit(engine, prompt, 256)
-        first = len(engine.router.events)
+    def test_a_deleted_branch_leaves_the_pages_that_it_shares(self, engine, prompt):
+        branch = prompt[:450] + tokens(100, "thinking")
+        engine.generate_all([branch])
+        wait_for_credit(engine, branch, 512)
         engine.generate_all([prompt])
         wait_for_credit(engine, prompt, STORED)
-        stores = [x for x in engine.router.events[first:] if x["type"] == "BlockStored"]
-        assert [x["token_ids"] for x in stores if x["medium"] == "CPU"] == [prompt[256:STORED]]
+        keys = engine.scheduler.spans().keys(branch, KeyExtras())
+        ChainOps(engine.client).delete(keys, 3, set())
+        wait_for_credit(engine, branch, 448)
+        assert engine.router.credit(prompt) == STORED
+
+    def test_a_restarted_router_regains_the_credit(self, engine, prompt):
+        engine.generate_all([prompt])
+        wait_for_credit(engine, prompt, STORED)
+        engine.router.restart()
+        wait_for_credit(engine, prompt, STORED)
 
     def test_a_salted_prompt_has_credit_only_with_its_salt(self, engine, prompt):
         engine.generate_all([prompt], cache_salt="tenant")
@@ -108,15 +127,15 @@ class TestOneEngine:
         with contextlib.closing(neighbour.client):
             eventually(is_evicted, "the credit is gone", deadline_s=300)
 
-    def test_a_reset_clears_the_credit_until_the_next_hit(self, engine, prompt):
+    def test_the_hosts_credit_outlasts_a_reset(self, engine, prompt):
         engine.generate_all([prompt])
         wait_for_credit(engine, prompt, STORED)
         engine.forget()
-        wait_for_credit(engine, prompt, 0)
+        wait_for_credit(engine, prompt, 0, medium="GPU")
+        wait_for_credit(engine, prompt, STORED)
         loaded = metric("kvorum_client_cached_tokens_total")
         engine.generate_all([prompt])
         assert metric("kvorum_client_cached_tokens_total") > loaded
-        wait_for_credit(engine, prompt, STORED)
 
     def test_a_swapped_adapter_has_only_the_credit_of_its_own_kv(self, engine, prompt, tmp_path):
         number, old = next(NUMBERS), tokens(700, "only with the old adapter")
@@ -131,15 +150,15 @@ class TestOneEngine:
         assert engine.router.credit(old, "GPU", lora.name) == 0
         self.assert_keeps_gpu_credit(engine, prompt, lora)
 
-    def test_a_removal_by_audits_withdraws_both_tiers(self, engine, prompt):
+    def test_a_new_origin_withdraws_only_the_gpus_pages(self, engine, prompt):
         engine.generate_all([prompt])
         wait_for_credit(engine, prompt, STORED)
-        has_removed = itertools.chain([True], itertools.repeat(False))
-        with mock.patch.object(engine.scheduler.auditor, "refresh", side_effect=has_removed):
-            engine.generate_all([[9, 9]])
-        assert engine.router.credit(prompt) == engine.router.credit(prompt, "GPU") == 0
+        engine.scheduler.provenance.origins.invalidate_all()
+        engine.generate_all([[9, 9]])
+        assert engine.router.credit(prompt, "GPU") == 0
+        assert engine.router.credit(prompt) == STORED
         engine.generate_all([prompt])
-        wait_for_credit(engine, prompt, STORED)
+        assert engine.router.hashes(prompt[:STORED], "GPU") == engine.router.hashes(prompt[:STORED])
         self.assert_keeps_gpu_credit(engine, prompt)
 
     def test_a_whole_audit_does_not_cost_a_prompt_its_credit(self, engine, prompt):
@@ -156,7 +175,7 @@ class TestOneEngine:
         """Keep a prompt in use while other traffic evicts all older pages."""
         for _ in range(8):
             engine.generate_all([tokens(700, next(NUMBERS))], max_tokens=1)
-            assert engine.router.credit(prompt, "GPU", lora and lora.name) == 672
+            assert engine.router.credit(prompt, "GPU", lora and lora.name) == WHOLE_PAGES
             engine.generate_all([prompt], max_tokens=1, lora=lora)
 
     def test_a_request_that_is_not_saved_gets_no_credit(self, engine, prompt):
@@ -189,10 +208,10 @@ class TestOneEngine:
 def test_a_remote_hit_is_announced_and_a_restarted_host_is_not(tmp_path, kind):
     model, prompt = save_family(tmp_path, kind), tokens(700, "moves")
     with LocalCluster(LocalSettings(zones=1, hosts=2, memory_bytes=32 << 20)) as cluster:
-        with start(model, cluster, {"host": "host-0"}) as engine:
+        with start(model, cluster, {"host": "host-0"}, block_size=PAGE_TOKENS) as engine:
             engine.generate(prompt)
         with publishing(model, cluster, {"host": "host-1"}) as engine:
-            assert engine.generate_all([prompt])[0].cached_tokens == STORED
+            assert engine.generate_all([prompt])[0].cached_tokens == RESTORED[kind]
             wait_for_credit(engine, prompt, STORED)
             cluster.kill("host-0")
             cluster.kill("host-1")
@@ -204,8 +223,8 @@ def test_a_remote_hit_is_announced_and_a_restarted_host_is_not(tmp_path, kind):
 def test_without_host_nodes_only_vllms_own_events_are_published(cluster, tmp_path, kind):
     prompt = tokens(700, "spread")
     with publishing(save_family(tmp_path, kind), cluster) as engine:
-        engine.assert_restores(prompt, STORED)
-        assert engine.router.credit(prompt, "GPU") == STORED
+        engine.assert_restores(prompt, RESTORED[kind])
+        assert engine.router.credit(prompt, "GPU") == WHOLE_PAGES
         assert engine.router.credit(prompt) == 0
         has_placeholders = any(event.get("medium") == "CPU" for event in engine.router.events)
         assert has_placeholders == (engine.route == "tier")

@@ -1,10 +1,12 @@
 """A router that follows an engine's KV events credits what its host node has, and nothing else."""
 
 import threading
+from unittest import mock
 
 import pytest
 
 from kvorum.client import KeyExtras
+from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events import host_index
 from kvorum.client.prompts.chains import ChainOps
 from tests.integration.vllm.fake_events import BlockStored
@@ -19,6 +21,7 @@ STORED = 640
 @pytest.fixture
 def start(shared_cluster, monkeypatch):
     monkeypatch.setattr(host_index, "_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(host_index, "ROUND_S_MIN", 3_600)
     with engines(shared_cluster.endpoints, has_events=True) as start:
         yield start
 
@@ -92,12 +95,41 @@ def test_a_prompt_that_was_not_saved_is_not_announced(engine):
     assert announced_tokens(engine) == [other]
 
 
-def test_a_reset_clears_the_credit_until_the_next_hit(engine):
+def test_packs_that_share_pages_announce_them_once_and_keep_them(engine):
+    branch = PROMPT[:450] + tokens(100, "thinking")
+    announce(engine, branch)
+    announce(engine, PROMPT)
+    assert announced_tokens(engine) == [branch[:512], PROMPT[448:STORED]]
+    keys = engine.scheduler.spans().keys(branch, KeyExtras())
+    ChainOps(engine.scheduler.client).delete(keys, 3, set())
+    wait_for_credit(engine, branch, 448)
+    assert engine.router.credit(PROMPT) == STORED
+
+
+def test_the_credit_outlasts_a_reset_and_a_new_origin(engine):
     announce(engine, PROMPT)
     engine.cache.reset_prefix_cache()
+    engine.provenance.origins.invalidate_all()
     engine.step()
-    assert engine.router.credit(PROMPT) == 0
+    wait_for_credit(engine, PROMPT, STORED)
+
+
+def test_a_pause_withdraws_the_credit_until_it_ends(engine):
     announce(engine, PROMPT)
+    with mock.patch.object(Auditor, "must_stop", True):
+        wait_for_credit(engine, PROMPT, 0)
+    wait_for_credit(engine, PROMPT, STORED)
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_new_weights_withdraw_the_credit_for_good(engine, is_paused):
+    announce(engine, PROMPT)
+    with mock.patch.object(Auditor, "must_stop", is_paused):
+        engine.step()
+        engine.scheduler.suspend("the weights have changed")
+        engine.scheduler.resume("variant")
+    announce(engine, tokens(256, "other"))
+    assert engine.router.credit(PROMPT) == 0
 
 
 def test_a_swapped_adapter_loses_its_credit_and_the_base_model_does_not(engine):
@@ -108,17 +140,13 @@ def test_a_swapped_adapter_loses_its_credit_and_the_base_model_does_not(engine):
     assert (engine.router.credit(PROMPT, "a"), engine.router.credit(PROMPT)) == (0, STORED)
 
 
-@pytest.mark.parametrize("cause", ["swap", "failed step", "reset", "new weights"])
+@pytest.mark.parametrize("cause", ["swap", "new weights"])
 def test_kv_that_is_retired_during_its_survey_is_never_announced(engine, survey, cause):
     engine.generate(PROMPT, lora_request=lora())
     engine.step_until(survey.has_result.is_set)
     if cause == "swap":
         engine.swap_adapter("second")
         engine.generate([1, 2], lora_request=lora())
-    elif cause == "failed step":
-        engine.provenance.origins.invalidate_all()
-    elif cause == "reset":
-        engine.cache.reset_prefix_cache()
     else:
         engine.scheduler.suspend("the weights have changed")
         engine.scheduler.resume("variant")

@@ -14,7 +14,7 @@ class Engine:
     def __init__(self):
         self.origins = Origins()
         self.cache = fake_events.FakeEventCache()
-        self.router = fake_events.FakeRouter(fake_events.MEDIUM_GPU)
+        self.router = fake_events.FakeRouter(fake_events.MEDIUM_GPU, counts_references=True)
         self._origin_of = {}
         OwnPages(self.cache, self._origin_of.get, self.origins.is_current, fake_events).start()
 
@@ -71,6 +71,29 @@ def test_pages_that_no_request_can_hit_are_never_published(engine, is_private):
     engine.cache.block_pool.evict(pages)
     assert engine.credit() == 0
     assert engine.router.events == []
+
+
+def test_a_later_origin_is_published_with_vllms_hashes(engine):
+    plain = engine.compute(engine.origins.get(None, ""))
+    engine.origins.invalidate_all()
+    salted = engine.compute(engine.origins.get(None, ""))
+    assert not set(plain) & set(salted)
+    assert engine.credit() == 64
+    assert engine.router.events[-1].block_hashes == plain
+    engine.cache.block_pool.evict([*plain, salted[3]])
+    assert engine.credit() == 48
+
+
+@pytest.mark.parametrize("is_evicted", [True, False])
+def test_each_copy_of_a_page_is_removed(engine, is_evicted):
+    engine.origins.get(None, "").is_valid = False
+    copies = [engine.compute(engine.origins.get(None, "")) for _ in range(2)]
+    assert engine.credit() == 64
+    if is_evicted:
+        engine.cache.block_pool.evict(copies[0] + copies[1])
+    else:
+        engine.origins.invalidate_all()
+    assert engine.credit() == 0
 
 
 def test_nothing_is_removed_again_after_a_reset(engine):
