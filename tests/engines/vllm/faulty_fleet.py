@@ -36,7 +36,7 @@ class Member:
     """An engine in a process of its own."""
 
     def __init__(self, model, options):
-        self._context = start(model, SimpleNamespace(endpoints=[None]), options)
+        self._context = start(model, SimpleNamespace(endpoints=[None]), options, block_size=32)
         self._engine = self._context.__enter__()
 
     def answer(self, prompt):
@@ -71,7 +71,7 @@ class Member:
             return result
 
         Client.fetch = lambda *x, **named: negate(fetch(*x, **named), named["into"])
-        KeyedStore.get = lambda *x: negate(get(*x), [value.runs[0] for value in x[1]])
+        KeyedStore.get = lambda *x: negate(get(*x), [run for one in x[1] for run in one.runs])
 
 
 class Traffic:

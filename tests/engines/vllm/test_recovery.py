@@ -12,11 +12,13 @@ from kvorum.client import Client
 from kvorum.client.engines.connector import audit
 from kvorum.client.engines.connector.keyed import KeyedStore
 from tests.engines.environments import ROOT
-from tests.engines.vllm.engine import intercept, metric, start, unloaded
+from tests.engines.vllm import engine as engines
+from tests.engines.vllm.engine import intercept, metric, unloaded
 from tests.engines.vllm.faults import erase_pages, wrong_layers
-from tests.engines.vllm.models import save_family, tokens
+from tests.engines.vllm.models import FAMILIES, save_family, tokens
 from tests.engines.vllm.test_audit import audits
 from tests.integration.hosts.fleet import TOKENS, new_fleet
+from tests.integration.support.audits import Auditor
 from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
@@ -24,7 +26,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 both_routes = pytest.mark.parametrize("kind", ["llama", "gemma3_text"])
 SYSTEM = tokens(512, "system")
 QUESTIONS = [SYSTEM + tokens(300, f"question {at}") for at in range(3)]
-HIT = 768
+HITS = {"direct": 768, "tier": 800}
+"""Of a question. The direct route stores blocks of 128 tokens, and the tier route single pages."""
+
+
+def start(*arguments, **named):
+    """Pages are shorter than a block or a pack, as they are on a GPU."""
+    return engines.start(*arguments, **{"block_size": 32} | named)
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +67,8 @@ def damage_third_block(patch, change):
 
     def put(values, after=None, _tokens=None):
         if after == []:
-            damage(values[2].runs[0])
+            for row in values[2].runs:
+                damage(row)
 
     intercept(patch, "store", lambda _, blocks, **__: damage(blocks[2]), Client)
     intercept(patch, "put", put, KeyedStore)
@@ -79,14 +88,14 @@ def assert_cached_again(engine, prompt):
         output.assert_equals(right)
         return output.cached_tokens
 
-    eventually(cached_tokens, holds=lambda count: count == HIT)
+    eventually(cached_tokens, holds=lambda count: count == HITS[engine.route])
 
 
 @pytest.mark.smoke
 @both_routes
 def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, monkeypatch, kind):
     with start(save_family(tmp_path, kind, seed=80), cluster, alone) as engine:
-        other = tokens(800, "unrelated")
+        other = tokens(812, "unrelated")
         engine.generate(other)
         with monkeypatch.context() as patch:
             damage_third_block(patch, lambda values: np.negative(values, out=values))
@@ -104,7 +113,7 @@ def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, 
         assert (finding.first_token, finding.writer) == (256, engine.scheduler.auditor.engine)
         for prompt in QUESTIONS:
             assert_cached_again(engine, prompt)
-        assert engine.generate(other).cached_tokens == HIT
+        assert engine.generate(other).cached_tokens == HITS[engine.route]
 
 
 @both_routes
@@ -147,6 +156,38 @@ def test_a_stored_nan_costs_one_answer(cluster, alone, tmp_path, monkeypatch, ki
             engine.generate_all(QUESTIONS[1:2])[0].assert_equals(right)
         assert reasons == {"disputed": len(SYSTEM)}
         assert wait_for_removal(engine).first_token == 256
+
+
+@pytest.mark.parametrize("kind", ["llama", "gemma3_text", "qwen3_next"])
+@pytest.mark.parametrize("is_right", [True, False])
+def test_a_faulty_writers_system_prompt_stays_if_it_is_right(
+    fleet, options, tmp_path, kind, is_right
+):
+    """With windows or state, it stores only those, because another engine came first."""
+    model, arguments = save_family(tmp_path, kind), FAMILIES[kind].arguments
+    if kind != "llama":
+        with start(model, fleet.cluster, options, **arguments) as first:
+            first.generate(SYSTEM + tokens(600, "first"))
+    with start(model, fleet.cluster, options, **arguments) as writer:
+        with wrong_layers(1.0 if is_right else 0.5):
+            writer.generate([*SYSTEM, 9])
+        writer_id = writer.scheduler.auditor.engine
+    with start(model, fleet.cluster, options, **arguments) as dependent:
+        assert [dependent.generate(prompt).cached_tokens for prompt in QUESTIONS] == [512] * 3
+        Auditor(dependent.scheduler.client).stop_writer(writer_id)
+    with start(model, fleet.cluster, options | {"host": "host-1"}, **arguments) as engine:
+        with audits() as results:
+            outputs = [engine.generate(prompt) for prompt in QUESTIONS]
+        cached = [output.cached_tokens for output in outputs]
+        if is_right:
+            assert (results, cached[0]) == ({"match": 1}, 0)
+            assert min(cached[1:]) >= HITS["direct"]
+        else:
+            assert results == {"difference": 1}
+            assert max(cached) <= len(SYSTEM)
+        if kind != "qwen3_next":  # its KV has 16 bits, whose rounding depends on the hit
+            for prompt, output in zip(QUESTIONS, outputs, strict=True):
+                output.assert_equals(engine.recompute(prompt))
 
 
 @both_routes

@@ -12,7 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvorum.cli import LocalCluster
 from kvorum.cli.bench.certificates import Certificates
 from kvorum.client import ClientSettings
-from kvorum.core.audit.ledger import Ledger
+from kvorum.client.engines.connector import audit_calls
+from kvorum.core.audit.ledger import MATCHES_MAX, Ledger
 from kvorum.core.errors import InvalidArgumentError, NamespaceNotFoundError, UnauthenticatedError
 from tests.integration.cli.commands import SMALL, call
 from tests.integration.hosts.fleet import home_of
@@ -95,6 +96,22 @@ def test_invalid_reports_and_tokens_are_refused(connect):
         for attempt in (engines.read, partial(engines.report_once, 1)):
             with pytest.raises(UnauthenticatedError):
                 attempt()
+
+
+def test_matches_are_shared_within_a_namespace_and_a_limit(connect, monkeypatch):
+    monkeypatch.setattr(audit_calls, "SHARE_S", 30.0)
+
+    def share(engines, matched=(), unknown=()):
+        return engines.client.run(engines.calls.share_matches(matched, unknown))
+
+    with connect() as first, connect() as second, connect(token=TOKENS["other"]) as other:
+        assert not share(first, range(MATCHES_MAX + 1))
+        assert share(second, unknown=[5, MATCHES_MAX]) == {5}
+        assert not share(other, unknown=[5])
+        monkeypatch.setattr(audit_calls, "MATCHES_MAX", MATCHES_MAX + 1)
+        assert not share(second, unknown=range(MATCHES_MAX + 1))  # the members refuse that
+        second.client.core.operations.rpc.metadata = ()
+        assert not share(second, unknown=[5])
 
 
 def test_the_ledger_ends_with_its_namespace(connect, kvorum):

@@ -56,10 +56,10 @@ class Auditor:
         self.calls._members.sort(key=lambda member: member.name != name)
         return self
 
-    def stop_writer(self):
-        """Have engines 1 and 2 agree that three blocks of `WRITER` are wrong."""
-        self.report(1, 11, 12, 13)
-        self.report(2, 11, 12, 13)
+    def stop_writer(self, writer=WRITER):
+        """Have engines 1 and 2 agree that three blocks of a writer are wrong."""
+        self.report(1, 11, 12, 13, writer=writer)
+        self.report(2, 11, 12, 13, writer=writer)
         return self.report(1, deleted_blocks=48)
 
 

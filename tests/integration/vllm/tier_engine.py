@@ -28,6 +28,7 @@ from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
+from kvorum.client.engines.vllm.tier.audit import AuditedGroups
 from kvorum.client.engines.vllm.tier.hooks import SchedulerHooks
 from kvorum.client.engines.vllm.tier.mover import Assignment, Mover
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
@@ -163,7 +164,7 @@ class TierEngine:
             Checks(RequestKeys(config), self.provenance, auditor),
             primary=self.host_cache,
             movers=self.movers,
-            audited_groups=set(spans),
+            audited_groups=AuditedGroups(set(spans)),
         )
         self.scheduler.break_even.should_fetch = lambda *_: True  # stamps take no time to compute
         self._closing.callback(self.scheduler.close)

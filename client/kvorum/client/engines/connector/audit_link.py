@@ -54,7 +54,8 @@ class AuditLink:
         self._report_due = asyncio.Event()
         self._unsent: deque[Opinion] = deque(maxlen=OPINIONS_MAX)
         self._differing_hits: deque[HitBlocks] = deque(maxlen=DISPUTES_MAX)
-        self._deleting: set[bytes] = set()
+        self._deleting: dict[bytes, asyncio.Event] = {}
+        """By its last key, the end of each running delete."""
         self._running = client.submit(self._run())
 
     def known_ledger(self) -> Ledger:
@@ -169,14 +170,17 @@ class AuditLink:
 
     async def _delete(self, blocks: HitBlocks, indices: Sequence[int]) -> None:
         last_key = blocks.keys[indices[-1]]
-        if last_key in self._deleting or len(self._deleting) >= _DELETES_MAX:
+        if (ended := self._deleting.get(last_key)) is not None:
+            await ended.wait()
+            return
+        if len(self._deleting) >= _DELETES_MAX:
             return
         # The earlier keys of a chain determine where the later ones are stored.
         kept = blocks.without(indices).keys
         keys = KnownKeys(
             (*kept, *blocks.keys_to_delete(indices)), self._client.fingerprint.block_tokens
         )
-        self._deleting.add(last_key)
+        self._deleting[last_key] = asyncio.Event()
         try:
             await self._client.core.operations.delete(keys, None, len(kept))
         except KvorumError as error:
@@ -185,4 +189,4 @@ class AuditLink:
             deleted = self._totals.deleted_blocks + len(indices)
             self._totals = replace(self._totals, deleted_blocks=deleted)
         finally:
-            self._deleting.discard(last_key)
+            self._deleting.pop(last_key).set()

@@ -88,6 +88,8 @@ class HitBlocks:
 
     def without(self, indices: Collection[int]) -> Self:
         """Return the other blocks."""
+        if not indices:
+            return self
         kept = np.delete(np.arange(len(self.keys)), list(indices))
         names = ("starts", "ends", "is_chained", "short_keys", "ids", "writers", "epochs")
         columns = {name: getattr(self, name)[kept] for name in names}
@@ -104,6 +106,8 @@ class HitBlocks:
 
     def select(self, ids: Collection[int] = (), writers: Collection[int] = ()) -> list[int]:
         """Return the indices of the blocks that have one of these ids or writers."""
+        if not (ids or writers):
+            return []
         return _indices(_is_in(self.ids, ids) | _is_in(self.writers, writers))
 
     def anchor(self, index: int) -> tuple[int, int]:
@@ -116,8 +120,8 @@ class HitBlocks:
     def successors(self, indices: Sequence[int]) -> list[int | None]:
         """Return, for each of some blocks, the first chained block that lies wholly after it."""
         chained = np.flatnonzero(self.is_chained)
-        choices = [*chained.tolist(), None]
-        return [choices[at] for at in np.searchsorted(self.starts[chained], self.ends[indices])]
+        places = np.searchsorted(self.starts[chained], self.ends[indices])
+        return [int(chained[at]) if at < len(chained) else None for at in places]
 
     def removed(self, ledger: Ledger, wrong: Iterable[int] = ()) -> list[int]:
         """Return the indices of the blocks that are removed, or depend on removed ones.
@@ -197,7 +201,9 @@ def _groups(blocks: Sequence[LocatedBlock]) -> _Column:
 
 
 def _is_in(column: _Column, values: Collection[int]) -> _Flags:
-    return np.isin(column, np.fromiter(values, np.uint64, len(values)))
+    """Like `np.isin`, which takes several times as long for a few values."""
+    ordered = np.sort(np.fromiter(values, np.uint64, len(values)))
+    return ordered.searchsorted(column, "left") < ordered.searchsorted(column, "right")
 
 
 def _indices(flags: _Flags) -> list[int]:

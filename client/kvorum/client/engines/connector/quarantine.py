@@ -156,6 +156,25 @@ class Quarantine:
         return int(blocks.ids[index]) in self._matched
 
 
+def audit_extent(
+    blocks: HitBlocks, ledger: Ledger, suspects: Sequence[int], end_max: int
+) -> tuple[int, list[int]]:
+    """Return where an audit of some ids ends, and the ends of the windows that it should compare.
+
+    Those are the windows from which another engine has continued, or a hit would.
+    """
+    indices, faulty = blocks.select(suspects), ledger.faulty_writers()
+    ends, window_ends = blocks.ends[indices].tolist(), set()
+    for at, successor in zip(indices, blocks.successors(indices), strict=True):
+        if blocks.is_chained[at]:
+            continue
+        if successor is not None and blocks.ends[successor] <= end_max:
+            ends.append(int(blocks.ends[successor]))
+        if successor is None or int(blocks.writers[successor]) not in faulty:
+            window_ends.add(int(blocks.ends[at]))
+    return max(ends), sorted(window_ends)
+
+
 def _evidence(blocks: HitBlocks, ledger: Ledger) -> list[int]:
     """Return the ids of the faulty writers' blocks, and of the blocks that follow their windows."""
     faulty = blocks.select(writers=ledger.faulty_writers())

@@ -22,7 +22,7 @@ from kvorum.client.engines.connector.audit_link import AuditLink
 from kvorum.client.engines.connector.exposure import Exposure
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.kv_distance import TOLERANCES, Distance
-from kvorum.client.engines.connector.quarantine import Quarantine
+from kvorum.client.engines.connector.quarantine import Quarantine, audit_extent
 from kvorum.client.engines.connector.settings import process_metrics
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.request_state import Audit, Lookup, RequestState
@@ -172,9 +172,8 @@ class Auditor:
         epochs = lookup.blocks().epochs.tolist() if lookup.epoch else []
 
         def writer_of(index: int) -> str:
-            return self.writer(
-                min(epochs[index], lookup.epoch) if index < len(epochs) else lookup.epoch
-            )
+            is_copy = index < len(epochs)
+            return self.writer(min(epochs[index], lookup.epoch) if is_copy else lookup.epoch)
 
         for writer, run in itertools.groupby(blocks, writer_of):
             indices = list(run)
@@ -199,18 +198,9 @@ class Auditor:
             return False
         if not self._quarantine.start_audit(lookup.suspects, time.monotonic()):
             return False
-        blocks, faulty = lookup.blocks(), self.ledger(is_needed=False).faulty_writers()
-        indices = blocks.select(lookup.suspects)
-        ends, window_ends = blocks.ends[indices].tolist(), set()
-        end_max = self._auditable_tokens(state.request)
-        for at, successor in zip(indices, blocks.successors(indices), strict=True):
-            if blocks.is_chained[at]:
-                continue
-            if successor is not None and blocks.ends[successor] <= end_max:
-                ends.append(int(blocks.ends[successor]))
-            if successor is None or int(blocks.writers[successor]) not in faulty:
-                window_ends.add(int(blocks.ends[at]))
-        state.audit = Audit(0, max(ends), Unloaded.DISPUTED, lookup.suspects, sorted(window_ends))
+        ledger, end_max = self.ledger(is_needed=False), self._auditable_tokens(state.request)
+        end, window_ends = audit_extent(lookup.blocks(), ledger, lookup.suspects, end_max)
+        state.audit = Audit(0, end, Unloaded.DISPUTED, lookup.suspects, window_ends)
         return True
 
     def consider_whole(self, state: RequestState[Any], end: int) -> bool:
@@ -333,6 +323,7 @@ class Auditor:
         quarantine.observe_matches([block for part in matching for block in audit.ids[part]])
         self._share_matches(blocks, ledger)
         wrong = quarantine.end_audit(blocks, ledger, audit.suspects, differing)
+        audit.has_deleted = wrong is not None
         if self.link and wrong is not None:
             self.link.delete(blocks, blocks.removed(ledger, [wrong]), waits=False)
         return wrong

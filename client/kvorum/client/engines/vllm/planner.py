@@ -290,6 +290,8 @@ class Planner(ABC, Generic[Found]):
 
     def suspend(self, reason: str) -> None:
         """Start no more transfers under the present keys."""
+        if self.announcer:
+            self.announcer.withdraw()
         self._drop_lookups()
         self._keys.suspended = reason
 
@@ -312,8 +314,6 @@ class Planner(ABC, Generic[Found]):
         self._is_stopped = self.auditor.must_stop
 
     def _drop_lookups(self) -> None:
-        if self.announcer:
-            self.announcer.withdraw()
         for request_id, state in self._states.items():
             if self._poll(state):  # without a lookup it has saved nothing
                 self._file(state, self._timings.get(request_id))

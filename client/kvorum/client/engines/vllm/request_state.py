@@ -114,6 +114,7 @@ class Audit:
         groups: the KV cache groups of which each part has layers.
         ids: the blocks that each part covers to their end.
         has_gaps: whether a stored block could not be fetched.
+        has_deleted: whether it has ended by deleting a faulty writer's blocks.
         copied: on the tier route, the keys of the host cache that have the computed KV.
         running: on the tier route, the comparisons that have not ended.
     """
@@ -129,6 +130,7 @@ class Audit:
     groups: dict[Part, set[int]] = field(default_factory=dict)
     ids: dict[Part, set[int]] = field(default_factory=dict)
     has_gaps: bool = False
+    has_deleted: bool = False
     copied: set[bytes] = field(default_factory=set)
     running: int = 0
 

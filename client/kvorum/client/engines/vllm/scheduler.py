@@ -499,6 +499,14 @@ class Scheduler(Planner[Hit]):
         self._trace_transfer("save", save.state, save.started_s, pages * is_stored, pages)
         self._release(save, time.monotonic() if is_stored else 0.0)
 
+    def _end_audit(self, state: RequestState[Hit], audit: Audit) -> None:
+        """Have a request that still runs replace the blocks that its audit has deleted."""
+        super()._end_audit(state, audit)
+        if audit.has_deleted and self._states.get(state.request.request_id) is state:
+            state.drop_lookup()
+            state.saved_tokens = 0
+            self._start_lookup(state)
+
     def _parts_of(self, audit: Audit) -> dict[Part, Contents]:
         """Return the blocks of an audit. This route has one KV cache group."""
         parts, size = {}, self._block_tokens

@@ -107,8 +107,6 @@ class HostPages:
 
     def withdraw(self) -> None:
         """Forget all that was announced, and announce none of the requests so far."""
-        if self._planner.auditor.must_stop and not self._planner.is_suspended:
-            return  # a pause begins, during which `take_events` hides the pages
         self._queued.clear()
         self._is_survey_outdated = True
         for owner in self._index.owners():

@@ -8,8 +8,8 @@ at its first token, and is that much rarer.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping
-from typing import Final
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, NamedTuple
 
 from kvorum.client.engines.connector.audit_evidence import Part
 from kvorum.client.engines.connector.hit_blocks import ids_of
@@ -29,14 +29,28 @@ _PROMPTS_PER_START: Final = 16
 """One in this many prompts keeps a window or state for audits."""
 
 
-class TierAudit:
-    """Chooses where audits start, and which rows of `groups` they compare."""
+class AuditedGroups(NamedTuple):
+    """The KV cache groups whose rows can be compared.
 
-    def __init__(self, auditor: Auditor, rows: RowStore, keys: HostKeys, groups: set[int]) -> None:
+    The noise of recurrent state is not measured. So a row of `state` is compared only if a faulty
+    writer has stored it, and it would otherwise be deleted.
+    """
+
+    attention: set[int]
+    state: Collection[int] = ()
+
+
+class TierAudit:
+    """Chooses where audits start, and which rows they compare."""
+
+    def __init__(
+        self, auditor: Auditor, rows: RowStore, keys: HostKeys, groups: AuditedGroups
+    ) -> None:
         self._auditor = auditor
         self._rows = rows
         self._keys = keys
-        self._groups = groups
+        self._groups = groups.attention
+        self._state_groups = groups.state
 
     def shorten(self, state: RequestState[StoredRows], found: StoredRows, hit_end: int) -> int:
         """Choose whether to audit a hit, and return the end of the tokens to load."""
@@ -87,8 +101,8 @@ class TierAudit:
             row
             for row, (key, _) in offered.items()
             if key in audit.copied
-            and row.group in self._groups
             and row in found
+            and (row.group in self._groups or self._is_suspect_state(audit, found, row))
             and audit.start <= found.start_of(row) < audit.end
         ]
         if audit.suspects:  # it may have no window, and so lack the first layers
@@ -107,13 +121,19 @@ class TierAudit:
             parts.setdefault(Part(start, min(start + size, audit.end), writer), []).append(row)
         return dict(sorted(parts.items()))
 
+    def _is_suspect_state(self, audit: Audit, found: StoredRows, row: Row) -> bool:
+        if row.group not in self._state_groups or not audit.suspects:
+            return False
+        return any(block in audit.suspects for block in ids_of(list(found.blocks_of(row))))
+
     def contents(self, found: StoredRows, parts: Mapping[Part, list[Row]]) -> dict[Part, Contents]:
-        """Return the groups of each part, and the blocks whose last row it has."""
+        """Return the attention groups of each part, and the blocks whose last row it has."""
         contents = {}
         for part, rows in parts.items():
             lasts = [row for row in rows if self._rows.run_of(found.names, row).last == row]
             blocks = [block for row in lasts for block in found.blocks_of(row)]
-            contents[part] = Contents({row.group for row in rows}, ids_of(blocks))
+            groups = {row.group for row in rows} & self._groups
+            contents[part] = Contents(groups, ids_of(blocks))
         return contents
 
 

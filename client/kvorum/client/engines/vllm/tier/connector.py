@@ -41,7 +41,7 @@ from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import Formats
 from kvorum.client.engines.vllm.planner import Checks
 from kvorum.client.engines.vllm.tier import cpu, specs
-from kvorum.client.engines.vllm.tier.audit import merge_spans
+from kvorum.client.engines.vllm.tier.audit import AuditedGroups, merge_spans
 from kvorum.client.engines.vllm.tier.hooks import Hit, SchedulerHooks
 from kvorum.client.engines.vllm.tier.host_cache import cache_bytes
 from kvorum.client.engines.vllm.tier.messages import StepOrders, StepReport
@@ -51,7 +51,12 @@ from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
 from kvorum.client.engines.vllm.tier.secondary import KvorumTier, VllmPrimaryTier
 from kvorum.client.engines.vllm.tier.shares import Share
 from kvorum.client.engines.vllm.tier.worker_movers import ShareWorker, WorkerMovers
-from kvorum.client.engines.vllm.tier.worker_pages import CopyChecks, layers_in, row_spans
+from kvorum.client.engines.vllm.tier.worker_pages import (
+    CopyChecks,
+    layers_in,
+    row_spans,
+    state_groups,
+)
 from kvorum.client.engines.vllm.weight_updates import WeightsId, caller_with, intercept
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
@@ -121,8 +126,10 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         primary = VllmPrimaryTier(
             offloading.manager, tier.spec.num_chunks, offloading.config.tokens_per_hash
         )
+        states = spans.keys() & state_groups(config, self._kv_cache_config)
+        audited = AuditedGroups(spans.keys() - states, states)
         scheduler = tier.scheduler = TierScheduler(
-            settings, rows, checks, primary=primary, movers=movers, audited_groups=set(spans)
+            settings, rows, checks, primary=primary, movers=movers, audited_groups=audited
         )
         self._hooks = SchedulerHooks(
             scheduler,
@@ -273,7 +280,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         intercept(spec, "get_worker", get_worker)  # only this call shows how vLLM fills a row
         super().register_kv_caches(kv_caches)
         del spec.get_worker
-        audited = layers_in(spans)
+        audited = layers_in(spans, spans.keys() - state_groups(*configs))
         self._describe(kv_caches, checked=self._checks.layers, audited=audited, spans=spans)
         if self._share:
             settings = self._worker_settings()

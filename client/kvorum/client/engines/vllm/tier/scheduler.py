@@ -42,7 +42,7 @@ from kvorum.client.engines.vllm.request_state import (
     SavePhase,
 )
 from kvorum.client.engines.vllm.requests import BlockKeys, Spans
-from kvorum.client.engines.vllm.tier.audit import TierAudit
+from kvorum.client.engines.vllm.tier.audit import AuditedGroups, TierAudit
 from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
@@ -123,7 +123,7 @@ class TierScheduler(Planner[StoredRows]):
         *,
         primary: PrimaryTier,
         movers: Movers,
-        audited_groups: set[int],
+        audited_groups: AuditedGroups,
     ) -> None:
         super().__init__(settings, rows.store.client, checks)
         self.needs_last_boundary = False

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from kvorum.client.engines.connector.floats import format_of
 from kvorum.client.engines.connector.kv_distance import Span
 from kvorum.client.engines.vllm import releases, routes
 from kvorum.client.engines.vllm.finite import FiniteCheck, Verdict, float_views
@@ -68,8 +69,10 @@ def row_spans(
     """Return where each group's rows have this worker's KV. Their other bytes may be stale.
 
     A row has an area for each rank. An area has the pages of each of `caches.tensors` in turn.
+    The result includes the recurrent state of the `state_groups`.
     """
     formats, row_pages = audited_layers(vllm_config, tensors), spec.blocks_per_chunk
+    states, views = state_groups(vllm_config, kv_cache_config), float_views(vllm_config, tensors)
     is_canonical = spec.config.canonical_layout
     area = 0 if is_canonical else releases.host_cache_rank(spec)
     sizes = host_page_sizes(spec, caches)
@@ -80,12 +83,17 @@ def row_spans(
     for group, references in zip(spec.config.groups, caches.group_data_refs, strict=True):
         # The windows of latent attention include compressor states, which are not KV of tokens.
         is_full = groups[group.group_id].kinds <= routes.FULL_KINDS
-        if vllm_config.model_config.use_mla and not is_full:
+        is_state = group.group_id in states
+        if vllm_config.model_config.use_mla and not (is_full or is_state):
             continue
-        names = [name for name in group.layer_names if name in formats]
-        for name, reference in itertools.product(names, references):
+        for name, reference in itertools.product(group.layer_names, references):
+            tensor, float_format = tensors.get(name), formats.get(name)
+            if is_state and name in views:
+                tensor, float_format = views[name], format_of(views[name].dtype)
+            if tensor is None or float_format is None:
+                continue
             index = reference.tensor_idx
-            page = tensors[name].unflatten(0, (kv_cache_config.num_blocks, -1))[0]
+            page = tensor.unflatten(0, (kv_cache_config.num_blocks, -1))[0]
             begin = page.data_ptr() - caches.tensors[index].tensor.data_ptr()
             if not (0 <= begin <= reference.page_size_bytes - page.nbytes and _is_dense(page)):
                 continue
@@ -95,16 +103,22 @@ def row_spans(
                     f"{area} {name}",
                     offsets[index] + at * sizes[index] + begin,
                     size,
-                    formats[name],
+                    float_format,
                 )
                 for at in range(row_pages)
             )
     return spans
 
 
-def layers_in(spans: Mapping[int, list[Span]]) -> set[str]:
-    """Return the names of the layers in a result of `row_spans`."""
-    return {span.layer.partition(" ")[2] for group in spans.values() for span in group}
+def state_groups(vllm_config: Any, kv_cache_config: Any) -> set[int]:
+    """Return the KV cache groups of recurrent layers, which ordinary audits do not compare."""
+    groups = releases.groups_of(vllm_config, kv_cache_config)
+    return {at for at, group in enumerate(groups) if "Mamba" in group.kinds}
+
+
+def layers_in(spans: Mapping[int, list[Span]], groups: Iterable[int]) -> set[str]:
+    """Return the names of some groups' layers in a result of `row_spans`."""
+    return {span.layer.partition(" ")[2] for group in groups for span in spans[group]}
 
 
 def _is_dense(page: Any) -> bool:

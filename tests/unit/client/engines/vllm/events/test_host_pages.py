@@ -50,7 +50,6 @@ class Host:
         operations = SimpleNamespace(meta=self.meta)
         self.client = SimpleNamespace(core=SimpleNamespace(operations=operations))
         self.provenance = SimpleNamespace(origins=Origins())
-        self.auditor = SimpleNamespace(must_stop=False)
         self.is_suspended = False
         self.cache = fake_events.FakeEventCache()
         monkeypatch.setattr(host_pages, "time", SimpleNamespace(monotonic=lambda: self.now_s))

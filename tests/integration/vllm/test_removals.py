@@ -1,0 +1,290 @@
+"""What a removal by audits costs, on both routes, with the members' real ledger.
+
+A healthy engine checks all KV that it loads, so any wrong byte fails the test.
+"""
+
+import contextlib
+import itertools
+import secrets
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum.client.engines.connector import audit_calls, audit_link
+from kvorum.core.audit.ledger import Comparison, Opinion, Report
+from tests.integration.support.audits import Auditor
+from tests.integration.support.settling import eventually
+from tests.integration.vllm import direct_engine, tier_engine
+from tests.integration.vllm.direct_engine import tokens
+
+SYSTEM = tokens(512, "system")
+CHATS = [SYSTEM + tokens(385, at) for at in range(3)]
+HIT = 896
+both_routes = pytest.mark.parametrize("fleet", ["direct", "tier"], indirect=True)
+direct_route = pytest.mark.parametrize("fleet", ["direct"], indirect=True)
+tier_route = pytest.mark.parametrize("fleet", ["tier"], indirect=True)
+
+
+class Direct:
+    def __init__(self, engine):
+        self.side = engine.side
+        self.serve = engine.serve
+        self.engine = engine
+
+    def fail(self):
+        self.engine.ranks[0].weights = "damaged"
+
+
+class Tier:
+    def __init__(self, engine):
+        self.side = engine.scheduler
+        self.serve = engine.generate
+        self.engine = engine
+
+    def fail(self):
+        self.engine.weights = "damaged"
+
+
+class Fleet:
+    """The engines of one model on one host. Two more, without a model, report to its ledger."""
+
+    def __init__(self, start):
+        self._start = start
+        self._engines = []
+        self._blocks = itertools.count(1)
+
+    def start(self, **options):
+        self._engines.append(self._start(**options))
+        return self._engines[-1]
+
+    def remove(self, *findings):
+        """Have both agree on findings, each a block, its writer, a key and its start."""
+        reporter = Auditor(self._engines[0].side.client)
+        opinions = tuple(Opinion(Comparison.DIFFERS, *finding, 128) for finding in findings)
+        for engine in (1, 2):
+            reporter.report(engine)  # it retries while the members are not ready
+            reporter.client.run(reporter.calls.report(Report(engine, "witness", opinions)))
+        _, ledger = reporter.report(1)
+        assert {x.block for x in ledger.removals()} >= {x.block for x in opinions}
+        for engine in self._engines:
+            link = engine.side.auditor.link
+            eventually(lambda link=link: link.ledger.epoch == ledger.epoch, poll_s=0.002)
+        return ledger
+
+    def remove_unrelated(self, writer=0xBAD, count=1):
+        return self.remove(*((at, writer, at, 0) for at in itertools.islice(self._blocks, count)))
+
+    def name(self, engine):
+        """Make an engine a faulty writer, by blocks that no test uses."""
+        writer = engine.side.auditor.engine
+        assert writer in self.remove_unrelated(writer, 3).faulty_writers()
+
+
+def stored(engine, prompt):
+    """Return the `HitBlocks` that the cluster has of a prompt, whatever the ledger says."""
+    side = engine.side
+    request = direct_engine.FakeRequest(prompt)
+    found = side._find(prompt, side._keys.extras(request, ""))
+    return side._list_blocks(found, side.auditor.link.ledger.epoch)
+
+
+def forget(engine):
+    """Keep later requests from the engine's own caches."""
+    engine.side.provenance.origins.invalidate_all()
+
+
+@pytest.fixture
+def fleet(request, shared_cluster, monkeypatch):
+    monkeypatch.setattr(audit_link, "_FIRST_LEDGER_WAIT_S", 60.0)
+    monkeypatch.setattr(audit_link, "_DELETE_WAIT_S", 60.0)
+    for module in (audit_calls, audit_link):
+        monkeypatch.setattr(module, "SHARE_S", 30.0)
+    options = {"endpoints": shared_cluster.endpoints, "host": "host-0", "break_even": False}
+    options["weights_revision"] = secrets.token_hex(8)
+    with contextlib.ExitStack() as stack:
+        start_tier = stack.enter_context(tier_engine.engines(shared_cluster.endpoints))
+
+        def start(**more):
+            if request.param == "tier":
+                return Tier(start_tier(**more))
+            engine = direct_engine.Engine(secrets.token_hex(8), **options | more)
+            return Direct(stack.enter_context(contextlib.closing(engine)))
+
+        yield Fleet(start)
+
+
+class TestFaultyWriter:
+    @both_routes
+    def test_one_audit_keeps_its_right_prefix_for_all_engines(self, fleet):
+        failing, healthy, auditor = fleet.start(), fleet.start(), fleet.start()
+        own = [*tokens(256, "own"), 9]
+        failing.serve([*SYSTEM, 9])
+        for prompt in (*CHATS, own):
+            healthy.serve(prompt)
+        auditor.side.auditor.policy.admit_whole = lambda *_, **__: True
+        auditor.serve(own)  # this match shows that it is not the faulty engine after a restart
+        del auditor.side.auditor.policy.admit_whole
+        fleet.name(failing)
+        assert [auditor.serve(chat) for chat in CHATS] == [0, HIT, HIT]
+        first = int(stored(auditor, SYSTEM).ids[0])
+        eventually(lambda: healthy.side.auditor.link.find_matches([first]), poll_s=0.002)
+        assert fleet.start().serve(CHATS[0]) == HIT
+
+    @both_routes
+    def test_its_wrong_prefix_is_never_loaded_and_takes_its_dependents(self, fleet):
+        failing, dependent, healthy = fleet.start(), fleet.start(), fleet.start()
+        failing.fail()
+        failing.serve([*SYSTEM, 9])
+        store_on_wrong_prefix(dependent, CHATS[:2])
+        fleet.name(failing)
+        assert healthy.serve(CHATS[0]) == 0
+        assert healthy.side.auditor.link.ledger.epoch == 4  # it needed no further finding
+        for chat in CHATS[:2]:
+            eventually(lambda chat=chat: forget(healthy) or healthy.serve(chat) == HIT)
+
+    @both_routes
+    def test_only_its_wrong_blocks_are_deleted(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        failing.serve([*SYSTEM, 9])
+        healthy.serve(CHATS[1])
+        failing.fail()
+        failing.serve(CHATS[0])
+        fleet.name(failing)
+        assert healthy.serve(CHATS[0]) == 0
+
+        def end_of_its_blocks():
+            blocks = stored(healthy, CHATS[0])
+            return blocks.ends[blocks.select(writers=[failing.side.auditor.engine])].max()
+
+        eventually(end_of_its_blocks, holds=lambda end: end == len(SYSTEM))
+        healthy.serve(CHATS[1])  # a window of the system prompt may need another audit
+        assert healthy.serve(CHATS[1]) == HIT
+        assert stored(healthy, CHATS[1]).epochs.max() == 0
+
+    @both_routes
+    def test_after_a_restart_with_the_same_fault_it_cannot_confirm_its_blocks(self, fleet):
+        failing, restarted, healthy = fleet.start(), fleet.start(), fleet.start()
+        failing.fail()
+        restarted.fail()
+        failing.serve(CHATS[0])
+        fleet.name(failing)
+        shared = []
+        restarted.side.auditor.link.send_matches = shared.extend
+        assert restarted.serve(CHATS[0]) == 0
+        quarantine, ledger = restarted.side.auditor._quarantine, healthy.side.auditor.link.ledger
+        assert not quarantine.suspects(stored(restarted, CHATS[0]), ledger)
+        assert not shared
+        assert healthy.serve(CHATS[0]) == 0
+
+    @direct_route
+    def test_a_running_audit_replaces_the_blocks_that_it_deletes(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        failing.fail()
+        failing.serve(CHATS[0])
+        fleet.name(failing)
+        engine = healthy.engine
+        request = engine.add(CHATS[0], max_tokens=3_000)
+        own = [healthy.side.auditor.engine] * (HIT // 128)
+        engine.step_until(lambda: stored(healthy, CHATS[0]).writers.tolist() == own)
+        engine.abort(request)
+        engine.settle()
+
+    @direct_route
+    def test_its_blocks_with_media_are_deleted_and_those_before_are_audited(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        failing.serve(CHATS[0])
+        fleet.name(failing)
+        image = SimpleNamespace(mm_position=SimpleNamespace(offset=600))
+        blocks, ledger = stored(healthy, CHATS[0]), healthy.side.auditor.link.ledger
+        left = healthy.side.auditor.screen(SimpleNamespace(mm_features=[image]), blocks, ledger)
+        assert left.suspects == blocks.ids[:4].tolist()
+        assert stored(healthy, CHATS[0]).ends[-1] == 512
+
+    @tier_route
+    @pytest.mark.parametrize("is_right", [True, False])
+    def test_a_window_of_the_shared_prefix_is_compared_too(self, fleet, is_right):
+        first, failing, dependent, healthy = (fleet.start() for _ in range(4))
+        first.serve(SYSTEM + tokens(385, "first"))
+        if not is_right:
+            failing.fail()
+        failing.serve([*SYSTEM, 9])  # the cluster lacks only the window
+        if is_right:
+            assert [dependent.serve(chat) for chat in CHATS] == [512] * 3
+        else:
+            store_on_wrong_prefix(dependent, CHATS)
+        fleet.name(failing)
+        cached = [healthy.serve(chat) for chat in CHATS]
+        assert cached == [0, HIT, HIT] if is_right else max(cached) <= 512
+
+
+def store_on_wrong_prefix(engine, prompts):
+    """Store wrong KV under the name of an engine that is not faulty, as a wrong prefix causes."""
+    engine.fail()
+    engine.side._is_worthwhile = lambda *_: False  # the fake would refuse to load wrong KV
+    for prompt in prompts:
+        engine.serve(prompt)
+
+
+class TestUnrelatedRemoval:
+    @tier_route
+    def test_a_conversation_keeps_its_windows(self, fleet):
+        engine, prompt = fleet.start(), tokens(1_200, "conversation")
+        engine.serve(prompt[:330])
+        fleet.remove_unrelated()
+        cached = [forget(engine) or engine.serve(prompt[:end]) for end in (700, 730, 1_100)]
+        assert cached == [320, 688, 720]
+
+    @both_routes
+    def test_a_prefix_that_is_stored_again_keeps_what_follows(self, fleet):
+        engine = fleet.start()
+        engine.serve(CHATS[0])
+        fleet.remove_unrelated()
+        blocks = stored(engine, CHATS[0])
+        engine.side.auditor.link.delete(blocks.without(range(1, len(blocks.keys))), [0])
+        fleet.start().serve(SYSTEM[:129])
+        left = stored(engine, CHATS[0])
+        assert left.epochs[0] == 1
+        assert fleet.start().serve(CHATS[0]) == left.ends[left.is_chained][-1]
+
+    @both_routes
+    @pytest.mark.parametrize("has_loaded", [False, True])
+    def test_an_engine_drops_its_own_caches_only_if_it_has_loaded_the_block(
+        self, fleet, has_loaded
+    ):
+        writer, engine = fleet.start(), fleet.start()
+        prompts = [[*tokens(256, name), 9] for name in ("loaded", "other")]
+        for prompt in prompts:
+            writer.serve(prompt)
+        assert engine.serve(prompts[0]) == 256
+        origins = [x.side.provenance.origins.get(None, "") for x in (writer, engine)]
+        blocks = stored(writer, prompts[0 if has_loaded else 1])
+        fleet.remove((int(blocks.ids[0]), int(blocks.writers[0]), *blocks.anchor(0)))
+        for one in (writer, engine):
+            one.serve([9, 9])
+        assert [origin.is_valid for origin in origins] == [False, not has_loaded]
+
+    @direct_route
+    def test_a_load_from_a_lookup_before_the_removal_is_undone(self, fleet):
+        writer, reader = fleet.start(), fleet.start()
+        writer.fail()
+        writer.serve(CHATS[0])
+        engine = reader.engine
+        request = engine.add(CHATS[0])
+        eventually(reader.side.state(request).pending.done)
+        blocks = stored(reader, CHATS[0])
+        fleet.remove((int(blocks.ids[0]), int(blocks.writers[0]), *blocks.anchor(0)))
+        engine.settle()
+        assert engine.starts[request.request_id] == [0]
+
+    @direct_route
+    def test_a_second_copy_of_a_prefix_keeps_the_epoch_of_the_first(self, fleet):
+        fleet.start().serve([*SYSTEM, 9])
+        other = fleet.start(host="host-1")
+        eventually(lambda: len(stored(other, SYSTEM).keys) == 4)
+        ledger = fleet.remove_unrelated(count=3)  # that names a faulty writer
+        other.side._uses_break_even = True
+        other.side.break_even.should_fetch = lambda *_: False
+        assert other.serve(CHATS[0]) == 0
+        blocks = stored(other, CHATS[0])
+        assert set(blocks.writers.tolist()) == {other.side.auditor.engine}
+        assert blocks.epochs.tolist() == [0] * 4 + [ledger.epoch] * 3
