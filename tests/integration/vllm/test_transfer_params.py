@@ -101,3 +101,16 @@ def test_it_neither_pins_nor_files(start, monkeypatch):
     assert calls == []
     engine.serve(PROMPT, kv_transfer_params=params)
     assert "file" in calls
+
+
+def test_its_nan_casts_no_doubt_on_the_kv_that_it_loaded(shared_cluster, monkeypatch):
+    """Only the tier route checks KV that it does not save, on its way to the host cache."""
+    with tier_engine.engines(shared_cluster.endpoints) as start:
+        start().generate(PROMPT[:600])
+        engine, doubted = start(), []
+        engine.non_finite_from = 700
+        monkeypatch.setattr(engine.scheduler.auditor, "observe_non_finite", doubted.append)
+        assert engine.generate(PROMPT, kv_transfer_params=SHIFTED) > 0
+        assert not doubted
+        engine.generate(PROMPT)
+        assert doubted

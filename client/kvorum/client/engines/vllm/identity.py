@@ -179,8 +179,10 @@ def may_have_blocks(settings: ConnectorSettings, namespaces: Collection[str]) ->
     counters = [member.counters for member in members] + [host.counters for host in hosts]
     if not has_reports or any(node.get("cold_restoring") for node in counters):
         return set(namespaces)
-    uses = (use for member in members for use in member.namespaces)
-    return {use.name for use in uses if use.blocks or use.hosts.get("blocks")} & {*namespaces}
+    uses = [use for member in members for use in member.namespaces]
+    with_blocks = {use.name for use in uses if use.blocks or use.hosts.get("blocks")}
+    empty = {use.name for use in uses} - with_blocks
+    return set(namespaces) - empty
 
 
 def _run(call: Coroutine[Any, Any, Result]) -> Result:

@@ -153,8 +153,8 @@ def plain_layers(vllm_config: Any, tensors: Mapping[str, Any]) -> dict[str, Floa
     modules, plain = vllm_config.compilation_config.static_forward_context, {}
     for name, float_format in _attention_formats(vllm_config, tensors).items():
         layer, tensor = modules[name], tensors[name]
-        key_size = getattr(layer, "head_size", None) or getattr(layer, "head_dim", 0)
-        value_size = getattr(layer, "head_size_v", None) or key_size
+        key_size: int = getattr(layer, "head_size", 0) or getattr(layer, "head_dim", 0)
+        value_size: int = getattr(layer, "head_size_v", 0) or key_size
         encodings = _UNQUANTIZED if tensor.itemsize > 1 else _CHECKED_FP8
         # Any other width also has scales or padding.
         is_dense = tensor.shape[-1] in (key_size, key_size + value_size)
