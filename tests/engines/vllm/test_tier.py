@@ -15,6 +15,7 @@ from kvorum.client.engines.vllm.tier.rows import Row
 from kvorum.core.errors import InvalidArgumentError
 from tests.engines.vllm.engine import FixedFetchTime, intercept, metric, sampling, start, unloaded
 from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
+from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -169,7 +170,9 @@ class TestRequests:
             warm.assert_equals(cold)
         found = stored_rows(engine, prompt)
         assert found.packed(group) == 20
-        writers = found.list_blocks(0).writers_of([found.first_block(Row(group, 0))])
+        writers = engine.scheduler._list_blocks(found, 0).writers_of(
+            [found.first_block(Row(group, 0))]
+        )
         assert writers != [engine.scheduler.auditor.engine]
 
     def test_a_removal_deletes_the_single_rows_behind_a_pack(self, engine):
@@ -178,8 +181,9 @@ class TestRequests:
         engine.generate(prompt)
         found = stored_rows(engine, prompt)
         assert stored_rows(engine, prompt[:330]).tokens == 320
-        engine.scheduler._cut(found, 256)
-        assert rows.find(prompt[:330], KeyExtras()).tokens == 256
+        blocks = engine.scheduler._list_blocks(found, 0)
+        engine.scheduler.auditor.link.delete(blocks, range(blocks.index_at(256), len(blocks.keys)))
+        eventually(lambda: rows.find(prompt[:330], KeyExtras()).tokens == 256)
 
     def test_a_warm_engine_stores_a_shared_prefix_that_ends_inside_a_pack(self, engine):
         system = tokens(600, "warm system")
