@@ -276,6 +276,22 @@ class TestUnrelatedRemoval:
         engine.settle()
         assert engine.starts[request.request_id] == [0]
 
+    @both_routes
+    def test_a_lookup_that_misses_a_stored_prefix_does_not_replace_it(self, fleet, monkeypatch):
+        engine = fleet.start()
+        engine.serve(CHATS[0])
+        fleet.remove_unrelated(count=3)  # that names a faulty writer
+        late, find = fleet.start(), type(engine.side)._find
+
+        def find_nothing(*arguments):
+            found = find(late.side, *arguments)
+            return late.side._without(found, set(late.side._list_blocks(found, 0).keys))
+
+        monkeypatch.setattr(late.side, "_find", find_nothing)
+        assert late.serve(CHATS[1]) == 0
+        reader = fleet.start()
+        assert [reader.serve(chat) for chat in CHATS[:2]] == [HIT, HIT]
+
     @direct_route
     def test_a_second_copy_of_a_prefix_keeps_the_epoch_of_the_first(self, fleet):
         fleet.start().serve([*SYSTEM, 9])

@@ -205,10 +205,14 @@ class Engine:
                 for at in blocks:
                     has_parent = at * 128 % SEGMENT_TOKENS
                     parent = self._key(found, Run(FULL, at - 1, 1)) if has_parent else None
-                    self._put(found, Run(FULL, at, 1), writer, tags, parent)
+                    run = Run(FULL, at, 1)
+                    if self.gpu.host not in self._cluster.blocks.get(self._key(found, run), ()):
+                        self._put(found, run, writer, tags, parent)
             return
         firsts = range(found.packed(FULL) // size * size, len(tags) - size + 1, size)
         runs = [Run(FULL, first, size) for first in firsts]
+        if self.auditor.marks_replacements(lookup):
+            runs = [run for run in runs if self._key(found, run) not in self._cluster.blocks]
         tails = {row for end in self._ends_of(kept) for row in self._rows.tail(end)}
         runs += [Run(*row, 1) for row in (*sorted(tails), *kept) if row not in found]
         for run in runs:

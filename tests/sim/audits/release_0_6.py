@@ -41,6 +41,9 @@ class ReleasedAuditor(Auditor):
     def writers(self, lookup, blocks):
         return [(blocks, self.writer(lookup.epoch))]
 
+    def marks_replacements(self, _lookup):
+        return False
+
     def _verify(self, *_):
         return None
 

@@ -179,6 +179,13 @@ class Auditor:
             indices = list(run)
             yield range(indices[0], indices[-1] + 1), writer
 
+    def marks_replacements(self, lookup: Lookup[Any]) -> bool:
+        """Return whether a block with a request's stamp outdates the older blocks after it.
+
+        A save must then keep what the cluster has, even if a late lookup has missed that.
+        """
+        return self._evidence.ledger.last_unlisted(lookup.epoch) > 0
+
     def is_disputed(self, state: RequestState[Any]) -> bool:
         """Return whether a request's hit has a block that may be wrong."""
         if self._is_advisory or state.lookup is None or not self._evidence.has_doubts:

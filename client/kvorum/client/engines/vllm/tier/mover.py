@@ -44,6 +44,7 @@ class Move(NamedTuple):
         writer: for a save, the name with its stamp.
         parts: for an audit, the rows that each comparison covers.
         tails: for a save, see `RowStore.put`.
+        keeps_packs: likewise.
     """
 
     move_id: int
@@ -55,6 +56,7 @@ class Move(NamedTuple):
     writer: str | None = None
     parts: Sequence[list[Row]] = ()
     tails: Collection[Row] = ()
+    keeps_packs: bool = False
 
 
 class MoveResult(NamedTuple):
@@ -226,7 +228,9 @@ class Mover:
         names = self.rows.names(*move.prompt) if move.prompt else move.names
         views = self._views(move, rows)
         with writing_as(move.writer):
-            is_stored = self.rows.put(names, views, self._assignment.part, move.tails)
+            is_stored = self.rows.put(
+                names, views, self._assignment.part, move.tails, keeps_packs=move.keeps_packs
+            )
         return rows if is_stored else []
 
     def _compare(self, running: _Running, rows: list[Row]) -> list[Row]:

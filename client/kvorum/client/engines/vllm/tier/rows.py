@@ -550,11 +550,14 @@ class RowStore:
         rows: Mapping[Row, memoryview],
         part: int = 0,
         tails: Collection[Row] = (),
+        *,
+        keeps_packs: bool = False,
     ) -> bool:
         """Store one part of rows, and return whether all were accepted.
 
         Whole packs are stored as such, and the other rows singly. Those in `tails` are stored
         singly even if their pack is whole, unless the cluster has them: they may be pinned.
+        With `keeps_packs`, a pack that the cluster has is not replaced either.
         """
 
         def store(runs: Sequence[Run], after: Sequence[bytes] | None = None) -> bool:
@@ -563,7 +566,8 @@ class RowStore:
 
         counts = Counter(self.pack_of(row) for row in rows if not self.groups[row.group].is_sparse)
         packs = sorted(pack for pack, count in counts.items() if count == pack.size)
-        for chain in _consecutive(packs):
+        kept = self.present(names, packs, part) if keeps_packs else {}
+        for chain in _consecutive(pack for pack in packs if pack not in kept):
             group, first, size = chain[0]
             earlier = [_name(names, Run(group, at, size), part) for at in range(0, first, size)]
             if not store(chain, earlier):

@@ -636,7 +636,11 @@ class TierScheduler(Planner[StoredRows]):
             move = move._replace(parts=list(running.parts.values()))
         elif kind is MoveKind.SAVE:
             writer = self._writer(running.selection, lookup)
-            move = move._replace(writer=writer, tails=running.selection.tails)
+            move = move._replace(
+                writer=writer,
+                tails=running.selection.tails,
+                keeps_packs=self.auditor.marks_replacements(lookup),
+            )
         self._movers.start(move)
         return move_id
 
