@@ -176,6 +176,48 @@ class TestFaultyWriter:
         assert not shared
         assert healthy.serve(CHATS[0]) == 0
 
+    @both_routes
+    def test_a_request_that_cannot_audit_its_wrong_blocks_does_not_load_them(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        failing.fail()
+        failing.serve(CHATS[0])
+        fleet.name(failing)
+        assert healthy.serve(CHATS[0], kv_transfer_params={"unknown": 1}) == 0
+
+    @direct_route
+    def test_a_request_that_waits_for_pages_loads_once_the_audit_has_ended(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        failing.serve(CHATS[0])
+        fleet.name(failing)
+        waiting = direct_engine.FakeRequest(CHATS[0])
+        healthy.side.arrived(waiting)
+        state = healthy.side.state(waiting)
+        assert eventually(lambda: healthy.side._poll(state)).suspects
+        assert healthy.serve(CHATS[0]) == 0
+        assert eventually(lambda: healthy.side.match(waiting, 0, may_load=True)) == HIT
+
+    @tier_route
+    def test_an_unverified_window_is_not_loaded_although_its_successor_has_matched(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        healthy.serve(CHATS[0])
+        failing.fail()
+        failing.serve([*SYSTEM, 9])  # the cluster lacks only the window
+        fleet.name(failing)
+        blocks = stored(healthy, CHATS[0])
+        healthy.side.auditor._quarantine.observe_matches(blocks.ids[blocks.is_chained].tolist())
+        forget(healthy)
+        assert healthy.serve(CHATS[0][:700]) == 0
+
+    @tier_route
+    def test_a_deleted_pack_takes_the_single_rows_behind_it(self, fleet):
+        engine = fleet.start()
+        for end in (330, 700):
+            engine.serve(CHATS[0][:end])
+        blocks = stored(engine, CHATS[0])
+        engine.side.auditor.link.delete(blocks, range(blocks.index_at(256), len(blocks.keys)))
+        left = stored(engine, CHATS[0][:330])
+        assert left.ends[left.is_chained].max() == 256
+
     @direct_route
     def test_a_running_audit_replaces_the_blocks_that_it_deletes(self, fleet):
         failing, healthy = fleet.start(), fleet.start()

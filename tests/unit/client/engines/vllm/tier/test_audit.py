@@ -1,0 +1,66 @@
+"""Which rows an audit of a faulty writer's blocks compares, and which blocks that verifies."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum.client import KeyExtras
+from kvorum.client.engines.connector.audit import AuditMode
+from kvorum.client.engines.connector.audit_evidence import Part
+from kvorum.client.engines.connector.hit_blocks import HitBlocks, ids_of
+from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.request_state import Audit, Contents, Lookup
+from kvorum.client.engines.vllm.tier.audit import AuditedGroups, TierAudit
+from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore, Run
+from kvorum.core.audit.ledger import EngineRecord, EngineState, Ledger
+from kvorum.core.audit.stamps import Stamp
+from tests.sim.audits.cluster import Cluster, HostStore
+
+FULL, SPARSE, WRITER = 0, 1, 0xF
+STATE = Row(SPARSE, 3)
+OFFERED = [*(Row(FULL, at) for at in range(4)), STATE]
+LEDGER = Ledger(1, (), (EngineRecord(WRITER, "", EngineState.FAULTY_WRITER),))
+
+
+@pytest.fixture
+def stored():
+    """Two packs of two rows, and the window or state at their end."""
+    cluster, prompt = Cluster(), list(range(256))
+    groups = {FULL: RowGroup(64, False, 0), SPARSE: RowGroup(64, True, 0)}
+    rows = RowStore(HostStore(cluster, 0), groups, 1, 0, {SPARSE: 1})
+    runs = [Run(FULL, 0, 2), Run(FULL, 2, 2), Run(*STATE, 1)]
+    for key in rows._block_keys(rows.names(prompt, KeyExtras()), runs):
+        cluster.put(key, 0, Stamp(WRITER, 0).writer, (0,))
+    found = rows.find(prompt, KeyExtras())
+    blocks = HitBlocks.of(found.placed(), 1)
+    lookup = Lookup(found, KeyExtras(), 0.0, 1, lambda: blocks)
+    return SimpleNamespace(rows=rows, lookup=lookup, ids=blocks.ids.tolist())
+
+
+def select(stored, groups, offered, suspects=()):
+    """Return the audit, and the contents of its parts."""
+    audit = Audit(0, 256, suspects=suspects, copied=set(offered))
+    tier = TierAudit(None, stored.rows, None, groups)
+    parts = tier.select(audit, stored.lookup, {row: (row, 0) for row in offered})
+    return audit, tier.contents(stored.lookup.found, parts)
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_recurrent_state_is_compared_only_as_a_suspect(stored, is_suspect):
+    _, parts = select(stored, AuditedGroups({FULL}, {SPARSE}), OFFERED, stored.ids * is_suspect)
+    (state,) = ids_of([stored.lookup.found.first_block(STATE)])
+    assert (state in parts[Part(128, 256, WRITER)].ids) == is_suspect
+
+
+def test_a_pack_is_not_verified_by_its_first_rows(stored):
+    _, parts = select(stored, AuditedGroups({FULL}), OFFERED[:3])
+    assert list(parts.values()) == [Contents({FULL}, stored.ids[:1]), Contents({FULL}, [])]
+
+
+def test_a_part_without_windows_that_exceeds_the_tighter_limit_is_neither_right_nor_wrong(stored):
+    auditor = Auditor(AuditMode.STOP, 16, is_enabled=True)
+    audit, parts = select(stored, AuditedGroups({FULL, SPARSE}), OFFERED[:4], stored.ids[:2])
+    audit.add(parts, [[0.0], [0.1]])
+    assert auditor._judge(audit)[0] is None
+    auditor.conclude("request", audit)
+    assert auditor._quarantine.unverified(stored.lookup.blocks(), LEDGER) == [1, 2]
