@@ -260,8 +260,14 @@ class ShareMatchesRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     MATCHED_FIELD_NUMBER: _builtins.int
     UNKNOWN_FIELD_NUMBER: _builtins.int
+    WRITERS_FIELD_NUMBER: _builtins.int
+    RUNNING_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """Name of the namespace."""
+    running_ms: _builtins.int
+    """Milliseconds since the caller started. Its matches count only if each of those writers has
+    reported since then, because the caller may otherwise be one of them after a restart.
+    """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -274,6 +280,10 @@ class ShareMatchesRequest(_message.Message):
     def unknown(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Blocks whose matches it needs; at most 4,096."""
 
+    @_builtins.property
+    def writers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The faulty writers that `matched` concerns; at most 256."""
+
     def __init__(
         self,
         *,
@@ -281,10 +291,12 @@ class ShareMatchesRequest(_message.Message):
         namespace: _builtins.str = ...,
         matched: _abc.Iterable[_builtins.int] | None = ...,
         unknown: _abc.Iterable[_builtins.int] | None = ...,
+        writers: _abc.Iterable[_builtins.int] | None = ...,
+        running_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "matched", b"matched", "namespace", b"namespace", "unknown", b"unknown"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "matched", b"matched", "namespace", b"namespace", "running_ms", b"running_ms", "unknown", b"unknown", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -102,11 +102,13 @@ def test_matches_are_shared_within_a_namespace_and_a_limit(connect, monkeypatch)
     monkeypatch.setattr(audit_calls, "SHARE_S", 30.0)
 
     def share(engines, matched=(), unknown=()):
-        return engines.client.run(engines.calls.share_matches(matched, unknown))
+        return engines.client.run(engines.calls.share_matches(matched, [WRITER], unknown))
 
     with connect() as first, connect() as second, connect(token=TOKENS["other"]) as other:
         assert not share(first, range(MATCHES_MAX + 1))
-        assert share(second, unknown=[5, MATCHES_MAX]) == {5}
+        assert not share(second, unknown=[5])  # the first may be a restart of the writer
+        second.report(WRITER)
+        eventually(lambda: share(second, unknown=[5, MATCHES_MAX]) == {5})
         assert not share(other, unknown=[5])
         monkeypatch.setattr(audit_calls, "MATCHES_MAX", MATCHES_MAX + 1)
         assert not share(second, unknown=range(MATCHES_MAX + 1))  # the members refuse that

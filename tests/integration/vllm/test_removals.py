@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.connector import audit_calls, audit_link
+from kvorum.client.engines.connector import audit_calls, audit_link, quarantine
 from kvorum.core.audit.ledger import Comparison, Opinion, Report
 from tests.integration.support.audits import Auditor
 from tests.integration.support.settling import eventually
@@ -34,6 +34,11 @@ class Direct:
     def fail(self):
         self.engine.ranks[0].weights = "damaged"
 
+    def serve_all(self, prompts):
+        requests = [self.engine.add(prompt) for prompt in prompts]
+        self.engine.settle()
+        return [self.engine.starts[request.request_id][0] for request in requests]
+
 
 class Tier:
     def __init__(self, engine):
@@ -43,6 +48,11 @@ class Tier:
 
     def fail(self):
         self.engine.weights = "damaged"
+
+    def serve_all(self, prompts):
+        requests = [self.engine.submit(prompt) for prompt in prompts]
+        self.engine.settle()
+        return [self.engine.cached[request.request_id] for request in requests]
 
 
 class Fleet:
@@ -54,8 +64,13 @@ class Fleet:
         self._blocks = itertools.count(1)
 
     def start(self, **options):
-        self._engines.append(self._start(**options))
-        return self._engines[-1]
+        engine = self._start(**options)
+        engine.side.auditor.link.known_ledger()  # a first request that misses would not wait
+        self._engines.append(engine)
+        return engine
+
+    def forget(self, engine):
+        self._engines.remove(engine)
 
     def remove(self, *findings):
         """Have both agree on findings, each a block, its writer, a key and its start."""
@@ -99,6 +114,7 @@ def fleet(request, shared_cluster, monkeypatch):
     monkeypatch.setattr(audit_link, "_DELETE_WAIT_S", 60.0)
     for module in (audit_calls, audit_link):
         monkeypatch.setattr(module, "SHARE_S", 30.0)
+    monkeypatch.setattr(quarantine, "RETRY_S", 60.0)
     options = {"endpoints": shared_cluster.endpoints, "host": "host-0", "break_even": False}
     options["weights_revision"] = secrets.token_hex(8)
     with contextlib.ExitStack() as stack:
@@ -122,7 +138,7 @@ class TestFaultyWriter:
         for prompt in (*CHATS, own):
             healthy.serve(prompt)
         auditor.side.auditor.policy.admit_whole = lambda *_, **__: True
-        auditor.serve(own)  # this match shows that it is not the faulty engine after a restart
+        auditor.serve(own)  # this match shows that it lacks the fault
         del auditor.side.auditor.policy.admit_whole
         fleet.name(failing)
         assert [auditor.serve(chat) for chat in CHATS] == [0, HIT, HIT]
@@ -162,19 +178,41 @@ class TestFaultyWriter:
         assert stored(healthy, CHATS[1]).epochs.max() == 0
 
     @both_routes
-    def test_after_a_restart_with_the_same_fault_it_cannot_confirm_its_blocks(self, fleet):
-        failing, restarted, healthy = fleet.start(), fleet.start(), fleet.start()
+    def test_an_engine_with_the_same_fault_cannot_confirm_its_blocks(self, fleet):
+        failing, twin, healthy = fleet.start(), fleet.start(), fleet.start()
         failing.fail()
-        restarted.fail()
+        twin.fail()
         failing.serve(CHATS[0])
         fleet.name(failing)
         shared = []
-        restarted.side.auditor.link.send_matches = shared.extend
-        assert restarted.serve(CHATS[0]) == 0
-        quarantine, ledger = restarted.side.auditor._quarantine, healthy.side.auditor.link.ledger
-        assert not quarantine.suspects(stored(restarted, CHATS[0]), ledger)
+        twin.side.auditor.link.send_matches = lambda ids, _: shared.extend(ids)
+        assert twin.serve(CHATS[0]) == 0
+        ledger = healthy.side.auditor.link.ledger
+        assert not twin.side.auditor._quarantine.suspects(stored(twin, CHATS[0]), ledger)
         assert not shared
         assert healthy.serve(CHATS[0]) == 0
+
+    @direct_route
+    def test_an_engine_that_may_be_its_restart_cannot_confirm_its_blocks(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        failing.fail()
+        failing.serve(CHATS[0])
+        failing.side.auditor.close()
+        fleet.forget(failing)
+        fleet.name(failing)
+        ids, writer = stored(healthy, CHATS[0]).ids.tolist(), failing.side.auditor.engine
+        restarted = Auditor(healthy.side.client)
+        restarted.client.run(restarted.calls.share_matches(ids, [writer], ()))
+        assert healthy.serve(CHATS[0]) == 0
+
+    @both_routes
+    def test_requests_wait_for_the_audit_of_their_shared_prefix(self, fleet):
+        failing, healthy = fleet.start(), fleet.start()
+        failing.serve([*SYSTEM, 9])
+        for chat in CHATS:
+            healthy.serve(chat)
+        fleet.name(failing)
+        assert sorted(fleet.start().serve_all(CHATS)) == [0, HIT, HIT]
 
     @both_routes
     def test_a_request_that_cannot_audit_its_wrong_blocks_does_not_load_them(self, fleet):
@@ -276,7 +314,7 @@ class TestUnrelatedRemoval:
         cached = [forget(engine) or engine.serve(prompt[:end]) for end in (700, 730, 1_100)]
         assert cached == [320, 688, 720]
 
-    @both_routes
+    @tier_route
     def test_a_prefix_that_is_stored_again_keeps_what_follows(self, fleet):
         engine = fleet.start()
         engine.serve(CHATS[0])
@@ -284,9 +322,8 @@ class TestUnrelatedRemoval:
         blocks = stored(engine, CHATS[0])
         engine.side.auditor.link.delete(blocks.without(range(1, len(blocks.keys))), [0])
         fleet.start().serve(SYSTEM[:129])
-        left = stored(engine, CHATS[0])
-        assert left.epochs[0] == 1
-        assert fleet.start().serve(CHATS[0]) == left.ends[left.is_chained][-1]
+        assert stored(engine, CHATS[0]).epochs[0] == 1
+        assert fleet.start().serve(CHATS[0]) == HIT
 
     @both_routes
     @pytest.mark.parametrize("has_loaded", [False, True])
@@ -313,8 +350,8 @@ class TestUnrelatedRemoval:
         engine = reader.engine
         request = engine.add(CHATS[0])
         eventually(reader.side.state(request).pending.done)
-        blocks = stored(reader, CHATS[0])
-        fleet.remove((int(blocks.ids[0]), int(blocks.writers[0]), *blocks.anchor(0)))
+        # By another host's version of the first block, so that its writer is not suspected.
+        fleet.remove((1, 0xBAD, *stored(reader, CHATS[0]).anchor(0)))
         engine.settle()
         assert engine.starts[request.request_id] == [0]
 

@@ -10,10 +10,14 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 from kvorum.client.results import LocatedBlock
+from kvorum.consensus.machines.control.audit import EngineEntry
 from kvorum.core.audit import rules
 from kvorum.core.audit.ledger import Ledger, Report
 from kvorum.core.audit.stamps import HASH_MASK, stamp_bits
+from kvorum.node.engine.events import NamespaceId
+from kvorum.node.groups.audit_matches import Matcher, SharedMatches
 
+SPACE = NamespaceId("tenant", "model")
 RIGHT = 0
 FAULTS_MAX = 1_000
 SEGMENT_TOKENS = 512
@@ -53,7 +57,8 @@ class Cluster:
         self.links = []
         self.blocks = {}
         self.writers = defaultdict(set)
-        self.matches = set()
+        self.matches = SharedMatches()
+        self.entries = {}
         self.counts = Counter()
 
     def find(self, key, host):
@@ -89,6 +94,7 @@ class Cluster:
     def report(self, report):
         active = [link.engine for link in self.links]
         now_ms = int(self.now_s * 1000)
+        self.entries[report.engine] = EngineEntry(report.engine, "", now_ms, 0, False)
         ledger = rules.apply(self.ledger, report, names={}, active=active, now_ms=now_ms)
         if ledger != self.ledger:
             self.ledger = ledger
@@ -133,6 +139,7 @@ class Link:
         self.engine = engine
         self.ledger = cluster.ledger
         self._cluster = cluster
+        self._started_ms = int(cluster.now_s * 1000)
         self._matches = 0
         self._unsent = []
         self._differing_hits = []
@@ -151,11 +158,11 @@ class Link:
     def delete(self, blocks, indices, **_):
         self._cluster.delete(blocks.keys_to_delete(indices))
 
-    def send_matches(self, ids):
-        self._cluster.matches.update(ids)
+    def send_matches(self, ids, writers):
+        self._cluster.matches.add(SPACE, ids, Matcher(self._started_ms, tuple(writers)))
 
     def find_matches(self, ids):
-        return self._cluster.matches.intersection(ids)
+        return set(self._cluster.matches.find(SPACE, ids, self._cluster.entries))
 
     def close(self):
         self._cluster.links.remove(self)

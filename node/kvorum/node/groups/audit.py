@@ -18,7 +18,7 @@ from kvorum.consensus.machines.control.audit import (
 )
 from kvorum.core import limits
 from kvorum.core.audit import rules
-from kvorum.core.audit.ledger import ACTIVE_S, HEARTBEAT_S, Ledger, Report
+from kvorum.core.audit.ledger import ACTIVE_S, HEARTBEAT_S, EngineState, Ledger, Report
 from kvorum.core.errors import (
     InternalError,
     KvorumError,
@@ -74,7 +74,7 @@ class AuditRecorder:
 
     def __init__(self, groups: Groups, membership: Membership, clock: Clock) -> None:
         self._groups = groups
-        self._clock = clock
+        self.clock = clock
         self._gate = ReleaseGate("audit reporting", membership, membership.is_after_0_5)
         self._queue = ReportQueue("audit", self._propose)
 
@@ -111,7 +111,7 @@ class AuditRecorder:
             reports = [report for _, (_, report), done in waiting if not done.cancelled()]
             try:
                 audit = find_audit(machine, name)
-                update = await _derive_update(name, audit, reports, self._clock.unix_ms())
+                update = await _derive_update(name, audit, reports, self.clock.unix_ms())
             except NamespaceNotFoundError as error:
                 _finish(waiting, error)
             except Exception:  # noqa: BLE001  # a bug fails the reports, not the node
@@ -160,10 +160,16 @@ async def _derive_update(
 ) -> Update:
     """Apply the rules to reports. `audit` is read before the first `await`, which may change it."""
     version, before = audit.version, decode_ledger(audit.ledger)
+    # An entry from after an engine was stopped shows which others have run beside it.
+    stopped_ms = {
+        x.engine: x.changed_ms for x in before.engines if x.state is EngineState.FAULTY_WRITER
+    }
     due = tuple(
         EngineEntry(report.engine, report.name, now_ms, report.deleted_blocks, report.is_advisory)
         for report in reports
-        if _is_due(audit.engines.get(report.engine), report, now_ms)
+        if _is_due(
+            audit.engines.get(report.engine), report, now_ms, stopped_ms.get(report.engine, 0)
+        )
     )
     engines = audit.engines | {entry.engine: entry for entry in due}
     names = {engine: entry.name for engine, entry in engines.items()}
@@ -193,10 +199,11 @@ def _relevant(reports: Sequence[Report], ledger: Ledger) -> list[Report]:
     return [report for report in reports if report.engine in mentioned] or list(reports[:1])
 
 
-def _is_due(known: EngineEntry | None, report: Report, now_ms: int) -> bool:
+def _is_due(known: EngineEntry | None, report: Report, now_ms: int, stopped_ms: int) -> bool:
     """Return whether an engine's entry is missing, outdated, or dated by a clock that was ahead."""
     return (
         known is None
+        or known.reported_ms < stopped_ms
         or abs(now_ms - known.reported_ms) >= REFRESH_S * 1000
         or report.deleted_blocks > known.deleted_blocks
         or (report.name, report.is_advisory) != (known.name, known.is_advisory)

@@ -10,7 +10,7 @@ import contextlib
 import math
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from kvorum.client.metadata import ClusterMetadata
@@ -52,6 +52,7 @@ class AuditCalls:
         self._rpc = client.core.operations.rpc
         self._meta: ClusterMetadata | None = None
         self._members: list[Member] = []  # in the order in which they are tried
+        self._started_s = time.monotonic()
         self._rebuilds = 0
         self._version = 0
         self._ledger = Ledger()
@@ -102,8 +103,10 @@ class AuditCalls:
                 await self._read(meta, ends_s)
         return self._latest()
 
-    async def share_matches(self, matched: Sequence[int], unknown: Sequence[int]) -> set[int]:
-        """Send matches to all members, and return the `unknown` blocks that any of them has.
+    async def share_matches(
+        self, matched: Sequence[int], writers: Collection[int], unknown: Sequence[int]
+    ) -> set[int]:
+        """Send matches of some faulty writers to all members; return the `unknown` that any has.
 
         A member that fails, or lacks this call, has none. Blocks beyond `MATCHES_MAX` are ignored.
 
@@ -116,6 +119,8 @@ class AuditCalls:
             namespace=meta.namespace,
             matched=matched[:MATCHES_MAX],
             unknown=unknown[:MATCHES_MAX],
+            writers=writers,
+            running_ms=int((time.monotonic() - self._started_s) * 1000),
         )
         known: set[int] = set()
 

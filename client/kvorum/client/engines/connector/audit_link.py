@@ -8,7 +8,7 @@ import logging
 import random
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent import futures
 from dataclasses import replace
 from typing import Final
@@ -73,16 +73,16 @@ class AuditLink:
         deleted = self._client.submit(self._delete(blocks, indices))
         futures.wait([deleted], _DELETE_WAIT_S if waits else 0.0)
 
-    def send_matches(self, ids: Sequence[int]) -> None:
-        """Send the members the ids of matched blocks, in the background."""
-        self._client.submit(self._share(ids, ()))
+    def send_matches(self, ids: Sequence[int], writers: Collection[int]) -> None:
+        """Send the members the ids of matches that concern faulty writers, in the background."""
+        self._client.submit(self._share(ids, writers, ()))
 
     def find_matches(self, ids: Sequence[int]) -> set[int]:
         """Return those of the ids that other engines have matched, as far as is known in time."""
         if self.is_cut_off:
             return set()
         try:
-            return self._client.submit(self._share((), ids)).result(2 * SHARE_S)
+            return self._client.submit(self._share((), (), ids)).result(2 * SHARE_S)
         except TimeoutError:
             return set()
 
@@ -161,9 +161,11 @@ class AuditLink:
         if any(record.engine == self._totals.engine for record in ledger.engines):
             self._report_due.set()  # agreement needs proof that this engine still runs
 
-    async def _share(self, matched: Sequence[int], unknown: Sequence[int]) -> set[int]:
+    async def _share(
+        self, matched: Sequence[int], writers: Collection[int], unknown: Sequence[int]
+    ) -> set[int]:
         try:
-            return await self._calls.share_matches(matched, unknown)
+            return await self._calls.share_matches(matched, writers, unknown)
         except KvorumError as error:
             _LOG.debug("audit matches not shared: %s", error)
             return set()

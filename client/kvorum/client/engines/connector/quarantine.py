@@ -74,9 +74,13 @@ class Quarantine:
             if int(blocks.ids[at]) in self._wrong or int(blocks.writers[at]) in hidden
         ]
 
+    def is_audited(self, suspects: Sequence[int], now_s: float) -> bool:
+        """Return whether an audit of the first of these ids has started, and is not overdue."""
+        return now_s < self._started_s.get(suspects[0], -math.inf) + RETRY_S
+
     def start_audit(self, suspects: Sequence[int], now_s: float) -> bool:
         """Return whether to audit a hit with these ids, and if so assume that it is audited."""
-        if now_s < self._started_s.get(suspects[0], -math.inf) + RETRY_S:
+        if self.is_audited(suspects, now_s):
             return False
         with self._lock:
             self._started_s[suspects[0]] = now_s
@@ -130,8 +134,8 @@ class Quarantine:
     def take_unshared(self, blocks: HitBlocks, ledger: Ledger) -> list[int]:
         """Return the ids of a hit's matches that other engines need, and assume that they get them.
 
-        This engine may be the faulty writer after a restart, and match its wrong blocks. So it
-        must first have agreed with another engine, or have found a block of a faulty writer wrong.
+        This engine may have the same fault, such as the same wrong weights. So it must first have
+        agreed with another engine, or have found a block of a faulty writer wrong.
         """
         faulty = ledger.faulty_writers()
         removals = (finding for finding in ledger.removals() if finding.writer in faulty)
@@ -166,10 +170,11 @@ def audit_extent(
     indices, faulty = blocks.select(suspects), ledger.faulty_writers()
     ends, window_ends = blocks.ends[indices].tolist(), set()
     for at, successor in zip(indices, blocks.successors(indices), strict=True):
-        if blocks.is_chained[at]:
-            continue
+        # Another engine's block shows that a window was right, and that this engine agrees.
         if successor is not None and blocks.ends[successor] <= end_max:
             ends.append(int(blocks.ends[successor]))
+        if blocks.is_chained[at]:
+            continue
         if successor is None or int(blocks.writers[successor]) not in faulty:
             window_ends.add(int(blocks.ends[at]))
     return max(ends), sorted(window_ends)

@@ -210,6 +210,12 @@ class Auditor:
         state.audit = Audit(0, end, Unloaded.DISPUTED, lookup.suspects, window_ends)
         return True
 
+    def is_verifying(self, lookup: Lookup[Any] | None) -> bool:
+        """Return whether a running audit has the first suspect of a hit."""
+        if lookup is None or not lookup.suspects:
+            return False
+        return self._quarantine.is_audited(lookup.suspects, time.monotonic())
+
     def consider_whole(self, state: RequestState[Any], end: int) -> bool:
         """Choose whether a request computes its whole hit, which ends at `end`."""
         if state.lookup is None or not self._may_audit(state, end):
@@ -337,7 +343,9 @@ class Auditor:
 
     def _share_matches(self, blocks: HitBlocks, ledger: Ledger) -> None:
         if self.link and (ids := self._quarantine.take_unshared(blocks, ledger)):
-            self.link.send_matches(ids)
+            self.link.send_matches(
+                ids, ledger.faulty_writers().intersection(blocks.writers.tolist())
+            )
 
     def _is_new(self, state: RequestState[Any], *, is_whole: bool) -> bool:
         lookup = state.lookup

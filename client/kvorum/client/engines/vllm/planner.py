@@ -395,11 +395,16 @@ class Planner(ABC, Generic[Found]):
         return state
 
     def _starts_whole_audit(self, state: RequestState[Found], end: int) -> bool:
-        """Choose whether to compute a hit up to `end` without any cache; vLLM then asks again."""
+        """Choose whether to compute a hit up to `end` without any cache; vLLM then asks again.
+
+        It also asks again while the request waits for another one's audit.
+        """
         state.is_disputed = self.auditor.is_disputed(state)
         would_load = state.loadable_tokens > state.local_tokens
         if state.load is not LoadPhase.UNDECIDED or not (would_load or (state.is_disputed and end)):
             return False
+        if self._waits_for_audit(state):
+            return True
         # Many may run at once to verify suspects, because those requests cannot load in any case.
         if not self.auditor.consider_suspects(state):
             others = self._states.values()
@@ -410,6 +415,18 @@ class Planner(ABC, Generic[Found]):
         state.load = LoadPhase.AUDITED
         self.provenance.isolate(state)
         return True
+
+    def _waits_for_audit(self, state: RequestState[Found]) -> bool:
+        """An audit of a shared prefix ends sooner than a prefill of all that follows it."""
+        if state.lookup and self.auditor.is_outdated(state.lookup):
+            state.drop_lookup()
+            self._start_lookup(state)
+            return True
+        if not self.auditor.is_verifying(state.lookup):
+            return False
+        now_s = time.monotonic()
+        state.audit_wait_s = state.audit_wait_s or now_s
+        return now_s < state.audit_wait_s + _LOOKUP_WAIT_S_MAX
 
     def _end_audit(self, state: RequestState[Found], audit: Audit) -> None:
         if state.lookup is not None and self.provenance.is_known(state):
@@ -485,10 +502,7 @@ class Planner(ABC, Generic[Found]):
     def _is_waiting(self, state: RequestState[Found]) -> bool:
         """Return whether the request must wait for its lookup until a later step."""
         lookup, now = self._poll(state), time.monotonic()
-        if lookup and state.load is LoadPhase.UNDECIDED and self.auditor.is_outdated(lookup):
-            state.drop_lookup()
-            self._start_lookup(state)
-        elif lookup is not None and state.pending is None and now > lookup.started_s + _REFRESH_S:
+        if lookup is not None and state.pending is None and now > lookup.started_s + _REFRESH_S:
             self._start_lookup(state)
         may_wait = state.pending is not None and self._wait_briefly(state, state.pending)
         is_pending = self._poll(state) is None and state.pending is not None

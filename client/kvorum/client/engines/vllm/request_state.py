@@ -159,6 +159,7 @@ class RequestState(Generic[Found]):
         pending: the lookup in progress. Its result is None if the request bypasses the cache.
         lookup: the latest finished lookup.
         audit: set from the choice of its hit until its last comparison starts.
+        audit_wait_s: when it first waited for the audit of another request; 0 until then.
         unloaded: why it computes tokens that could be loaded, unless its load has failed.
         found_tokens: end of the stored tokens that it could use.
         loadable_tokens: end of those that also have a window or state, if the model needs one.
@@ -189,6 +190,7 @@ class RequestState(Generic[Found]):
     pending: futures.Future[Lookup[Found] | None] | None = None
     lookup: Lookup[Found] | None = None
     audit: Audit | None = None
+    audit_wait_s: float = 0.0
     unloaded: Unloaded = Unloaded.NOT_REQUESTED
     found_tokens: int = 0
     loadable_tokens: int = 0

@@ -7,13 +7,13 @@ from functools import cached_property
 from typing import Final, TypeAlias
 
 from kvorum.consensus.machines.control.audit import NamespaceAudit
-from kvorum.core.audit.ledger import MATCHES_MAX
-from kvorum.core.structures.fair_record import FairRecord
+from kvorum.core.audit.ledger import ENGINES_MAX, MATCHES_MAX
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.control.cluster.group import require_control
 from kvorum.node.control.rpc.interceptor import ConcurrencyLimit, Context, WatchStreams
 from kvorum.node.engine.events import NamespaceId
 from kvorum.node.groups.audit import AuditRecorder, LedgerWatches, find_audit
+from kvorum.node.groups.audit_matches import Matcher, SharedMatches
 from kvorum.node.member.context import ServiceContext
 from kvorum.v1 import audit_pb2, audit_pb2_grpc
 from kvorum.v1.audit_messages import report_of
@@ -22,8 +22,6 @@ WAIT_MS_MAX: Final = 60_000
 TENANT_WATCHES_MAX: Final = 8_192
 """One member can serve a whole fleet, even while all its engines are being replaced."""
 WATCHES_MAX: Final = 2 * TENANT_WATCHES_MAX
-KEPT_MATCHES_MAX: Final = 131_072
-"""About 16 million tokens, in 16 MiB. A forgotten match costs another audit."""
 
 _Request: TypeAlias = (
     audit_pb2.ReportAuditRequest | audit_pb2.WatchAuditRequest | audit_pb2.ShareMatchesRequest
@@ -36,7 +34,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
     def __init__(self, node: ServiceContext, recorder: AuditRecorder) -> None:
         self._node = node
         self._recorder = recorder
-        self._matches = FairRecord[NamespaceId, int, bool](KEPT_MATCHES_MAX)
+        self._matches = SharedMatches()
         self._watches = WatchStreams("audit watches", WATCHES_MAX)
         self._tenant_watches: defaultdict[str, ConcurrencyLimit] = defaultdict(
             lambda: ConcurrencyLimit("audit watches", TENANT_WATCHES_MAX)
@@ -83,10 +81,11 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         name = self._authorize(request, context)
         check_range(len(request.matched), 0, MATCHES_MAX, "matched")
         check_range(len(request.unknown), 0, MATCHES_MAX, "unknown")
-        find_audit(require_control(self._node.groups.control).machine, name)  # it must exist
-        known = [block for block in request.unknown if self._matches.get(name, block)]
-        for block in (*request.matched, *known):  # those in use are dropped last
-            self._matches.put(name, block, True)
+        check_range(len(request.writers), 0, ENGINES_MAX, "writers")
+        audit = find_audit(require_control(self._node.groups.control).machine, name)
+        started_ms = self._recorder.clock.unix_ms() - request.running_ms
+        self._matches.add(name, request.matched, Matcher(started_ms, tuple(request.writers)))
+        known = self._matches.find(name, request.unknown, audit.engines)
         return audit_pb2.ShareMatchesResponse(matched=known)
 
     def _authorize(self, request: _Request, context: Context) -> NamespaceId:
