@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from concurrent.futures import Future
 from types import SimpleNamespace
 from unittest import mock
 
@@ -19,6 +20,7 @@ from kvorum.client.engines.connector import audit
 from kvorum.client.engines.connector.audit_calls import AuditCalls
 from kvorum.client.engines.connector.keyed import KeyedStore
 from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.engines.vllm.tier import audit as tier_audit
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from tests.engines.environments import ROOT
@@ -141,7 +143,7 @@ def test_hits_with_media_are_not_audited(offset, is_audited):
     """Two callers can give different images one `uuid`."""
     image = SimpleNamespace(mm_position=SimpleNamespace(offset=offset, length=10))
     request = SimpleNamespace(mm_features=[image], kv_transfer_params=None)
-    state = SimpleNamespace(request=request, audit=None, preemptions=0, local_tokens=0)
+    state = RequestState(request, 0, 0, 256, Future(), 0.0)
     Auditor(audit.AuditMode.STOP, 16, is_enabled=True).consider(state, 128, 256)
     assert bool(state.audit) == is_audited
 

@@ -136,6 +136,8 @@ def test_default_audits_find_a_wrong_prefix_and_delete_it_on_all_hosts(
         assert reasons["audit"] <= sum(restored) / 100
         finding = wait_for_removal(engine)
         assert (finding.first_token, finding.writer) == (0, writer_id)
+        link = engine.scheduler.auditor.link
+        eventually(lambda: link._totals.deleted_blocks)  # closing the engine would cancel that
     for host in ("host-0", "host-1"):
         with start(model, fleet.cluster, options | {"host": host}) as engine:
             assert engine.scheduler._find(prompt, None).tokens == 0  # without the ledger
