@@ -88,17 +88,28 @@ async def tick(period_s: float) -> None:
     await wait(asyncio.Event(), period_s)
 
 
-async def wait(event: asyncio.Event, period_s: float) -> None:
+async def wait(event: asyncio.Event, period_s: float) -> bool:
     """Wait for `event`, or at most until the next tick of `period_s`, and clear it.
 
     The tick sets the event, so it must have no other waiter.
+
+    Returns:
+        Whether the event came first. After False, it may still have been set with the tick.
     """
-    job = call_at_tick(period_s, event.set)
+    is_first = True
+
+    def on_tick() -> None:
+        nonlocal is_first
+        is_first = event.is_set()
+        event.set()
+
+    job = call_at_tick(period_s, on_tick)
     try:
         await event.wait()
     finally:
         job.cancel()
     event.clear()
+    return is_first
 
 
 async def every(period_s: float, callback: Callable[[], object]) -> NoReturn:

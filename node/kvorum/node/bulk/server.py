@@ -39,7 +39,7 @@ from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import descriptor_limit
 from kvorum.node.runtime.tls_checks import node_files
-from kvorum.system import cgroups
+from kvorum.system import cgroups, periodic
 from kvorum.system.tls_files import TlsFiles
 from kvorum.v1.bulk import ARENA_HEAD_BYTES, Opcode
 from kvorum.v1.bulk.stream import open_stream, tls_context
@@ -183,7 +183,7 @@ class BulkServer:
         self._path: str = ""
         self._connections: set[ServerConnection] = set()
         self._closed_zone_bytes: Counter[str] = Counter()
-        self._sweep: asyncio.TimerHandle | None = None
+        self._sweep: periodic.Job | None = None
 
     async def start(self) -> Endpoints:
         """Start listening and return the addresses.
@@ -438,7 +438,7 @@ class BulkServer:
         context.counters.accepted += 1
         context.counters.connections += 1
         if self._sweep is None:
-            self._sweep = context.loop.call_later(SWEEP_S, self._check_timeouts)
+            self._sweep = periodic.call_at_tick(SWEEP_S, self._check_timeouts)
 
     def _may_share_arena(self) -> bool:
         return self._settings.share_arena_across_tenants or not self._is_multi_tenant()
@@ -487,7 +487,7 @@ class BulkServer:
                 "dropped stalled or unauthenticated connections: count=%d",
                 context.counters.cut_off - before,
             )
-        self._sweep = context.loop.call_later(SWEEP_S, self._check_timeouts)
+        self._sweep = periodic.call_at_tick(SWEEP_S, self._check_timeouts)
 
 
 def _log_peer(connection: socket.socket) -> None:

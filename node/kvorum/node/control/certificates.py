@@ -16,6 +16,7 @@ from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.runtime import tls_checks
 from kvorum.placement import ClusterMap
+from kvorum.system import periodic
 from kvorum.system.tls_files import TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)
@@ -111,7 +112,7 @@ class NodeCertificates:
         """Follow the files and warn before expiry, until cancelled."""
         while True:
             await asyncio.to_thread(self._poll)  # checking new files would stall Raft
-            await asyncio.sleep(POLL_S)
+            await periodic.tick(POLL_S)
 
     def _poll(self) -> None:
         material, now_s = self.files.current(), time.time()

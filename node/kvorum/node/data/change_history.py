@@ -69,6 +69,7 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.runtime.storage.files import read_checksummed, write_checksummed
 from kvorum.node.tiers.tiers import Tiers
+from kvorum.system import periodic
 from kvorum.system.paths import exists
 
 _LOG: Final = logging.getLogger(__name__)
@@ -127,6 +128,7 @@ class ChangeHistory:
         # The deletes since the last contact with a majority; None if they need none.
         self._unshared: FairShares[NamespaceId] | None = None
         self._closing = asyncio.Event()
+        self._is_sync_due = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
@@ -154,6 +156,7 @@ class ChangeHistory:
     async def close(self) -> None:
         """Save everything and close the log of overwrites. Call it before the tiers close."""
         self._closing.set()
+        self._is_sync_due.set()
         self._is_checkpoint_due.set()
         await asyncio.gather(*self._tasks)
         self._overwrites.close()
@@ -181,6 +184,8 @@ class ChangeHistory:
             return
         change = Tombstone(key, slot, clock, self._driver.clock.now_ms())
         self._logs[kind].append(record, change)
+        if kind is ChangeKind.OVERWRITE:
+            self._is_sync_due.set()
         if kind is ChangeKind.DELETE and self._unshared is not None:
             self._unshared.add(namespace)
         if self._filter is not None:
@@ -211,7 +216,7 @@ class ChangeHistory:
         for slot in slots:
             watermarks.add(ALL_NAMESPACES, slot, clock)
         if self._overwrites.is_open:
-            self._overwrites.forget(watermarks)
+            self._forget_overwrites(watermarks)
 
     def log(self, kind: ChangeKind) -> TombstoneLog:
         """Return a log for another node to read. That of overwrites is written from then on."""
@@ -226,9 +231,17 @@ class ChangeHistory:
         self._overwrites.open(self._driver.clock.now_ms(), restores=False)
         self._tasks.append(asyncio.create_task(self._sync_overwrites(), name="overwrite log"))
 
+    def _forget_overwrites(self, watermarks: Watermarks) -> None:
+        self._overwrites.forget(watermarks)
+        self._is_sync_due.set()
+
     async def _sync_overwrites(self) -> None:
+        """Sync the log `_SYNC_S` after a change, and again until that succeeds."""
         is_last = False
         while not is_last:
+            if not self._overwrites.needs_sync:
+                await self._is_sync_due.wait()
+            self._is_sync_due.clear()
             is_last = await wait_for_event(self._closing, _SYNC_S)
             with contextlib.suppress(KvorumError):  # the next sync writes watermarks instead
                 await self._overwrites.sync()
@@ -291,7 +304,7 @@ class ChangeHistory:
             await self._drop_suspects(request.kind, watermarks.since(current_ms))
         if self._filter is None:
             return
-        self._overwrites.forget(watermarks)  # for a member that returns after this one
+        self._forget_overwrites(watermarks)  # for a member that returns after this one
         if self._last_contact_ms is not None and (
             missed := watermarks.since(self._last_contact_ms)
         ):
@@ -390,8 +403,7 @@ class ChangeHistory:
         while not is_last:
             interval_s = _CHECKPOINT_S if self._filter is None else _SYNC_S
             await wait_for_event(self._closing, _CHECKPOINT_PAUSE_S)
-            await wait_for_event(self._is_checkpoint_due, interval_s)
-            self._is_checkpoint_due.clear()
+            await periodic.wait(self._is_checkpoint_due, interval_s)
             is_last = self._closing.is_set()
             if tiers.is_restoring:
                 continue

@@ -28,6 +28,7 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.storage.files import errno_name, sync_path
 from kvorum.node.runtime.storage.group_commit import GroupCommit
 from kvorum.node.runtime.storage.record_log import RecordLog, read_log, replace_log
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -36,6 +37,9 @@ SUPERSEDED_MIN: Final = 4_096
 """Superseded records below which the file is not rewritten."""
 _BODY: Final = struct.Struct("<16s64sHQBQ")
 _SAVE_S: Final = 0.25
+"""How long changes are collected before they are saved."""
+_CHECK_S: Final = 1.0
+"""Interval between checks for deleted namespaces and failed writes."""
 _RETRY_S: Final = 5.0
 _WAITERS_MAX: Final = 4_096
 _LOAD_BLOCKS: Final = 16
@@ -64,6 +68,7 @@ class PinLog:
         self._namespaces: tuple[NamespaceRecord, ...] = ()
         self._commits = GroupCommit[None, None](self._commit, items_max=_WAITERS_MAX)
         self._tasks: list[asyncio.Task[None]] = []
+        self._changed = asyncio.Event()
 
     async def start(self) -> None:
         """Read the file, and start to record changes.
@@ -79,7 +84,8 @@ class PinLog:
             ) from error
         self._unrestored.update({space: dict(marks) for space, marks in self._marks.items()})
         self._collect()
-        self._tasks = [asyncio.create_task(self._save_periodically(), name="pin-log")]
+        self._driver.engine.watch_pins(self._changed.set)
+        self._tasks = [asyncio.create_task(self._save_changes(), name="pin-log")]
 
     async def restore(self, records: Iterable[NamespaceRecord]) -> None:
         """Apply the saved marks. Call it with all namespaces, once the cold blocks are restored."""
@@ -127,10 +133,11 @@ class PinLog:
         await asyncio.wait(tasks)
         await self._try_sync()
 
-    async def _save_periodically(self) -> None:
+    async def _save_changes(self) -> None:
         """Save what no client waits for: marks from peers, expiries and dropped blocks."""
         while True:
-            await asyncio.sleep(_SAVE_S)
+            if await periodic.wait(self._changed, _CHECK_S):
+                await asyncio.sleep(_SAVE_S)
             self._collect()
             self._forget_deleted_namespaces()
             if (self._unwritten or self._length is None) and not await self._try_sync():

@@ -205,6 +205,10 @@ class Engine:
         """Add one of `EngineContext.key_listeners`."""
         self._state.context.key_listeners.append(listener)
 
+    def watch_pins(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever `TakePinChanges` has a new change to return."""
+        self._state.pins.on_change = listener
+
     def catch_up(self) -> None:
         """Apply the policy updates that the last event deferred; see `AccessBuffer`."""
         if self._access_buffer.pending:

@@ -187,6 +187,7 @@ class Node:
             self._heartbeats.round_trips,
             config.state_folder,
             hosts=self._control.hosts,
+            is_active=lambda: self._replicator.throttle.is_active,
         )
         self._migration = MigrationHost(
             MigrationContext(
@@ -225,6 +226,7 @@ class Node:
             ),
             self._probes,
         )
+        self._heartbeats.on_health = self.health.peers.record_heartbeat
         self._add_routes()
         self._workers = self._create_workers(skew_estimator, read_peer_token)
 

@@ -32,7 +32,7 @@ from kvorum.consensus.machines.encoding import Reader
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.node.control.cluster.fencing import check_fence
-from kvorum.node.control.cluster.group import ChangeNotifier, Group, require_control
+from kvorum.node.control.cluster.group import Group, require_control
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.groups import Groups
 from kvorum.node.migration.context import MigrationContext, rate_limit_of, set_throttle
@@ -179,15 +179,27 @@ class MigrationCoordinator:
         if control is None:
             return
         lease = MigrationLease(control, self._lifecycle.identity.member.name)
-        async for _ in ChangeNotifier(control).changes():
-            if self._lifecycle.draining or not lease.should_acquire():
-                continue
-            try:
-                if await lease.acquire():
-                    _LOG.info("migration lease acquired: token=%d", lease.token)
-                    await self._coordinate(control, lease)
-            except KvorumError as error:
-                _LOG.info("not coordinating migrations: %s", error)
+        wake = asyncio.Event()
+        unsubscribe = control.subscribe(lambda _: wake.set())
+        try:
+            while True:
+                wake.clear()
+                if not self._lifecycle.draining and lease.should_acquire():
+                    await self._take_over(control, lease)
+                if any(control.machine.moves.active()):  # a lease expires without an event
+                    await wait_for_event(wake, _POLL_S)
+                else:
+                    await wake.wait()
+        finally:
+            unsubscribe()
+
+    async def _take_over(self, control: Group[ControlMachine], lease: MigrationLease) -> None:
+        try:
+            if await lease.acquire():
+                _LOG.info("migration lease acquired: token=%d", lease.token)
+                await self._coordinate(control, lease)
+        except KvorumError as error:
+            _LOG.info("not coordinating migrations: %s", error)
 
     async def _coordinate(self, control: Group[ControlMachine], lease: MigrationLease) -> None:
         """Coordinate until all migrations finish or the lease is lost."""

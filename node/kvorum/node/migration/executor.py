@@ -45,11 +45,12 @@ from kvorum.node.migration.context import POLICY, MigrationContext, decode_rate_
 from kvorum.node.migration.pins import LeftPins, PinFinder, Unheld, eventual_records, marked_records
 from kvorum.placement import Batch, Member, MoveStep
 from kvorum.placement.moves import Fence
+from kvorum.system import periodic
 from kvorum.v1 import shard_pb2
 
 IDLE_S: Final = 30.0
 """Idle time after which a stream is closed."""
-_STREAM_CHECK_S: Final = 0.2
+_STREAM_CHECK_S: Final = 1.0
 
 WORK_S: Final = 5.0
 """Time after which a backfill call returns, so that the coordinator sees progress."""
@@ -94,6 +95,8 @@ class MigrationStreams:
         self._served_slots = context.standing
         self._streams: dict[str, ReplicationStream] = {}
         self._used_s: dict[str, float] = {}
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._wake = asyncio.Event()
 
     def offer(self, effect: Effect) -> None:
         """Forward an engine effect if its slot is migrating to another shard."""
@@ -149,6 +152,8 @@ class MigrationStreams:
     def stream_to(self, member: Member) -> ReplicationStream:
         """Return the stream to a member, creating it if needed. `run` connects it shortly."""
         self._used_s[member.name] = asyncio.get_running_loop().time()
+        if member.name not in self._running:
+            self._wake.set()
         stream = self._streams.get(member.name)
         if stream is None:
             context = self._context
@@ -166,10 +171,11 @@ class MigrationStreams:
 
     async def run(self) -> None:
         """Start streams that are in use and stop idle ones, until cancelled."""
-        running: dict[str, asyncio.Task[None]] = {}
+        running = self._running = {}
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as group:
             while True:
+                self._wake.clear()
                 for name, stream in self._streams.items():
                     is_used = bool(len(stream.queue)) or loop.time() < self._used_s[name] + IDLE_S
                     if is_used and name not in running:
@@ -178,7 +184,10 @@ class MigrationStreams:
                         )
                     elif not is_used and name in running:
                         running.pop(name).cancel()
-                await asyncio.sleep(_STREAM_CHECK_S)
+                if self._streams:  # a caller may keep a stream, and queue an entry much later
+                    await periodic.wait(self._wake, _STREAM_CHECK_S)
+                else:
+                    await self._wake.wait()
 
 
 class BackfillRequest(NamedTuple):

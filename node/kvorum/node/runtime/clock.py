@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-_TICK_S: Final = 0.2
+from kvorum.system import periodic
+
+_TICK_S: Final = 0.25
 _TICK_MS_MAX: Final = 400
 """The most running time between two ticks. The rest of a longer interval is a stall."""
 
@@ -67,9 +68,8 @@ class Clock:
     async def run(self) -> NoReturn:
         """Measure the stalls of the event loop until cancelled."""
         try:
-            while True:
-                self.tick()
-                await asyncio.sleep(_TICK_S)
+            self.tick()
+            await periodic.every(_TICK_S, self.tick)
         finally:
             self._tick_ms = None
 

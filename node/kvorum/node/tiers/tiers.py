@@ -7,7 +7,6 @@ returns `Cold`, and pass every engine effect to `apply_effect`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import time
@@ -21,7 +20,6 @@ from typing import Final, TypeVar
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.lookups.block_states import MISS_REASONS
-from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.engine import Engine
 from kvorum.node.engine.events import (
     ColdRows,
@@ -54,6 +52,7 @@ from kvorum.node.tiers.cold.working_set import WorkingSet
 from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings, TieringSettings
+from kvorum.system import periodic
 
 ReplyT = TypeVar("ReplyT")
 _RESTORABLE: Final = frozenset({Miss.NEVER_STORED, Miss.EVICTED})
@@ -61,7 +60,8 @@ _MISSED_MAX: Final = 16
 """Of a lookup's missing blocks, only the first so many are requested from the remote store."""
 _REQUESTED_MAX: Final = 64
 _LOG: Final = logging.getLogger(__name__)
-_IDLE_S_MAX: Final = 0.5
+_CHECK_S: Final = 1.0
+"""Interval between checks of the namespaces, and of the capacity, which is measured as often."""
 _BACKLOG_SHARE_MAX: Final = 0.5
 """With more of the arena unwritten, peers slow their repair, which would be evicted unwritten."""
 _REQUESTED_BYTES: Final = 16 << 20
@@ -118,6 +118,7 @@ class Tiers:
         self._offer: Callable[[ColdRows], list[bool]] | None = None
         self._records: tuple[NamespaceRecord, ...] | None = None
         self._closing = asyncio.Event()
+        self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -161,6 +162,7 @@ class Tiers:
     def begin_restore(self, offer: Callable[[ColdRows], list[bool]]) -> None:
         """Pass the drives' blocks to `offer`, erase those that it refuses, and allow downloads."""
         self._offer = offer
+        self._wake.set()
         if self._remote is not None and isinstance(self._driver, ReadThroughDriver):
             self._driver.on_missed = self._remote.recall_soon
 
@@ -181,6 +183,7 @@ class Tiers:
     def demote_soon(self, namespace: NamespaceId, keys: tuple[bytes, ...]) -> None:
         """Move blocks out of the arena ahead of the eviction order, if it is half full."""
         self._requested.append(DemoteBlocks(namespace, keys, _REQUESTED_BYTES))
+        self._wake.set()
 
     async def _demote_requested(self) -> None:
         engine = self._driver.engine
@@ -269,6 +272,7 @@ class Tiers:
         A round that has begun is completed. Blocks that are not copied are lost with the arena.
         """
         self._closing.set()
+        self._wake.set()
         self._drives.is_stopping = True
         self._warmer.set_enabled(is_enabled=False)
         if self._task is not None:
@@ -299,7 +303,6 @@ class Tiers:
             self._remote.put_soon(block, handle)
 
     async def _run(self) -> None:
-        idle = Backoff(min(self._settings.period_s, _IDLE_S_MAX), _IDLE_S_MAX)
         while not self._closing.is_set():
             self._driver.apply(SetColdCapacity(self._drives.capacity_bytes))
             self._update_erase_lag()
@@ -310,9 +313,7 @@ class Tiers:
                     await self._demote_requested()
             except KvorumError as error:
                 _LOG.warning("demotion failed: %s", error)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(idle.next_s()):
-                    await self._closing.wait()
+            await periodic.wait(self._wake, _CHECK_S)
 
     async def _restore_known(self) -> None:
         """Restore the drives' blocks once, and purge deleted namespaces remotely."""
@@ -330,6 +331,7 @@ class Tiers:
                 await self.on_restored(records)
             await self._working_set.start()
             self.demoter.knows_use = True
+            self.demoter.wake()
 
 
 def build_tiers(  # the node's settings

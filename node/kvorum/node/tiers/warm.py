@@ -9,7 +9,6 @@ include `raw` namespaces.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import importlib
 import logging
 import math
@@ -42,6 +41,8 @@ from kvorum.node.engine.events import (
     StageRecode,
 )
 from kvorum.node.runtime.driver import Driver
+from kvorum.node.runtime.process import wait_for_event
+from kvorum.system import periodic
 
 if TYPE_CHECKING:
     from kvorum.core.codecs import FrameShape
@@ -180,7 +181,8 @@ class WarmTier:
         self._namespaces: dict[NamespaceId, _NamespaceState] = {}
         self._encoder: Any = None
         self._pool: ThreadPoolExecutor | None = None
-        self._closing = asyncio.Event()
+        self._is_closing = False
+        self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -189,7 +191,8 @@ class WarmTier:
 
     async def close(self) -> None:
         """Stop after the current round."""
-        self._closing.set()
+        self._is_closing = True
+        self._wake.set()
         if self._task is not None:
             await self._task
         if self._pool is not None:
@@ -317,7 +320,7 @@ class WarmTier:
 
     async def _run(self) -> None:
         idle = Backoff(self._settings.period_s, _IDLE_S_MAX)
-        while not self._closing.is_set():
+        while not self._is_closing:
             began_s = self._now_s()
             try:
                 recoded = await self.run_once()
@@ -326,9 +329,6 @@ class WarmTier:
                 recoded = 0
             if recoded:
                 idle.reset()
-                wait_s = self._settings.rest * (self._now_s() - began_s)
+                await wait_for_event(self._wake, self._settings.rest * (self._now_s() - began_s))
             else:
-                wait_s = idle.next_s()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await self._closing.wait()
+                await periodic.wait(self._wake, idle.next_s())

@@ -24,6 +24,7 @@ from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.join import first_response
 from kvorum.node.control.cluster.state import RedactedState
 from kvorum.placement import ClusterFile, ClusterMap
+from kvorum.system import periodic
 from kvorum.v1 import membership_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -84,7 +85,7 @@ class TokenReloader:
         """Poll until cancelled."""
         logged = ""
         while True:
-            await asyncio.sleep(POLL_S)
+            await periodic.tick(POLL_S)
             try:
                 problem = await self._switch(await asyncio.to_thread(self._read))
             except KvorumError as error:

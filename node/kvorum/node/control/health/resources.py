@@ -19,6 +19,7 @@ from kvorum.node.control.health import connections
 from kvorum.node.control.rpc.interceptor import Admission
 from kvorum.node.runtime.process import descriptor_limit
 from kvorum.placement import split_address
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -78,7 +79,7 @@ class Resources:
                 "descriptors_low": descriptor_limit() - used < _DESCRIPTORS_FREE_MIN,
                 "connections_full": time.monotonic() < self._full_until_s,
             }
-            await asyncio.sleep(_POLL_S)
+            await periodic.tick(_POLL_S)
 
     async def _close_idle(self, keep: int) -> None:
         protected = tuple(self._admission.protected)
@@ -96,8 +97,9 @@ class Resources:
 
 
 def _open_descriptors() -> int:
-    folder = Path(connections.DESCRIPTORS)
+    folder = connections.DESCRIPTORS  # a `Path` would double the time
     try:
-        return folder.stat().st_size or len(os.listdir(folder))  # noqa: PTH208  # before Linux 6.2
+        size = os.stat(folder).st_size  # noqa: PTH116
+        return size or len(os.listdir(folder))  # noqa: PTH208  # before Linux 6.2
     except OSError as error:
         return descriptor_limit() if error.errno in (errno.EMFILE, errno.ENFILE) else 0

@@ -406,7 +406,8 @@ _REQUESTS: Final = (
     Metric[Snapshot](
         "kvorum_event_loop_delay_seconds",
         "histogram",
-        "How late a probe through both processes completed; four are due each second.",
+        "How late a probe through both processes completed; four are due each second, or one if "
+        "idle.",
         (),
         lambda now: now.delays,
     ),

@@ -17,7 +17,7 @@ import heapq
 import itertools
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -129,6 +129,7 @@ class PinTable:
         self._expiries_max = _SLACK
         self._serials = itertools.count(1)
         self._changes: defaultdict[int, dict[bytes, SavedMark]] | None = None
+        self.on_change: Callable[[], None] = lambda: None
         retention.on_unpin = lambda row: self._remove(self._rows.ns_id[row], self._rows.key[row])
 
     def end_of(self, ttl_ms: int) -> int:
@@ -249,6 +250,7 @@ class PinTable:
             state = MarkState.PINNED if known.pinned else MarkState.UNPINNED
         saved = SavedMark(mark.key, mark.slot, mark.clock, state, mark.ends_ms)
         self._changes[number][mark.key] = saved
+        self.on_change()
 
     def arrived(self, namespace: Namespace, row: int) -> None:
         """Apply the pins that wait for a new copy, or for the orphans that it made reachable."""

@@ -23,6 +23,7 @@ from kvorum.node.member.timers import scaled_s
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement import Member
 from kvorum.placement.mirrors import MirrorPlan, ReadLoad, SlotLoad, mirror_shards, plan_mirrors
+from kvorum.system import periodic
 from kvorum.v1 import replication_pb2
 from kvorum.v1.mirrors import parse_mirrors
 
@@ -72,7 +73,7 @@ class HotSlotMonitor:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._mirror.run(), name="mirror")
             while True:
-                await asyncio.sleep(scaled_s(MEASURE_S))
+                await periodic.tick(scaled_s(MEASURE_S))
                 try:
                     await self._measure()
                     await self._apply(await self._plan())

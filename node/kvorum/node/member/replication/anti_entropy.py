@@ -35,6 +35,7 @@ from kvorum.node.member.replication.throttle import BackfillThrottle
 from kvorum.node.member.replication.zone_copies import ZoneCopies
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.process import wait_for_event
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -150,7 +151,7 @@ class AntiEntropy:
         """Detect absent members, independently of how long a repair round takes."""
         known: frozenset[str] = frozenset()
         while True:
-            await asyncio.sleep(min(self._interval_s, _ABSENCE_CHECK_S))
+            await periodic.tick(min(self._interval_s, _ABSENCE_CHECK_S))
             absent = self._absences.refresh()
             if absent and absent != known:
                 _LOG.info("re-replicating for absent members: %s", ", ".join(sorted(absent)))

@@ -30,6 +30,7 @@ from kvorum.node.member.replication.comparison import CALL_S, CURRENT_LAG_MS_MAX
 from kvorum.node.member.replication.refill import STALL_S, is_lost
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement import Member
+from kvorum.system import periodic
 from kvorum.v1 import node_health_pb2
 
 ReplyT = TypeVar("ReplyT")
@@ -138,8 +139,10 @@ class CatchUp:
                 _LOG.debug("request for changes failed: peer=%s: %s", peer.name, error)
                 source.connected = None
             await self._update_current()
-            is_awaited = self._is_starting and source.read_at is None
-            await asyncio.sleep(_RETRY_S if is_awaited else POLL_S)
+            if self._is_starting and source.read_at is None:
+                await asyncio.sleep(_RETRY_S)
+            else:
+                await periodic.tick(POLL_S)
 
     async def _update_current(self) -> None:
         """A peer that no member reaches does not count: it accepts only what its log can hold."""

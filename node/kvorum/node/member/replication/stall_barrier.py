@@ -18,8 +18,8 @@ from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.replication.refill import STALL_S, is_lost
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import Member
+from kvorum.system import periodic
 from kvorum.v1.node_health_pb2 import ListChangesResponse
 
 _LOG: Final = logging.getLogger(__name__)
@@ -101,7 +101,7 @@ class StallBarrier:
 
     async def _follow(self, peer: _Peer) -> NoReturn:
         while True:
-            await wait_for_event(peer.wake, _CHECK_S)
+            await periodic.wait(peer.wake, _CHECK_S)
             stalled_ms = self._stalled_ms()
             if stalled_ms - peer.passed_ms > _TOLERATED_MS:
                 try:

@@ -28,14 +28,15 @@ from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import Member
+from kvorum.system import periodic
 from kvorum.v1 import replication_pb2
 from kvorum.v1.bulk.calls import Method
 from kvorum.v1.frames import Frame, replicate_frames
 
 _LOG: Final = logging.getLogger(__name__)
 
-KEEPALIVE_S: Final = 1.0
-"""Keepalive interval. The peer answers each keepalive, so a stall is detected."""
+KEEPALIVE_S: Final = 3.0
+"""Keepalive interval. The peer answers each one, so `PEER_TIMEOUT_S` detects a stall."""
 
 PEER_TIMEOUT_S: Final = 10.0
 """Timeout for the peer to respond or to accept a write."""
@@ -268,10 +269,10 @@ class ReplicationStream:
         self.queue.overflowed += 1
 
     async def _wait_idle(self, call: PeerCall) -> None:
-        """Wait for new entries, or send a keepalive after `KEEPALIVE_S`."""
+        """Wait for new entries, or send a keepalive at the next tick of `KEEPALIVE_S`."""
         self._wake.clear()
         await _wait_acknowledged(call)
-        if not await wait_for_event(self._wake, KEEPALIVE_S):
+        if not await periodic.wait(self._wake, KEEPALIVE_S):
             await _write(call, Frame(replication_pb2.ReplicateRequest()))
 
     async def _receive(self, call: PeerCall) -> None:

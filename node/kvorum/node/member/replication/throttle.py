@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
-from kvorum.core.pacing.adaptive_rate import AdaptiveRate
+from kvorum.core.pacing.adaptive_rate import IDLE_S, AdaptiveRate
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S, RateLimiter
 from kvorum.core.status.histogram import Histogram
 from kvorum.node.config import NodeConfig
@@ -23,9 +23,11 @@ from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.engine.events import Replicate, ReplicateTombstone
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.placement import Member
+from kvorum.system import periodic
 from kvorum.v1 import shard_pb2
 
 INTERVAL_S: Final = 0.5
+_IDLE_INTERVAL_S: Final = 1.0
 BYTES_PER_S_MIN: Final = 16 << 20
 ARENA_S_MAX: Final = 1_800
 """The rate stays high enough to transfer a whole arena in this time."""
@@ -75,6 +77,7 @@ class NodeThrottle:
         self._sent_bytes = 0
         self._received_bytes = 0
         self._working_until_s = -math.inf
+        self._serving_until_s = -math.inf
         self._migration_bytes_per_s = 0
         self._migrating_until_s = -math.inf
 
@@ -82,6 +85,12 @@ class NodeThrottle:
     def achieved_bytes_per_s(self) -> float:
         """The recent rate of all transfers in the busier direction."""
         return self._rate.achieved_bytes_per_s
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the node has recently served clients or transferred blocks."""
+        until_s = max(self._serving_until_s, self._working_until_s)
+        return asyncio.get_running_loop().time() < until_s
 
     async def reserve(self, member: Member, size_bytes: int) -> float:
         """Account for a block sent to `member`; return the seconds to wait before the next one."""
@@ -144,14 +153,17 @@ class NodeThrottle:
         loop = asyncio.get_running_loop()
         before_s, requests_before, probes_before, sum_before_s = loop.time(), 0, 0, 0.0
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await periodic.tick(INTERVAL_S if self.is_active else _IDLE_INTERVAL_S)
             try:
                 requests, is_disk_behind = await client_load()
             except KvorumError as error:
                 _LOG.debug("throttle not updated: %s", error)
                 continue
             now_s, probes = loop.time(), sum(delays.counts)
-            if probes == probes_before:
+            if requests != requests_before:
+                self._serving_until_s = now_s + IDLE_S
+            # Two ticks may be close together, and a short span gives no reliable rate.
+            if probes == probes_before or now_s - before_s < INTERVAL_S / 2:
                 continue
             rate_before = self._rate.bytes_per_s
             self._rate.observe(

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
@@ -28,6 +28,7 @@ from kvorum.v1 import cluster_pb2, shard_pb2
 _LOG: Final = logging.getLogger(__name__)
 
 PROBE_S: Final = 0.25
+_IDLE_PROBE_S: Final = 1.0
 SAMPLE_S: Final = 5
 SAMPLES_MAX: Final = 180
 """Samples of a node's traffic that the status page shows: 15 minutes."""
@@ -54,13 +55,14 @@ class Monitor:
         round_trips: recent heartbeat round trips, by member.
         state_dir: the node's state directory.
         hosts: the host nodes that report to it.
+        is_active: whether the node serves clients or transfers blocks, and so is probed more often.
 
     Attributes:
         delays: how late timed probes through both event loops completed.
         host_samples: the hosts' traffic. Every member has them, so they are not in `activity`.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # the last two are keyword-only
         self,
         driver: EngineClient,
         groups: Groups,
@@ -69,11 +71,13 @@ class Monitor:
         state_dir: Path,
         *,
         hosts: HostRegistry,
+        is_active: Callable[[], bool],
     ) -> None:
         self.delays = Histogram()
         self.hosts = HostActivity(hosts)
         self.host_samples: deque[cluster_pb2.TrafficSample] = deque(maxlen=SAMPLES_MAX)
         self._driver = driver
+        self._is_active = is_active
         self._groups = groups
         self._calls = calls
         self._round_trips = round_trips
@@ -106,6 +110,7 @@ class Monitor:
         """Time a round trip to the data process on a fixed schedule.
 
         Probes that fell due during a stall all count, or a long stall would be one outlier.
+        They do not use the shared ticks, where they would measure the other periodic jobs.
         """
         now = time.monotonic  # the loop's clock counts whole milliseconds
         due_s = now()
@@ -115,10 +120,11 @@ class Monitor:
                 await self._driver.apply(Ping())
             done_s = now()
             due_s = min(max(due_s, done_s - WINDOW_S), done_s)
+            period_s = PROBE_S if self._is_active() else _IDLE_PROBE_S
             while due_s <= done_s:
                 self.delays.observe(done_s - due_s)
                 self._recent_delays.record(done_s, done_s - due_s)
-                due_s += PROBE_S
+                due_s += period_s
 
     async def _sample(self) -> NoReturn:
         """Record the traffic of each interval. All nodes use the same boundaries."""

@@ -40,20 +40,23 @@ from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.cluster.prefix_pruner import handle_prune
 from kvorum.node.member.context import ServiceContext
 from kvorum.placement.mirrors import ReadLoad, SlotLoad
-from kvorum.v1 import common_pb2, replication_pb2, replication_pb2_grpc
+from kvorum.v1 import common_pb2, node_health_pb2, replication_pb2, replication_pb2_grpc
 from kvorum.v1.frames import Frame
 
 Resend: TypeAlias = "Callable[[str, NamespaceId, Mapping[bytes, int]], Awaitable[list[bytes]]]"
 """Queues blocks (key to slot) for a peer and returns the keys that this node has."""
 
 SILENCE_S_MAX: Final = 15.0
-"""Read and write timeout of a stream. A live peer sends a message every second."""
+"""Read and write timeout of a stream. A live peer sends a message every few seconds."""
 SYNC_TIMEOUT_S: Final = 2.0
 """How long a new stream waits for this node's first sync with the control group."""
 
 
 class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
-    """Handlers of `ReplicationService`. Without `channels`, no block is pulled."""
+    """Handlers of `ReplicationService`. Without `channels`, no block is pulled.
+
+    `health` returns this node's health, for the heartbeats that request it.
+    """
 
     def __init__(
         self,
@@ -61,7 +64,9 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         membership: Membership,
         resend: Resend,
         channels: PeerChannels | None = None,
+        health: Callable[[], node_health_pb2.GetHealthResponse] | None = None,
     ) -> None:
+        self._health = health
         self._channels = channels
         self._node = node
         self._resend = resend
@@ -96,6 +101,7 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
             unix_ms=max(self._node.driver.clock.unix_ms(), 0),
             hot_slots=self._membership.hot.own,
             moved_members=self._membership.moved_members(),
+            health=self._health() if self._health and request.wants_health else None,
         )
 
     async def ReportReads(

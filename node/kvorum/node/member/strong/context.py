@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -35,6 +36,7 @@ class StrongContext:
         remote_peers: returns another shard's members, nearest first; empty for an unknown shard.
         tenant_quotas: returns the bytes allowed per node, by tenant.
         refused: payloads whose write was refused, until `PayloadCollector` removes them.
+        has_refused: wakes that collector.
     """
 
     group: Group[ShardMachine]
@@ -47,6 +49,13 @@ class StrongContext:
     remote_peers: Callable[[int], Sequence[PeerClient]] = lambda _: ()
     tenant_quotas: Callable[[], Mapping[str, int]] = dict
     refused: deque[PayloadId] = field(default_factory=lambda: deque(maxlen=_REFUSED_MAX))
+    has_refused: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def discard_soon(self, ids: Iterable[PayloadId]) -> None:
+        """Have the payloads of a refused write removed in all zones."""
+        self.refused.extend(ids)
+        if self.refused:
+            self.has_refused.set()
 
     @property
     def own_bit(self) -> int:

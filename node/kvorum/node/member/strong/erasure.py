@@ -7,7 +7,6 @@ the snapshot are newer than its deletes, and the collector has removed their pay
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Container
@@ -17,6 +16,7 @@ from typing import Final, NoReturn
 from kvorum.consensus.machines import ShardMachine
 from kvorum.consensus.machines.shard.machine import Removals
 from kvorum.node.member.strong.garbage_collection import PayloadCollector
+from kvorum.system import periodic
 
 DELAY_S: Final = 300.0
 """How long a round collects deletes. Each round costs a snapshot."""
@@ -61,9 +61,7 @@ class Eraser:
 
     async def run(self) -> NoReturn:
         """Run until cancelled."""
-        while True:
-            await asyncio.sleep(_STEP_S)
-            self.step(time.monotonic())
+        await periodic.every(_STEP_S, lambda: self.step(time.monotonic()))
 
     def counters(self, now_s: float) -> dict[str, int]:
         """Return how many deletes may still have bytes in the files, and the age of the oldest."""

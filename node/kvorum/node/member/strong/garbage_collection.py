@@ -33,6 +33,7 @@ from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.context import StrongContext, named_records, payload_ids
 from kvorum.node.member.strong.payload import Payload, PayloadId
 from kvorum.node.member.strong.put import STAGE_MS
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -46,7 +47,7 @@ DISCARD_S: Final = 0.5
 """How long the payloads of a refused write are kept, so that slower zones finish staging first."""
 
 EXPIRY_CYCLE_S: Final = 1.0
-"""Pause between expiry cycles."""
+"""Interval at which expiry cycles start."""
 EXPIRY_STEP_S: Final = 0.02
 """Pause between partitions when there are many manifests."""
 _SUBMIT_S: Final = 10.0
@@ -95,6 +96,8 @@ class PayloadCollector:
         """Remove the payloads of refused writes in all zones, until cancelled."""
         refused = self._context.refused
         while True:
+            await self._context.has_refused.wait()
+            self._context.has_refused.clear()
             count = len(refused)
             await asyncio.sleep(DISCARD_S)
             for start in range(0, count, limits.BATCH_ITEMS_MAX):
@@ -179,8 +182,9 @@ class ExpirySweeper:
     async def run(self) -> NoReturn:
         """Run until cancelled."""
         while True:
-            await asyncio.sleep(EXPIRY_CYCLE_S)
-            if not self._context.group.is_leader:
+            await periodic.tick(EXPIRY_CYCLE_S)
+            group = self._context.group
+            if not group.is_leader or not len(group.machine.manifests):
                 continue
             try:
                 await self.cycle()

@@ -100,7 +100,7 @@ async def stage_value(
         if zones.bit_count() < context.zones_min:
             raise fanout.error(0)
     except KvorumError:
-        context.refused.append(payload.id)
+        context.discard_soon([payload.id])
         raise
     finally:
         fanout.close()
@@ -239,10 +239,10 @@ class NamedValueStore:
         try:
             result = await submit(self._context, command, name.slot, left_s, until_ms, write=write)
         except KvorumError as error:
-            self._context.refused.extend(refused if is_refusal(error) else ())
+            self._context.discard_soon(refused if is_refusal(error) else ())
             raise
         if result.outcome is not Outcome.OK:
-            self._context.refused.extend(refused)
+            self._context.discard_soon(refused)
         return _write_result(result)
 
     async def delete(self, name: ValueName, if_version: int, left_s: float) -> WriteResult:

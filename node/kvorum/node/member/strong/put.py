@@ -353,7 +353,7 @@ class StrongPut:
             if is_refusal(self.results[index]):
                 payload = self._staging[index].payload
                 parts = range(payload.parts)
-                self._context.refused.extend(payload.id._replace(part=part) for part in parts)
+                self._context.discard_soon(payload.id._replace(part=part) for part in parts)
         if self._present:
             await self._check_present()
 

@@ -9,7 +9,6 @@ writes in flight. Only writes that other zones coordinate at the same moment can
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 from collections import Counter
@@ -29,6 +28,7 @@ from kvorum.node.control.cluster.group import Group
 from kvorum.node.control.memory_budget import BLOCK_BYTES, VALUE_BYTES
 from kvorum.node.engine.events import SetQuota
 from kvorum.node.runtime.driver import EngineClient
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -166,7 +166,7 @@ class ArenaQuotas:
         """Run until cancelled. Every quota is repeated, because the control view sets them too."""
         limited = set[str]()
         while True:
-            await asyncio.sleep(_SHARE_S)
+            await periodic.tick(_SHARE_S)
             quotas = self._strong().arena_quotas()
             limited |= quotas.keys()
             try:

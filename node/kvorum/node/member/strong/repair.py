@@ -36,6 +36,7 @@ from kvorum.node.member.strong.payload import Payload, PayloadId
 from kvorum.node.member.strong.peer_client import PeerClient
 from kvorum.node.member.strong.store.payload_store import CHUNK_BYTES, IncomingPayload, PayloadStore
 from kvorum.node.runtime.process import wait_for_event
+from kvorum.system import periodic
 
 QUEUED_MAX: Final = 65_536
 """Maximum queued repairs. The periodic scan finds any that are dropped."""
@@ -100,6 +101,9 @@ class RepairQueue:
         """Return the due entries. They stay queued until `put` removes them."""
         return [entry for entry, due in self._times.items() if due <= now]
 
+    def __len__(self) -> int:
+        return len(self._times)
+
 
 class ZoneConfirmer:
     """Records in the log, in batches, which zones have gained or lost payloads.
@@ -159,6 +163,7 @@ class PayloadRepair:
         self._revision = self._machine.revision
         self._queue = RepairQueue()
         self._scan_requested = asyncio.Event()
+        self._wake = asyncio.Event()
         self._rounds = 0
 
     def request_scan(self) -> None:
@@ -174,20 +179,32 @@ class PayloadRepair:
                 return
             await asyncio.sleep(DELAY_S)  # some may have been scheduled for later
             rounds = self._rounds + 2  # the current round may have begun before the scan
-            while self._rounds < rounds:  # noqa: ASYNC110  # rounds are polled anyway
+            while self._rounds < rounds:  # a round is not awaitable
+                self._wake.set()
                 await asyncio.sleep(_POLL_S)
             if missing < QUEUED_MAX or self.fetched == fetched:
                 return
 
     async def run(self) -> NoReturn:
         """Repair until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._scan_loop(), name="strong repair scan")
-            while True:
-                self._poll_changes()
-                await self._repair_due()
-                self._rounds += 1
-                await asyncio.sleep(_POLL_S)
+        unsubscribe = self._context.group.subscribe(lambda _: self._wake.set())
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._scan_loop(), name="strong repair scan")
+                await self._repair_loop()
+        finally:
+            unsubscribe()
+
+    async def _repair_loop(self) -> NoReturn:
+        """Run a round per `_POLL_S` while entries are applied or repairs are queued."""
+        while True:
+            self._wake.clear()
+            self._poll_changes()
+            await self._repair_due()
+            self._rounds += 1
+            if not self._queue:
+                await self._wake.wait()
+            await periodic.tick(_POLL_S)
 
     # Finding missing payloads
 
@@ -200,17 +217,21 @@ class PayloadRepair:
     async def _scan(self) -> int:
         """Queue every entry that needs repair, and return their number."""
         count = 0
-        for part in range(PARTS):
+        for part in range(PARTS if len(self._machine.manifests) else 0):
             for key, manifest in list(self._machine.manifests.items(part)):
                 if self._needs_repair(manifest):
-                    self._queue.add((BLOCK, key))
+                    self._add((BLOCK, key))
                     count += 1
             await asyncio.sleep(STEP_S if len(self._machine.manifests) > PARTS else 0)
         for key, record in named_records(self._machine):
             if self._named_needs_repair(record):
-                self._queue.add((NAMED, key))
+                self._add((NAMED, key))
                 count += 1
         return count
+
+    def _add(self, entry: EntryKey) -> None:
+        self._queue.add(entry)
+        self._wake.set()
 
     def _poll_changes(self) -> None:
         """Queue repairs for the changes applied since the last call."""

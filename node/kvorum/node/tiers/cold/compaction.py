@@ -8,13 +8,13 @@ sequence number, with its tombstones.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.catalog import Segment
 from kvorum.node.tiers.cold.format import pack_record
 from kvorum.node.tiers.cold.io import FileSource, RecordLocation, SegmentDirectory
@@ -90,6 +90,7 @@ class Compactor:
     async def close(self) -> None:
         """Stop; a partly compacted segment is kept."""
         self._closing.set()
+        self._retention.wake_compactor.set()
         if self._task is not None:
             await asyncio.shield(self._task)
 
@@ -189,11 +190,14 @@ class Compactor:
         return sequences
 
     async def _run(self) -> None:
+        wake = self._retention.wake_compactor
         while not self._closing.is_set() and not self._threads.is_closed:
-            await self.compact()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_PERIOD_S):
-                    await self._closing.wait()
+            wake.clear()
+            if self._retention.catalog.sparsest(self._settings.compact_below) is None:
+                await wake.wait()
+            else:
+                await self.compact()
+            await wait_for_event(self._closing, _PERIOD_S)
 
     async def _move(self, number: int, sequences: Collection[int]) -> int:
         """Copy records of a closed file, and make the tombstones durable; return the bytes."""

@@ -28,6 +28,7 @@ from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.io import check_part
 from kvorum.node.tiers.settings import TieringSettings
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -35,6 +36,8 @@ _DAY_S: Final = 86_400
 _BURSTS_PER_DAY: Final = 24
 """One such share of `cold_daily_max` can be written at once."""
 _RETRY_S: Final = 0.25
+_IDLE_S: Final = 1.0
+"""Without a backlog, only a drive that has lost space needs a writer. It is measured as often."""
 _FAILED_S: Final = 2.0
 _TICK_S: Final = 0.001
 """Resolution of the event loop's clock."""
@@ -167,12 +170,14 @@ class Demoter:
         return await self._copy(self._driver.apply(request))
 
     async def _poll(self) -> None:
+        has_changed = False
         while not self._closing.is_set():
-            self._changed.clear()
             self._start_writers()
-            await wait_for_event(self._closing, min(self._settings.period_s, _RETRY_S))
+            if has_changed:
+                await wait_for_event(self._closing, min(self._settings.period_s, _RETRY_S))
             # An unchanged backlog is mostly blocks that cannot be written, so it is scanned rarely.
-            await wait_for_event(self._changed, _RETRY_S)
+            period_s = _RETRY_S if self._driver.engine.unwritten_blocks else _IDLE_S
+            has_changed = await periodic.wait(self._changed, period_s)
 
     def _start_writers(self) -> None:
         if self._closing.is_set():

@@ -30,6 +30,7 @@ from kvorum.node.tiers.cold.startup import check_share, open_drives
 from kvorum.node.tiers.cold.store import Offer
 from kvorum.node.tiers.errors import AbandonedError, ColdDiskError, DriveUnavailableError
 from kvorum.node.tiers.settings import SegmentSettings
+from kvorum.system import periodic
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader
@@ -275,16 +276,17 @@ class Drives:
 
     async def _watch(self) -> None:
         """Advance the drives' health by ticks, so that a pause of the process fails no drive."""
-        while True:
-            await asyncio.sleep(_WATCH_S)
-            for drive in self.working:
-                drive.health.advance(_WATCH_S, self._fail_s(drive))
-                if not drive.health.is_responsive:  # expiry and overwrites call no `sync`
-                    drive.owed = drive.store.retention.removals.pending
-            is_saving = self._saver is not None and not self._saver.done()
-            if self._is_started and not is_saving and self._listed != self._current():
-                loop = asyncio.get_running_loop()
-                self._saver = loop.create_task(self._try_save_list(), name="cold-drive-list")
+        await periodic.every(_WATCH_S, self._on_tick)
+
+    def _on_tick(self) -> None:
+        for drive in self.working:
+            drive.health.advance(_WATCH_S, self._fail_s(drive))
+            if not drive.health.is_responsive:  # expiry and overwrites call no `sync`
+                drive.owed = drive.store.retention.removals.pending
+        is_saving = self._saver is not None and not self._saver.done()
+        if self._is_started and not is_saving and self._listed != self._current():
+            loop = asyncio.get_running_loop()
+            self._saver = loop.create_task(self._try_save_list(), name="cold-drive-list")
 
     def _fail_s(self, drive: Drive) -> float:
         """Return how long a drive may stay suspended."""

@@ -46,6 +46,7 @@ class Eraser:
     async def close(self) -> None:
         """Stop; the next start finds the remaining records by their tombstones."""
         self._closing.set()
+        self._retention.wake_eraser.set()
         if self._task is not None:
             await asyncio.shield(self._task)
 
@@ -63,7 +64,13 @@ class Eraser:
                     await self._step(number, began_s)
 
     async def _run(self) -> None:
-        while not await wait_for_event(self._closing, PERIOD_S) and not self._threads.is_closed:
+        wake = self._retention.wake_eraser
+        while not self._closing.is_set():
+            wake.clear()
+            if not self._retention.unerased:
+                await wake.wait()
+            if await wait_for_event(self._closing, PERIOD_S) or self._threads.is_closed:
+                return
             await self.erase()
 
     async def _step(self, number: int, until_s: float) -> None:

@@ -22,6 +22,7 @@ from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.runtime.storage.files import NO_SPACE_ERRNOS
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.cold.threads import RATE_BYTES_S_MIN, IoThreads
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -48,19 +49,16 @@ class DriveHealth:
 
     Attributes:
         fault: why it is suspended or has failed; None while it is in use.
+        has_failed: whether it is out of use until the node restarts.
     """
 
     def __init__(self, directory: Path, threads: IoThreads) -> None:
         self.fault: DriveCondition | None = None
-        self._failed = asyncio.Event()
+        self.has_failed = False
+        self._wake = asyncio.Event()
         self._directory = directory
         self._threads = threads
         self._suspended_s = 0.0
-
-    @property
-    def has_failed(self) -> bool:
-        """Whether it is out of use until the node restarts."""
-        return self._failed.is_set()
 
     @property
     def is_responsive(self) -> bool:
@@ -84,7 +82,8 @@ class DriveHealth:
         if self.has_failed:
             return
         self.fault = fault
-        self._failed.set()
+        self.has_failed = True
+        self._wake.set()
         _LOG.error("drive failed: directory=%s condition=%s: %s", self._directory, fault, detail)
         self._threads.close()
 
@@ -92,7 +91,7 @@ class DriveHealth:
         """Measure the drive's space until it fails; probe it after errors and while suspended."""
         known_errors = 0
         has_warned = store.space.is_reduced
-        while not await wait_for_event(self._failed, CHECK_S):
+        while not await self._pause():
             errors = store.counters.disk_errors
             try:
                 await store.measure()
@@ -107,6 +106,14 @@ class DriveHealth:
             if store.space.is_reduced and not has_warned:
                 has_warned = True
                 _LOG.warning("the cold tier shrinks for other files: directory=%s", self._directory)
+
+    async def _pause(self) -> bool:
+        """Wait for the next check; return whether the drive has failed."""
+        if self.fault is not None:  # a slow probe must not follow the previous one at once
+            await wait_for_event(self._wake, CHECK_S)
+        else:
+            await periodic.wait(self._wake, CHECK_S)
+        return self.has_failed
 
     async def _probe(self, store: SegmentStore) -> None:
         began_s = time.monotonic()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -38,6 +39,8 @@ class SegmentRetention:
             copies may lack its tombstones.
         dead: records that must not be restored; empty once no segment is pending.
         active_lost: whether the active file must be removed after the current batch.
+        wake_eraser: set when `unerased` grows.
+        wake_compactor: set when a segment may have become worth compacting.
     """
 
     def __init__(
@@ -58,6 +61,8 @@ class SegmentRetention:
         self.compacting = 0
         self.dead: set[int] = set()
         self.active_lost = False
+        self.wake_eraser = asyncio.Event()
+        self.wake_compactor = asyncio.Event()
         self._settings = settings
         self._now_ms = now_ms
         self._on_lost = self.on_displaced = on_lost
@@ -90,12 +95,14 @@ class SegmentRetention:
         """Queue the tombstone and the erasure of a record that is not in the catalog."""
         self._append_tombstone(place.segment, sequence)
         self.erase(place)
+        self.wake_compactor.set()
 
     def erase(self, place: RecordLocation) -> None:
         """Queue the erasure of a dead record, or of an older copy of a live one."""
         if self._exists(place.segment):
             self.unerased.setdefault(place.segment, []).append(Dropped(place, time.monotonic()))
             self.unerased_bytes += place.granules * GRANULE_BYTES
+            self.wake_eraser.set()
 
     def mark_erased(self, number: int, count: int, hole_bytes: int) -> None:
         """Record that the first `count` of a segment's `unerased` records are erased."""
@@ -157,6 +164,7 @@ class SegmentRetention:
         """Mark the active segment as closed."""
         self.writing_to = 0
         segment.closed, segment.used_ms = True, self._now_ms()
+        self.wake_compactor.set()
         # After the clock was set back, older files would otherwise outlast all new ones.
         for older in self.catalog.segments.values():
             older.used_ms = min(older.used_ms, segment.used_ms)

@@ -260,6 +260,7 @@ class SegmentStore:
                 return
         # Not earlier: a partly restored segment could be removed or compacted with its records.
         segment.pending = False
+        self.retention.wake_compactor.set()
         self.retention.remove_if_empty(number)
 
     def _offer(self, segment: Segment, piece: IndexRows, offer: Offer) -> None:
