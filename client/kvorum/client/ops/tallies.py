@@ -45,6 +45,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 DELAY_S: Final = 0.2
 """How long results are collected before they are sent."""
+HOME_DELAY_S: Final = 1.0
+"""The same with a host node, which reports them to the members only every two seconds."""
 _TALLIES_PER_S_MAX: Final = 50
 """Lengthens that delay for a client that uses many nodes."""
 _SEND_S: Final = 10.0
@@ -189,8 +191,10 @@ class TallySender:
                 self._is_idle = is_idle = not self._tallies
             if is_idle:
                 await self._recorded.wait()
-            await asyncio.sleep(DELAY_S)
-            await asyncio.sleep(max(len(self._tallies) / _TALLIES_PER_S_MAX - DELAY_S, 0))
+            meta = self._meta()
+            delay_s = DELAY_S if meta is None or meta.home is None else HOME_DELAY_S
+            await asyncio.sleep(delay_s)
+            await asyncio.sleep(max(len(self._tallies) / _TALLIES_PER_S_MAX - delay_s, 0))
             await self.flush(quiet=True)
 
     async def flush(self, *, quiet: bool = False) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.client.options import Transport
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.endpoints import Endpoint
-from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.bulk.stream import SocketStream, Timeouts
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.pacing.stripe_width import StripeWidth
@@ -45,8 +45,9 @@ class ConnectionPool:
     """Bounded, thread-safe pool of bulk connections to one node, opened on demand.
 
     The callbacks may run in any thread: `on_stale` when the session must be reopened,
-    `schedule_flush`, which returns False if it cannot arrange a call to `flush`, and `submit`,
-    which runs a slow task in the background.
+    `schedule_flush`, which returns False if it cannot arrange a call to `flush`, `submit`, which
+    runs a slow task in the background, and `on_local_change` when `local_streams` or
+    `has_unconnected_memory` may have changed through this side's action.
 
     `_lock` guards the session, the connections and `_shared`. Invariant: every open connection with
     shared memory uses `_shared`.
@@ -63,7 +64,7 @@ class ConnectionPool:
         write_width: the same for a large store.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # its callbacks
         self,
         node: str,
         connections_max: int,
@@ -72,6 +73,7 @@ class ConnectionPool:
         poll_s: float = 0.0,
         *,
         submit: Callable[[Callable[[], None]], None] = operator.call,
+        on_local_change: Callable[[], None] = lambda: None,
     ) -> None:
         self.node = node
         self.hello_at = 0.0
@@ -83,6 +85,7 @@ class ConnectionPool:
         self._schedule_flush = schedule_flush
         self._poll_s = poll_s
         self._submit = submit
+        self._on_local_change = on_local_change
         self._lock = threading.Lock()
         self._token = TOKEN_NONE
         self._map_digest = b""
@@ -246,8 +249,7 @@ class ConnectionPool:
         try:
             opened = self._connect(endpoints, token, shared, Timeouts(deadline, stall_s))
         finally:
-            with self._lock:
-                self._connecting -= 1
+            self._end_connecting()
         self._allows_stripes = opened is not None and opened.allows_stripes
         if opened is None and not is_stripe and not self._closed:
             if time.monotonic() >= deadline and (self._used or self._idle):
@@ -339,6 +341,22 @@ class ConnectionPool:
         for conn in idle:
             conn.discard()
         self._on_stale(self)
+        self._report_local_change()
+
+    def local_streams(self) -> list[SocketStream]:
+        """Return the streams of the connections with shared memory. Other threads may use them."""
+        with self._lock:
+            connections = (*self._used, *self._idle)
+        return [conn.stream for conn in connections if conn.shared is not None]
+
+    def _end_connecting(self) -> None:
+        with self._lock:
+            self._connecting -= 1
+        self._report_local_change()
+
+    def _report_local_change(self) -> None:
+        if self.is_mapped:
+            self._on_local_change()
 
     def has_unconnected_memory(self) -> bool:
         """Return whether the arena is mapped without a connection that shows its node is alive."""
@@ -366,8 +384,7 @@ class ConnectionPool:
                 conn.discard()
             opened = self._connect(endpoints, token, shared, timeouts) if token else None
         finally:
-            with self._lock:
-                self._connecting -= 1
+            self._end_connecting()
         if opened is not None:
             self.release(opened)
         if self.has_unconnected_memory():
@@ -451,3 +468,4 @@ class ConnectionPool:
             self._used.discard(conn)
             self._received_at = max(self._received_at, conn.stream.received_at)
         conn.discard()
+        self._report_local_change()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import select
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -39,7 +40,7 @@ _FLUSH_DELAY_S: Final = 0.02
 _RENEW_AT: Final = 0.5
 HELLOS_MAX: Final = 16
 _MEMORY_CHECK_S: Final = 0.1
-"""How long a client may keep the shared memory of a dead node. A check is one system call."""
+"""The least time between two checks for the shared memory of a dead node."""
 
 
 class BulkTransport:
@@ -69,6 +70,7 @@ class BulkTransport:
         self._members: dict[tuple[str, str], Member] = {}
         self._map_digest = b""
         self._wakeup = asyncio.Event()
+        self._local_changed = asyncio.Event()
         self._first_round_done = asyncio.Event()
         self._hellos = asyncio.Semaphore(HELLOS_MAX)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -192,6 +194,7 @@ class BulkTransport:
                     self._schedule_flush,
                     poll_s,
                     submit=self.executor.submit,
+                    on_local_change=partial(self.call_soon, self._local_changed.set),
                 )
                 if self.enabled and (name := self._settings.one_sided_transport):
                     from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # loads NumPy
@@ -225,6 +228,7 @@ class BulkTransport:
         """Open and renew sessions, and release the memory of dead nodes, until cancelled."""
         self._loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch_memory())
             while True:
                 self._wakeup.clear()
                 now = time.monotonic()
@@ -232,14 +236,39 @@ class BulkTransport:
                     if pool.hello_at <= now and not pool.hello_running:
                         pool.hello_running = True
                         group.create_task(self._open(pool, self._members[key]))
-                    if pool.has_unconnected_memory():
-                        self.executor.submit(partial(self._reconnect_or_unmap, pool))
                 await self._wait_for_work()
+
+    async def _watch_memory(self) -> NoReturn:
+        """Check the mapped arenas whenever either side closes one of their connections."""
+        await self._local_changed.wait()  # only Linux has shared memory, and `epoll`
+        loop = asyncio.get_running_loop()
+        # The loop cannot watch these sockets itself, because each response would wake it.
+        with select.epoll() as hangups:
+
+            def on_hangup() -> None:
+                hangups.poll(0)
+                self._local_changed.set()
+
+            loop.add_reader(hangups.fileno(), on_hangup)
+            try:
+                while True:
+                    self._local_changed.clear()
+                    for pool in self._pools.values():
+                        self._check_memory(pool, hangups)
+                    await asyncio.sleep(_MEMORY_CHECK_S)
+                    await self._local_changed.wait()
+            finally:
+                loop.remove_reader(hangups.fileno())
+
+    def _check_memory(self, pool: ConnectionPool, hangups: select.epoll) -> None:
+        for stream in pool.local_streams():
+            with contextlib.suppress(OSError, ValueError):  # already registered, or just closed
+                hangups.register(stream, select.EPOLLHUP | select.EPOLLONESHOT)
+        if pool.has_unconnected_memory():
+            self.executor.submit(partial(self._reconnect_or_unmap, pool))
 
     async def _wait_for_work(self) -> None:
         times = [pool.hello_at for pool in self._pools.values() if not pool.hello_running]
-        if any(pool.may_map for pool in self._pools.values()):
-            times.append(time.monotonic() + _MEMORY_CHECK_S)
         wait_s = max(min(times) - time.monotonic(), 0.0) if times else None
         try:
             async with asyncio.timeout(wait_s):

@@ -90,6 +90,10 @@ class SocketStream:
         """
         return self.open and (_now() < self._fresh_until or not self.wait(0.0))
 
+    def fileno(self) -> int:
+        """Return the socket's descriptor, for polling; -1 once it is closed."""
+        return self._stream.socket.fileno()
+
     def is_disconnected(self) -> bool:
         """Return whether either side has closed a Unix socket. Another thread may be using it."""
         try:
