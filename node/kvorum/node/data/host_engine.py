@@ -34,13 +34,11 @@ from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import LIVE
 from kvorum.node.ipc.host_messages import (
-    HOST_POLL_S,
     ListLocations,
     LocationChanges,
     LocationPage,
     TakeLocations,
 )
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.directory import IDS_MAX, location_ids
 from kvorum.placement.host_changes import Action, HostChange, lease_s
 
@@ -199,7 +197,7 @@ class LocationLog:
 
     async def take(self, _: TakeLocations) -> LocationChanges:
         """Handle `TakeLocations`."""
-        await wait_for_event(self._changed, HOST_POLL_S)
+        await self._changed.wait()
         found = LocationChanges([], [], list(self._overwrites), self._has_overflowed)
         for block_id in list(islice(self._is_present, IDS_MAX)):
             is_present = self._is_present.pop(block_id)

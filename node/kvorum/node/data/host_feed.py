@@ -1,7 +1,13 @@
-"""Reads a member's own deletes, overwrites and unpins for `service/hosts/legacy.py`."""
+"""Reports a member's changes that concern host nodes to its control process.
+
+Those are changes of its blocks of host namespaces, and for `service/hosts/legacy.py` its own
+deletes, overwrites and unpins.
+"""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -16,14 +22,36 @@ from kvorum.node.data.tombstone_log import (
     namespace_digest,
 )
 from kvorum.node.engine.events import Pin
+from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangeKind
-from kvorum.node.ipc.host_messages import ApplyUnpins, OwnChanges, ReadOwnChanges
+from kvorum.node.ipc.host_messages import ApplyUnpins, OwnChanges, ReadOwnChanges, WaitHeldChange
 from kvorum.node.runtime.driver import Driver
 from kvorum.placement.host_changes import Action, HostChange
 
 _BYTES_MAX: Final = 256 << 10
 """Records of one log after which a reply ends."""
+
+
+class HeldChanges:
+    """Signals that a member's blocks of host namespaces have changed."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._changed = asyncio.Event()
+        driver.engine.watch_keys(self._on_keys)
+
+    def on_namespace(self) -> None:
+        """Record a change of a namespace, whose blocks may have got another locality."""
+        self._changed.set()
+
+    async def wait(self, _: WaitHeldChange) -> None:
+        """Handle `WaitHeldChange`."""
+        await self._changed.wait()
+        self._changed.clear()
+
+    def _on_keys(self, namespace: Namespace, _keys: Sequence[bytes], _is_present: bool) -> None:
+        if namespace.record.policy.on_hosts:
+            self._changed.set()
 
 
 class HostFeed:

@@ -11,8 +11,7 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.node.engine.events import NamespaceRecord
-from kvorum.node.ipc.host_messages import HOST_POLL_S, ReadUnlogged
-from kvorum.node.runtime.process import wait_for_event
+from kvorum.node.ipc.host_messages import ReadUnlogged
 from kvorum.placement.host_changes import Action, HostChange
 
 _LOG: Final = logging.getLogger(__name__)
@@ -60,7 +59,7 @@ class HostOutbox:
             self._queue.popleft()
         if request.may_wait and not self._queue:
             self._added.clear()
-            await wait_for_event(self._added, HOST_POLL_S)
+            await self._added.wait()
         return list(islice(self._queue, limits.BATCH_ITEMS_MAX))
 
     def _append(self, change: HostChange) -> None:

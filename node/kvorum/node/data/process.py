@@ -25,7 +25,7 @@ from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.host_engine import HostEngine, LocationLog
-from kvorum.node.data.host_feed import HostFeed
+from kvorum.node.data.host_feed import HeldChanges, HostFeed
 from kvorum.node.data.host_outbox import HostOutbox
 from kvorum.node.data.host_progress import HostProgress
 from kvorum.node.data.invalidations import InvalidationLog
@@ -71,7 +71,13 @@ from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.change_messages import ChangeKind
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
 from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
-from kvorum.node.ipc.host_messages import ApplyUnpins, ReadOwnChanges, ReadUnlogged, TakeLocations
+from kvorum.node.ipc.host_messages import (
+    ApplyUnpins,
+    ReadOwnChanges,
+    ReadUnlogged,
+    TakeLocations,
+    WaitHeldChange,
+)
 from kvorum.node.ipc.messages import (
     EndWrites,
     FlushCold,
@@ -158,6 +164,7 @@ class DataProcess:
             self._driver, Path(settings.state_dir), self._deletes, self._invalidations, self._tiers
         )
         self._invalidations.on_overwrite = partial(self._changes.record, ChangeKind.OVERWRITE)
+        self._held_changes = HeldChanges(self._driver)
         self._host_feed = HostFeed(self._driver, Path(settings.state_dir), self._changes)
         self._host_outbox = HostOutbox()
         self._watermarks_restored = False
@@ -285,6 +292,7 @@ class DataProcess:
             ServedAtEdge: self._demote,
             ReadOwnChanges: self._host_feed.read,
             ReadUnlogged: self._host_outbox.read,
+            WaitHeldChange: self._held_changes.wait,
             **self._invalidations.handlers(),
             **self._changes.handlers(),
             **self._host_handlers(),
@@ -427,6 +435,7 @@ class DataProcess:
             raise InternalError("received a namespace before the IPC server started")
         before = self._driver.engine.namespace(request.record.id)
         changed = self._ipc.apply_namespace(request)
+        self._held_changes.on_namespace()
         if changed and before is not None:
             expired = self._changes.record_policy(before, request.record.policy)
             if before.policy.on_hosts and not self._settings.is_host:

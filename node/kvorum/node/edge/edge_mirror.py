@@ -19,6 +19,7 @@ from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import ListUsed, SetLease
 from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EdgeMap
+from kvorum.system import periodic
 from kvorum.v1 import edge_pb2
 
 REPORT_S: Final = 2.0
@@ -86,7 +87,7 @@ class EdgeMirror(Mirror):
 
     async def _report_use(self) -> NoReturn:
         while True:
-            await asyncio.sleep(REPORT_S)
+            await periodic.tick(REPORT_S)
             with contextlib.suppress(KvorumError):  # the data process is busy
                 used, by_source = await self._driver.apply(ListUsed()), defaultdict(list)
                 for block in used.blocks:

@@ -46,6 +46,7 @@ from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.storage.group_commit import GroupCommit
 from kvorum.placement import Member
 from kvorum.placement.host_changes import Action, HostChange, Page, Poll, Position
+from kvorum.system import periodic
 from kvorum.v1 import common_pb2, host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -289,7 +290,7 @@ class HostLog:
     async def run(self) -> NoReturn:
         """Forget departed hosts while this member is the leader, until cancelled."""
         while True:
-            await asyncio.sleep(_CHECK_S)
+            await periodic.tick(_CHECK_S)
             if (control := self._groups.control) is None:
                 continue
             departed = self._departed()

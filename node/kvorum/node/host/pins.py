@@ -30,9 +30,9 @@ from kvorum.node.engine.events.base import host_leases_ms
 from kvorum.node.engine.events.cluster import GetPinRoom, ReleasePins
 from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import Member
 from kvorum.placement.host_changes import Follower
+from kvorum.system import periodic
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -146,7 +146,7 @@ class PinHandoff:
         """Offer pins until cancelled, also those that a start has restored."""
         while True:
             if self._flushed is None:
-                await wait_for_event(self._is_due, _PAUSE_S_MIN)
+                await periodic.wait(self._is_due, _PAUSE_S_MIN)
             flushed, self._flushed = self._flushed, None
             on_hosts = host_leases_ms(self._driver.records())
             self._pins = {name: pins for name, pins in self._pins.items() if name in on_hosts}

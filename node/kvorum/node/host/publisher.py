@@ -24,6 +24,8 @@ _LOG: Final = logging.getLogger(__name__)
 PAUSE_S_MIN: Final = 0.05
 PENDING_MAX: Final = 1 << 16
 """Ids that wait for one member, beyond which it gets a new listing instead; and overwrites."""
+_CHANGES_MAX: Final = IDS_MAX // 2
+"""In one request."""
 _CALL_S: Final = 5.0
 _RETRY_S: Final = 0.5
 _TAKE_PAUSE_S: Final = 0.01
@@ -93,13 +95,13 @@ class Publisher:
         self._slots = control.map.slots
 
     def check_listing(self, member: Member, response: host_pb2.SyncResponse) -> None:
-        """Contact a member that has another listing, as after its restart, or lacks locations."""
+        """Contact a member that has another listing, as after its restart, or lacks changes."""
         outbox = self._outboxes.get(member)
         if outbox is None:
             return
-        if response.listing != outbox.listing:
+        if response.listing != outbox.listing or outbox.is_present:
             outbox.changed.set()
-        elif response.refills != outbox.refills:
+        if response.listing == outbox.listing and response.refills != outbox.refills:
             outbox.request_pass()
         outbox.refills = response.refills
 
@@ -112,11 +114,11 @@ class Publisher:
                 _LOG.warning("cannot read the changed locations: %s", error)
                 changes = LocationChanges([], [], [], has_overflowed=True)
                 await asyncio.sleep(_RETRY_S)
-            self._follow_slots(self._control.map.slots)
             self._distribute(changes)
             await asyncio.sleep(_TAKE_PAUSE_S)
 
-    def _follow_slots(self, slots: SlotMap) -> None:
+    def follow_slots(self, slots: SlotMap) -> None:
+        """Correct the listings of the members whose slots differ in a new map."""
         if slots is self._slots:
             return
         departed: dict[int, list[int]] = {}  # of each shard that has lost or gained slots
@@ -144,7 +146,9 @@ class Publisher:
             outbox.overwrites += [x for x in changes.overwrites if owners[x.slot] == member.shard]
             if changes.has_overflowed or len(outbox.is_present) > PENDING_MAX:
                 outbox.restart(next(self._listings))
-            if outbox.is_present or outbox.overwrites:
+            # A stale location costs only a request, so removals wait for an addition or a poll.
+            has_additions = any(by_shard[member.shard].values())
+            if has_additions or outbox.overwrites or len(outbox.is_present) >= _CHANGES_MAX:
                 outbox.changed.set()
 
     async def publish(self, member: Member) -> NoReturn:
@@ -169,7 +173,7 @@ class Publisher:
     async def _send(self, member: Member, outbox: _Outbox) -> float:
         """Send one request, and return the pause before the next. A failure loses nothing."""
         listing, next_page = outbox.listing, outbox.next_page
-        changes = dict(itertools.islice(outbox.is_present.items(), IDS_MAX // 2))
+        changes = dict(itertools.islice(outbox.is_present.items(), _CHANGES_MAX))
         overwrites = list(itertools.islice(outbox.overwrites, limits.BATCH_ITEMS_MAX))
         present = [block_id for block_id, is_present in changes.items() if is_present]
         removed = [block_id for block_id, is_present in changes.items() if not is_present]

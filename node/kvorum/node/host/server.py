@@ -150,7 +150,8 @@ class HostNode(NonVotingNode):
             "single_pins": self._pins.single_pins,
         }
 
-    async def _on_map(self, _: ClusterMap) -> None:
+    async def _on_map(self, cluster_map: ClusterMap) -> None:
+        self._publisher.follow_slots(cluster_map.slots)
         self._control.check_incarnation(self._state.incarnation)  # the one in `state_dir`
         self._map_changed.set()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import math
 import time
@@ -94,27 +95,32 @@ class HostStatus(BaseStatus):
             host=host, boot_id=boot_id(), unix_path=sources.child.endpoints.unix_path
         )
         self._reported_s = -math.inf
+        self._updating = asyncio.Lock()
         self._is_restoring = True
 
     async def report(self) -> host_pb2.HostReport:
         """Return what the members should know."""
-        if time.monotonic() >= self._reported_s + _REPORT_S:
-            self._reported_s = time.monotonic()
-            status = await self._status()
-            self._report_namespaces(await self._driver.apply(ListUsage(_NAMESPACES_MAX)))
-            await self._report_load(status.counters)
-            self._report.version = status.version
-            self._report.http_url = status.http_url
-            counters = self._report.counters
-            counters.clear()
-            counters.update({name: getattr(status, name) for name in SIZES})
-            counters.update(slow_holder_counters(slow_holders(status.counters)))
-            for name, count in status.counters.items():
-                if name in _REPORTED or is_disk_counter(name):
-                    counters[name] = count
+        async with self._updating:  # the polls of a round must all get the new counters
+            if time.monotonic() >= self._reported_s + _REPORT_S:
+                self._reported_s = time.monotonic()
+                await self._update_report()
         report = host_pb2.HostReport(problem="; ".join(self.not_serving())[:_PROBLEM_CHARS_MAX])
         report.MergeFrom(self._report)
         return report
+
+    async def _update_report(self) -> None:
+        status = await self._status()
+        self._report_namespaces(await self._driver.apply(ListUsage(_NAMESPACES_MAX)))
+        await self._report_load(status.counters)
+        self._report.version = status.version
+        self._report.http_url = status.http_url
+        counters = self._report.counters
+        counters.clear()
+        counters.update({name: getattr(status, name) for name in SIZES})
+        counters.update(slow_holder_counters(slow_holders(status.counters)))
+        for name, count in status.counters.items():
+            if name in _REPORTED or is_disk_counter(name):
+                counters[name] = count
 
     def load(self) -> load_pb2.GetLoadResponse:
         """Return the load in the latest report."""

@@ -7,7 +7,6 @@ process with the engines' requests. So a host is at level 1 only while its own t
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.tuning import decode_tuning
 from kvorum.node.ipc.messages import SetTuning
 from kvorum.node.runtime.driver import EngineClient
+from kvorum.system import periodic
 from kvorum.v1.load_pb2 import GetLoadResponse
 
 _LOG: Final = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class HostTuning:
     async def run(self) -> NoReturn:
         """Call `step` until cancelled."""
         while True:
-            await asyncio.sleep(_CHECK_S)
+            await periodic.tick(_CHECK_S)
             try:
                 await self.step()
             except KvorumError as error:

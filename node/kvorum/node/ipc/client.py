@@ -31,6 +31,7 @@ from kvorum.node.engine.events import (
 from kvorum.node.ipc.calls import AREA_NUMBER, CallInput
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.forwarded_put import AREA, ForwardedPut
+from kvorum.node.ipc.host_messages import LONG_POLLS
 from kvorum.node.ipc.messages import (
     CODECS,
     NUMBERS,
@@ -307,7 +308,7 @@ class RemoteDriver(asyncio.Protocol):
             for call in list(self._calls.values()):
                 if self._tick - call.tick <= CALL_TICKS:
                     break  # the remaining calls are newer
-                if not call.future.done():
+                if not call.future.done() and not isinstance(call.request, LONG_POLLS):
                     call.future.set_exception(
                         UnavailableError(f"data process did not respond within {CALL_TICKS} s")
                     )

@@ -44,7 +44,7 @@ class ReadUnlogged(Event[list[HostChange]]):
     """Return this node's oldest changes that are not in the hosts' logs yet.
 
     They have numbers of this node, and those up to `logged` are dropped first. With `may_wait`, it
-    waits up to `HOST_POLL_S` for one.
+    waits for one.
     """
 
     logged: int
@@ -62,7 +62,7 @@ class LocationChanges(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TakeLocations(Event[LocationChanges]):
-    """Host: return what has changed since the last request; wait up to `HOST_POLL_S` for it."""
+    """Host: return what has changed since the last request, once anything has."""
 
 
 class LocationPage(NamedTuple):
@@ -77,6 +77,15 @@ class ListLocations(Event[LocationPage]):
     """Host: list its blocks. One that changes meanwhile is in `TakeLocations` too."""
 
     start: int
+
+
+@dataclass(frozen=True, slots=True)
+class WaitHeldChange(Event[None]):
+    """Member: return once the reply to `GetHeldSlots` may have changed since the last request."""
+
+
+LONG_POLLS: Final = (ReadUnlogged, TakeLocations, WaitHeldChange)
+"""Requests that wait for an event, and so have no timeout."""
 
 
 # For the protocol of 0.5.0

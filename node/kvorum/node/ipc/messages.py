@@ -310,6 +310,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     host_messages.DiscardMissed,
     host_messages.TakeLocations,
     host_messages.ListLocations,
+    host_messages.WaitHeldChange,
 )
 
 

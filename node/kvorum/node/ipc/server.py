@@ -159,6 +159,7 @@ class IpcServer(asyncio.Protocol):
         finally:
             self._receiving = False
             self._flush()
+        self._driver.catch_up()  # a long poll may wait for the blocks of a deferred insertion
 
     # Requests
 

@@ -27,7 +27,7 @@ from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.cluster.state import RedactedState
 from kvorum.node.control.data_launcher import DataProcessHandle, data_settings, launch
 from kvorum.node.control.health.connections import connections_max
-from kvorum.node.control.health.probes import GrpcProbes, http_routes
+from kvorum.node.control.health.probes import http_routes
 from kvorum.node.control.health.resources import Resources
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
@@ -37,6 +37,7 @@ from kvorum.node.http import Access, AccessPolicy, HttpServer, Route
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
+from kvorum.node.nonvoting.health import HealthService
 from kvorum.node.nonvoting.status import BaseStatus, StatusSources
 from kvorum.node.nonvoting.successor import SuccessorSearch
 from kvorum.node.runtime.arena import Arena
@@ -134,7 +135,6 @@ class NonVotingNode(abc.ABC):
         self._routes: dict[str, Route] = {}
         access = AccessPolicy(authenticator.require_admin, config.metrics_token_file)
         self._http = HttpServer(config, access, self._routes)
-        self._probes = GrpcProbes(())
         self._stopping = asyncio.Event()
         self._address = config.listen or own.address
         self._resources = Resources(config, self._address, self._node.admission, self._certificates)
@@ -233,7 +233,8 @@ class NonVotingNode(abc.ABC):
                 tasks = [
                     group.create_task(run()) for run in (self._driver.clock.run, *self._workers)
                 ]
-                await self._publish_checks(status, ready)
+                await self._wait_ready(status, ready)
+                await self._stopping.wait()
                 self._node.lifecycle.draining = True
                 renewing.cancel()
                 await self._leave()
@@ -247,20 +248,20 @@ class NonVotingNode(abc.ABC):
             self._http.close()
             await server.stop(STOP_GRACE_S)
 
-    async def _publish_checks(
+    async def _wait_ready(
         self, status: BaseStatus, ready: Callable[[str, str], None] | None
     ) -> None:
-        """Update the gRPC health service until `shut_down`, and call `ready` once."""
+        """Call `ready` once the node is ready, unless it stops before."""
         own = self._node.lifecycle.identity.member
         while not await wait_for_event(self._stopping, _CHECK_S):
             with contextlib.suppress(KvorumError):  # the checks report a silent data process
                 await status.refresh()
-            checks = status.checks()
-            await self._probes.publish(checks, draining=False)
-            if ready is not None and not checks.not_ready:
+            if status.checks().not_ready:
+                continue
+            if ready is not None:
                 _LOG.info("%s serving: name=%s address=%s", self.kind, own.name, own.address)
                 ready(own.name, own.address)
-                ready = None
+            return
 
     def _server(
         self, child: DataProcessHandle, status: BaseStatus, own_services: Services
@@ -298,7 +299,9 @@ class NonVotingNode(abc.ABC):
         server.add_generic_rpc_handlers(
             [grpc.method_handlers_generic_handler(f"kvorum.v1.{n}", m) for n, m in services.items()]
         )
-        health_pb2_grpc.add_HealthServicer_to_server(self._probes.servicer, server)
+        health = HealthService(status.checks)
+        health_pb2_grpc.add_HealthServicer_to_server(health, server)
+        self._workers.append(health.run)
         return server
 
 

@@ -14,6 +14,7 @@ from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.join import first_response, redacted_state
 from kvorum.node.control.cluster.state import RedactedState
 from kvorum.node.nonvoting.follower import ControlFollower
+from kvorum.system import periodic
 from kvorum.v1 import membership_pb2
 
 SEARCH_S: Final = 2.0
@@ -43,7 +44,7 @@ class SuccessorSearch:
     ) -> RedactedState:
         """Return that cluster's state, whenever there is one."""
         while True:
-            await asyncio.sleep(SEARCH_S)
+            await periodic.tick(SEARCH_S)
             if self._is_granted():
                 continue
             with contextlib.suppress(KvorumError):  # a file is being replaced

@@ -34,6 +34,7 @@ from kvorum.node.engine.events import (
     WriteItem,
 )
 from kvorum.node.ipc import client, server
+from kvorum.node.ipc.host_messages import WaitHeldChange
 from kvorum.node.ipc.messages import Ping, PromoteCold, TakeSnapshot
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
@@ -285,3 +286,22 @@ async def test_effect_overflow_drops_and_counts_the_oldest(
         assert one.lost == [2]
         assert one.server.lost == 2
         assert [e.key for e in one.effects if isinstance(e, Replicate)] == [key(3), key(4), key(5)]
+
+
+async def test_a_long_poll_outlasts_the_timeout_of_other_requests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(client, "TICK_S", 0.01)
+    monkeypatch.setattr(client, "SILENT_TICKS", 1_000_000)
+    changed = asyncio.get_running_loop().create_future()
+    async with connected(
+        {WaitHeldChange: lambda _: changed, PromoteCold: lambda _: changed}
+    ) as one:
+        watching = asyncio.ensure_future(one.driver.watch())
+        waiting = asyncio.ensure_future(one.driver.apply(WaitHeldChange()))
+        await asyncio.sleep(0)
+        with pytest.raises(UnavailableError):
+            await one.driver.apply(PromoteCold(SPACE, ()))
+        assert not waiting.done()
+        waiting.cancel()
+        watching.cancel()

@@ -6,11 +6,11 @@ None of it is persisted or agreed on: every member learns it from the hosts them
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import heapq
 import logging
 import time
+import zlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
@@ -23,6 +23,7 @@ from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.directory import HOSTS_MAX, Directory
 from kvorum.placement.host_serials import HostProgress, Serials
+from kvorum.system import periodic
 from kvorum.v1 import host_pb2, load_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -35,9 +36,12 @@ PUBLICATIONS_PER_S_MAX: Final = 100
 """Of all hosts together. Each costs a member about a millisecond."""
 _POLLS_PER_S_MAX: Final = 1_000
 """Likewise, while there are changes."""
+_ROUND_HOSTS: Final = 16
+"""About this many idle polls end at the same instant. More would delay lookups."""
 _PAUSE_S_MAX: Final = 5.0
 _LOADS_BYTES_MAX: Final = 6 << 20
 """Of the hosts' load reports in one message. Each takes about 1 KiB."""
+_EARLY_S: Final = 0.005
 _CHECK_S: Final = 1.0
 _SWEEP_ENTRIES: Final = 131_072
 _SWEEP_PAUSE_S: Final = 0.005
@@ -298,14 +302,26 @@ class HostRegistry:
         is_held = entry.progress.on_poll(stream, serial, may_wait=may_wait)
         self._stop_waiting(entry, entry.progress.serial)
         if is_held:
-            await self.wait_changed(serial)
+            await self.wait_changed(entry, serial)
 
-    async def wait_changed(self, serial: int) -> None:
+    async def wait_changed(self, entry: HostEntry, serial: int) -> None:
         """Hold the poll of a host that has the changes up to `serial`."""
         earliest_s = time.monotonic() + min(len(self.hosts) / _POLLS_PER_S_MAX, HOST_POLL_S)
         if self._serials.is_current(serial):
-            await wait_for_event(self._changed, HOST_POLL_S)
+            await wait_for_event(self._changed, self._until_round_s(entry))
         await asyncio.sleep(earliest_s - time.monotonic())
+
+    def _until_round_s(self, entry: HostEntry) -> float:
+        """Return the time until a host's next round, which all members derive from Unix time.
+
+        The host then builds one report for all members, and the hosts of a round share a read
+        barrier. Members that disagree on the time or the number of hosts only lose that saving.
+        """
+        rounds = 1 + len(self.hosts) // _ROUND_HOSTS
+        offset_s = HOST_POLL_S * (zlib.crc32(entry.report.host.name.encode()) % rounds) / rounds
+        # A timer may fire early, and its round must not be chosen again.
+        earliest_s = self._clock.unix_ms() / 1000 + _EARLY_S
+        return _EARLY_S + (offset_s - earliest_s) % HOST_POLL_S
 
     def confirm(self, entry: HostEntry, serial: int) -> None:
         """Record that a host of 0.5.0 has applied the changes up to `serial`."""
@@ -346,12 +362,12 @@ class HostRegistry:
             if self.directory.take_refill():
                 _LOG.info("refilling the directory: locations=%d", self.directory.entries)
                 self.refills += 1
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_CHECK_S):
-                    while self.directory.needs_sweep:
-                        self.directory.sweep(_SWEEP_ENTRIES)
-                        await asyncio.sleep(_SWEEP_PAUSE_S)
-                    await asyncio.sleep(_CHECK_S)
+            is_due = asyncio.Event()
+            periodic.call_at_tick(_CHECK_S, is_due.set)
+            while self.directory.needs_sweep and not is_due.is_set():
+                self.directory.sweep(_SWEEP_ENTRIES)
+                await asyncio.sleep(_SWEEP_PAUSE_S)
+            await is_due.wait()
 
     def expire(self, now_s: float) -> None:
         """Mark silent hosts as down, forget the long silent ones, and update `is_partial`."""

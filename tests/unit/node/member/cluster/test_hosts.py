@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections import Counter
 
 import pytest
 
@@ -10,6 +11,7 @@ from kvorum.node.member.cluster import hosts
 from kvorum.node.member.cluster.hosts import DOWN_AFTER_S, FORGET_AFTER_S, HostRegistry
 from kvorum.node.runtime.clock import Clock
 from kvorum.v1 import host_pb2
+from tests.unit.client.virtual import timed
 
 
 def report(name, incarnation=1, zone="a", problem=""):
@@ -84,3 +86,22 @@ def test_clients_without_a_node_are_spread_over_the_hosts_of_their_zone(registry
         registry.register(report(f"host-{number}", zone="ab"[number % 2]))
     chosen = {registry.choose(f"client-{at}", "b", 1)[0].report.host.name for at in range(50)}
     assert chosen == {"host-1", "host-3", "host-5", "host-7"}
+
+
+@timed
+async def test_all_members_end_a_hosts_poll_together_and_spread_those_of_many_hosts():
+    async def ends_s(delay_s):
+        await asyncio.sleep(delay_s)
+        registry = HostRegistry(1 << 16, Clock(lambda: round(time.monotonic() * 1e9)))
+        entries = [registry.register(report(f"host-{number}")) for number in range(100)]
+
+        async def poll(entry):
+            for _ in range(2):
+                await registry.wait_changed(entry, registry.serial)
+            return round(time.monotonic(), 2) * 100 % (100 * hosts.HOST_POLL_S)
+
+        return await asyncio.gather(*map(poll, entries))
+
+    first, second = await asyncio.gather(ends_s(0.0), ends_s(0.7))
+    assert first == pytest.approx(second, abs=1.5)
+    assert max(Counter(map(round, first)).values()) < 30

@@ -12,6 +12,7 @@ from typing import Final, NoReturn
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events.cluster import GetHeldSlots
+from kvorum.node.ipc.host_messages import WaitHeldChange
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.log_follower import has_host_namespace
 from kvorum.node.runtime.storage.files import atomic_write
@@ -24,11 +25,10 @@ _PAUSE_S_MIN: Final = 0.25
 _PAUSE_S_MAX: Final = 5.0
 _PAUSE_FACTOR: Final = 20
 """Scans of a large index take at most a twentieth of the time."""
-_IDLE_S: Final = 1.0
 
 
 class HeldSlots:
-    """Scans the index regularly.
+    """Scans the index after changes of host namespaces.
 
     Args:
         node: the member.
@@ -50,17 +50,24 @@ class HeldSlots:
     async def run(self) -> NoReturn:
         """Scan until cancelled."""
         while True:
-            if not has_host_namespace(self._node):
-                await asyncio.sleep(_IDLE_S)
-                continue
-            started_s = time.monotonic()
-            try:
+            is_current = await self._update()
+            if is_current:
+                with contextlib.suppress(KvorumError):  # the next scan reports it
+                    await self._node.driver.apply(WaitHeldChange())
+
+    async def _update(self) -> bool:
+        """Scan and then pause; return whether the scan has succeeded."""
+        started_s, is_current = time.monotonic(), True
+        try:
+            if has_host_namespace(self._node):
                 await self._scan()
-            except (KvorumError, OSError) as error:
-                _LOG.warning("cannot update the slots that hosts ask for: %s", error)
-            pause_s = min(_PAUSE_FACTOR * (time.monotonic() - started_s), _PAUSE_S_MAX)
-            # A new slot costs a poll of every host.
-            await asyncio.sleep(max(pause_s, _PAUSE_S_MIN, self._node.control.hosts.pause_s))
+        except (KvorumError, OSError) as error:
+            _LOG.warning("cannot update the slots that hosts ask for: %s", error)
+            is_current = False
+        pause_s = min(_PAUSE_FACTOR * (time.monotonic() - started_s), _PAUSE_S_MAX)
+        # A new slot costs a poll of every host.
+        await asyncio.sleep(max(pause_s, _PAUSE_S_MIN, self._node.control.hosts.pause_s))
+        return is_current
 
     async def _scan(self) -> None:
         before = int.from_bytes(self.bitmap, "little")

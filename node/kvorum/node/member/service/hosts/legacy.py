@@ -52,7 +52,7 @@ class LegacyCalls:
         async with self._streams.register():
             try:
                 if is_resumed and request.may_wait:
-                    await self._registry.wait_changed(cursor.serial)
+                    await self._registry.wait_changed(entry, cursor.serial)
                 return await self._changes(request, entry, cursor)
             except asyncio.CancelledError:  # its connection has ended
                 self._registry.mark_down(entry)

@@ -25,6 +25,7 @@ from kvorum.node.engine.events.cluster import DropSuspects
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.host_changes import Action, Follower, HostChange
+from kvorum.system import periodic
 from kvorum.v1 import edge_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -88,8 +89,9 @@ class LogFollower:
                 _LOG.debug("cannot follow the hosts' logs: %s", error)
             self._polled.set()
             self._polled = asyncio.Event()
-            await asyncio.sleep(_PAUSE_S)
-            await wait_for_event(self._is_due, _POLL_S)
+            earliest_s = time.monotonic() + _PAUSE_S
+            await periodic.wait(self._is_due, _POLL_S)
+            await asyncio.sleep(earliest_s - time.monotonic())
 
     async def _apply_page(self) -> bool:
         """Return whether more changes follow."""

@@ -26,6 +26,7 @@ from kvorum.node.engine.events import ListPins, NamespaceId, NamespaceRecord, Pi
 from kvorum.node.engine.events.base import host_leases_ms
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.context import ServiceContext
+from kvorum.system import periodic
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -75,7 +76,7 @@ class PinBackup:
         """Check the pins regularly, and when hosts come or go, until cancelled."""
         version, due_s = 0, 0.0
         while True:
-            await asyncio.sleep(_CHECK_S)
+            await periodic.tick(_CHECK_S)
             started_s = time.monotonic()
             if started_s < due_s and version == self._registry.version:
                 continue
