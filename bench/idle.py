@@ -1,13 +1,13 @@
-"""CPU time of idle nodes, with and without namespaces: `python -m bench.idle`.
+"""CPU time and wake-ups of idle nodes, with and without namespaces: `python -m bench.idle`.
 
 Every case has its own cluster with mutual TLS: three members, and a host node with a disk.
 All run at once, so that they are measured in the same seconds. Each namespace has a few blocks.
+A wake-up is a voluntary context switch of any thread of a node's two processes.
 """
 
 from __future__ import annotations
 
 import contextlib
-import statistics
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -63,15 +63,25 @@ def idle_cluster(installation: Installation, namespaces: int) -> Iterator[LocalC
             yield cluster
 
 
-def cpu_s(cluster: LocalCluster) -> np.ndarray:
-    """Return the mean CPU time of the members so far, and that of the host node."""
+def _wake_ups(process: psutil.Process) -> int:
+    """Linux counts context switches by thread, and accepts a thread's id as that of a process."""
+    count = 0
+    for thread in process.threads():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            count += psutil.Process(thread.id).num_ctx_switches().voluntary
+    return count
 
-    def of_node(name: str) -> float:
+
+def usage(cluster: LocalCluster) -> np.ndarray:
+    """Return the CPU seconds and the wake-ups so far: the members' mean, and the host node's."""
+
+    def of_node(name: str) -> tuple[float, int]:
         node = psutil.Process(cluster.process(name).pid)
-        return sum(sum(one.cpu_times()[:2]) for one in (node, *node.children(recursive=True)))
+        processes = (node, *node.children(recursive=True))
+        return sum(sum(one.cpu_times()[:2]) for one in processes), sum(map(_wake_ups, processes))
 
     groups = cluster.members, cluster.hosts
-    return np.array([statistics.mean(of_node(one.name) for one in nodes) for nodes in groups])
+    return np.array([np.mean([of_node(one.name) for one in nodes], axis=0) for nodes in groups])
 
 
 @click.command(help=__doc__)
@@ -85,7 +95,7 @@ def cpu_s(cluster: LocalCluster) -> np.ndarray:
     help="Also measure the nodes of this interpreter or virtual environment.",
 )
 def main(namespaces: Sequence[int], seconds: float, rounds: int, baseline: Path | None) -> None:
-    """Run the benchmark, and print each case's medians in percent of a core."""
+    """Run the benchmark, and print each case's medians in percent of a core and per second."""
     installations = {"kvorum": CURRENT}
     if baseline:
         installations["baseline"] = Installation.at(baseline)
@@ -95,13 +105,14 @@ def main(namespaces: Sequence[int], seconds: float, rounds: int, baseline: Path 
             stack.enter_context(idle_cluster(installations[name], count)) for name, count in cases
         ]
         time.sleep(_SETTLE_S)
-        totals = [[*map(cpu_s, clusters)]]
+        totals = [[*map(usage, clusters)]]
         for _ in range(rounds):
             time.sleep(seconds)
-            totals.append([*map(cpu_s, clusters)])
-    percents = np.median(np.diff(totals, axis=0), axis=0) * 100 / seconds
-    for (name, count), (member, host) in zip(cases, percents, strict=True):
-        print(f"{name:8} {count:4} namespaces: member {member:5.2f} %, host node {host:5.2f} %")
+            totals.append([*map(usage, clusters)])
+    rates = np.median(np.diff(totals, axis=0), axis=0) / seconds
+    for (name, count), of_case in zip(cases, rates, strict=True):
+        member, host = (f"{100 * cpu:5.2f} %, {wakes:4.0f} wake-ups/s" for cpu, wakes in of_case)
+        print(f"{name:8} {count:4} namespaces: member {member}; host node {host}")
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""Memory, certificate files, gRPC channels and metrics, as every process of Kvorum needs them."""
+"""Memory, timers, certificate files, gRPC channels and metrics, as every process needs them."""

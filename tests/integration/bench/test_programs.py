@@ -24,9 +24,10 @@ def test_module_imports_without_running_its_benchmark(module, capfd):
 
 
 POSITIVE = r"(?=[\d,.]*[1-9])[\d,.]+"
+IDLE_USAGE = rf"[\d.]+ %, {POSITIVE} wake-ups/s"
 RESULTS = {
     "idle --namespaces 3 --seconds 2 --rounds 1": [
-        f"kvorum 3 namespaces: member {POSITIVE} %, host node {POSITIVE} %"
+        f"kvorum 3 namespaces: member {IDLE_USAGE}; host node {IDLE_USAGE}"
     ],
     "lookups --shards 1 --count 10": [
         rf"{tokens} tokens {case} p50 {POSITIVE} ms p99 {POSITIVE} ms .*'whole': [1-9].*"

@@ -294,3 +294,17 @@ async def test_drive_is_emptied_if_the_state_dir_is_new(shard):
     shutil.rmtree(node.state)
     await node.start()
     assert node.present() == []
+
+
+@pytest.mark.parametrize("change", ["overwrite", "departure"])
+async def test_each_change_of_the_log_of_overwrites_is_synced(shard, change):
+    _, peer = shard
+    history = peer.process._changes
+    log = history.log(ChangeKind.OVERWRITE)
+    await eventually_async(lambda: not log.needs_sync)
+    if change == "overwrite":
+        await peer.overwrite([0])
+    else:
+        history.record_departure([0])
+    assert log.needs_sync
+    await eventually_async(lambda: not log.needs_sync)

@@ -155,3 +155,24 @@ def test_a_receiver_slows_its_senders_to_the_rate_of_its_disk():
     virtual.run(receive())
     assert max(backlogs) < arena, "unwritten blocks were evicted"
     assert min(backlogs[100:]) > 0, "the disk was idle"
+
+
+@virtual.timed
+async def test_a_node_is_active_only_after_requests_or_transfers():
+    node, delays, requests = node_throttle(None), Histogram(), 0
+
+    async def client_load():
+        delays.observe(0.001)
+        return requests, False
+
+    adapting = asyncio.create_task(node.run(delays, client_load))
+    await asyncio.sleep(5)
+    assert not node.is_active
+    requests += 1
+    await asyncio.sleep(1.5)
+    assert node.is_active
+    await asyncio.sleep(10)
+    assert not node.is_active
+    node.accept("b")
+    assert node.is_active
+    adapting.cancel()

@@ -1,6 +1,12 @@
 """Eviction on a full drive."""
 
+import asyncio
+
+import pytest
+
+from kvorum.node.tiers.cold import compaction
 from kvorum.node.tiers.cold.compaction import SparePolicy
+from tests.integration.support.settling import eventually_async
 from tests.unit.node.tiers.blocks import MIB, open_cold_store
 
 
@@ -25,3 +31,25 @@ def test_files_are_spared_for_any_block_in_use_and_then_only_for_pins():
     assert not policy.should_spare([])
     assert [policy.should_spare([used]) for _ in range(3)] == [True, True, False]
     assert [policy.should_spare([used, pinned]) for _ in range(3)] == [True, True, False]
+
+
+@pytest.mark.parametrize("last", ["drop", "close", "restore"])
+async def test_the_event_that_makes_a_file_sparse_wakes_the_compactor(tmp_path, monkeypatch, last):
+    monkeypatch.setattr(compaction, "_PERIOD_S", 0.0)
+    settings = {"segment_bytes": MIB, "compact_bytes_s": 1 << 40}
+    opened = await open_cold_store(tmp_path, **settings | {"compact_bytes_s": 0})
+    if last != "restore":
+        await opened.store.close()
+        opened = await open_cold_store(tmp_path, **settings)
+    handles = await opened.write(*range(10 if last == "close" else 30))
+    await asyncio.sleep(0.01)  # the compactor finds nothing
+    for handle in handles[1:-1]:
+        opened.store.drop(handle)
+    if last == "close":
+        await asyncio.sleep(0.01)
+        await opened.write(10, size=MIB // 2)
+    elif last == "restore":
+        await opened.store.close()
+        opened = await open_cold_store(tmp_path, **settings)
+    await eventually_async(lambda: opened.store.counters.compacted_records)
+    await opened.store.close()
