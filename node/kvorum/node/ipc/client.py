@@ -46,6 +46,7 @@ from kvorum.node.ipc.messages import (
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import require_namespace, with_offload_counts
+from kvorum.system import periodic
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader
@@ -194,6 +195,7 @@ class RemoteDriver(asyncio.Protocol):
         self.closed = asyncio.Event()
         self.offloader: Offloader | None = None
         self._arena = arena
+        self._wake_watcher = asyncio.Event()
         self._transport: asyncio.Transport | None = None
         self._inbox = FrameReader()
         self._calls: dict[int, _Call] = {}
@@ -301,30 +303,25 @@ class RemoteDriver(asyncio.Protocol):
         Raises:
             UnavailableError: the data process exited or stopped responding.
         """
-        while not await self._pause():
-            if self._last_message_tick < self._tick:
-                self._stalled_ticks += 1
-            self._tick += 1
-            for call in list(self._calls.values()):
-                if self._tick - call.tick <= CALL_TICKS:
-                    break  # the remaining calls are newer
-                if not call.future.done() and not isinstance(call.request, LONG_POLLS):
-                    call.future.set_exception(
-                        UnavailableError(f"data process did not respond within {CALL_TICKS} s")
-                    )
-            if self._tick - self._last_message_tick > SILENT_TICKS:
-                raise UnavailableError(f"data process has been silent for {SILENT_TICKS} s")
-            self._ping()
+        while not self.closed.is_set():
+            if not await periodic.wait(self._wake_watcher, TICK_S):
+                self._on_tick()
         raise UnavailableError(ENDED)
 
-    async def _pause(self) -> bool:
-        """Wait one tick; return whether the connection ended."""
-        try:
-            async with asyncio.timeout(TICK_S):
-                await self.closed.wait()
-        except TimeoutError:
-            return False
-        return True
+    def _on_tick(self) -> None:
+        if self._last_message_tick < self._tick:
+            self._stalled_ticks += 1
+        self._tick += 1
+        for call in list(self._calls.values()):
+            if self._tick - call.tick <= CALL_TICKS:
+                break  # the remaining calls are newer
+            if not call.future.done() and not isinstance(call.request, LONG_POLLS):
+                call.future.set_exception(
+                    UnavailableError(f"data process did not respond within {CALL_TICKS} s")
+                )
+        if self._tick - self._last_message_tick > SILENT_TICKS:
+            raise UnavailableError(f"data process has been silent for {SILENT_TICKS} s")
+        self._ping()
 
     def _ping(self) -> None:
         """Keep one ping outstanding, so that a healthy data process is never silent."""
@@ -354,6 +351,7 @@ class RemoteDriver(asyncio.Protocol):
             if not call.future.done():
                 call.future.set_exception(UnavailableError(ENDED))
         self.closed.set()
+        self._wake_watcher.set()
 
     def data_received(self, data: bytes) -> None:
         """Dispatch messages from the data process."""
