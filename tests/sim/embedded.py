@@ -7,6 +7,7 @@ from collections.abc import Callable
 from kvorum.consensus.embedded.ports import Ports
 from kvorum.consensus.embedded.replica import Replica
 from kvorum.consensus.embedded.settings import EmbeddedSettings
+from kvorum.consensus.embedded.ticker import Ticker
 from kvorum.consensus.interface import Applied
 from kvorum.consensus.machines.command import Stamper
 from kvorum.core.errors import (
@@ -30,6 +31,25 @@ LOG_ENTRIES_MAX = 400
 """Far above what the settings below let a replica keep, far below what a run writes."""
 
 
+class OtherGroup:
+    """A replica of another group in the same process, which leads for a second or so at a time.
+
+    The simulated replica then shares its ticks, and holds back its responses to idle heartbeats.
+    """
+
+    def __init__(self, process: Process, ticker: Ticker, settings: EmbeddedSettings) -> None:
+        self.is_leader = False
+        self._process, self._ticker, self._settings = process, ticker, settings
+
+    def tick(self, _late_s: float, /) -> None:
+        if self._process.random.random() < 0.1:
+            self.is_leader = not self.is_leader
+        if self.is_leader:
+            interval_s = self._settings.heartbeat_s
+            due_s = (self._process.monotonic_s() // interval_s + 1) * interval_s
+            self._ticker.schedule(due_s, self._settings.tick_s)
+
+
 class EmbeddedNode:
     """One incarnation of a replica that runs the hardened engine."""
 
@@ -42,9 +62,12 @@ class EmbeddedNode:
 
     def start(self) -> None:
         host = self._cluster.hosts[self.process.name]
+        settings = settings_of(self.process.name, self._cluster.names, rejoin=host.rejoins)
+        ticker = Ticker(SimClock(self.process))
+        ticker.add(OtherGroup(self.process, ticker, settings))
         try:
             replica = Replica(
-                settings_of(self.process.name, self._cluster.names, rejoin=host.rejoins),
+                settings,
                 self.watched,
                 Ports(
                     SimClock(self.process),
@@ -52,6 +75,7 @@ class EmbeddedNode:
                     SimDiskPort(self.process),
                     SimLinks(self.process, self._cluster.network, self._cluster.oracle),
                 ),
+                ticker,
             )
             replica.start()
         except KvorumError as error:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvorum/v1/raft.proto\x12\tkvorum.v1\" \n\x0e\x43onnectRequest\x12\x0e\n\x06\x66rames\x18\x01 \x03(\x0c\"!\n\x0f\x43onnectResponse\x12\x0e\n\x06\x66rames\x18\x01 \x03(\x0c\x32S\n\x0bRaftService\x12\x44\n\x07\x43onnect\x12\x19.kvorum.v1.ConnectRequest\x1a\x1a.kvorum.v1.ConnectResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvorum/v1/raft.proto\x12\tkvorum.v1\"L\n\x0e\x43onnectRequest\x12\x0e\n\x06\x66rames\x18\x01 \x03(\x0c\x12*\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1a.kvorum.v1.ConnectionEvent\"M\n\x0f\x43onnectResponse\x12\x0e\n\x06\x66rames\x18\x01 \x03(\x0c\x12*\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1a.kvorum.v1.ConnectionEvent\"^\n\x0f\x43onnectionEvent\x12\x12\n\nconnection\x18\x01 \x01(\x04\x12\x0f\n\x05group\x18\x02 \x01(\tH\x00\x12\x0f\n\x05\x66rame\x18\x03 \x01(\x0cH\x00\x12\r\n\x03\x65nd\x18\x04 \x01(\x08H\x00\x42\x06\n\x04kind2S\n\x0bRaftService\x12\x44\n\x07\x43onnect\x12\x19.kvorum.v1.ConnectRequest\x1a\x1a.kvorum.v1.ConnectResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,9 +32,11 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorum.v1.raft_pb2', _globa
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_CONNECTREQUEST']._serialized_start=35
-  _globals['_CONNECTREQUEST']._serialized_end=67
-  _globals['_CONNECTRESPONSE']._serialized_start=69
-  _globals['_CONNECTRESPONSE']._serialized_end=102
-  _globals['_RAFTSERVICE']._serialized_start=104
-  _globals['_RAFTSERVICE']._serialized_end=187
+  _globals['_CONNECTREQUEST']._serialized_end=111
+  _globals['_CONNECTRESPONSE']._serialized_start=113
+  _globals['_CONNECTRESPONSE']._serialized_end=190
+  _globals['_CONNECTIONEVENT']._serialized_start=192
+  _globals['_CONNECTIONEVENT']._serialized_end=286
+  _globals['_RAFTSERVICE']._serialized_start=288
+  _globals['_RAFTSERVICE']._serialized_end=371
 # @@protoc_insertion_point(module_scope)

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class RaftServiceStub(object):
-    """Carries one consensus group's Raft frames; see docs/reference/formats.md.
+    """Carries the Raft frames of consensus groups; see docs/reference/formats.md.
     """
 
     def __init__(self, channel):
@@ -43,13 +43,15 @@ class RaftServiceStub(object):
 
 
 class RaftServiceServicer(object):
-    """Carries one consensus group's Raft frames; see docs/reference/formats.md.
+    """Carries the Raft frames of consensus groups; see docs/reference/formats.md.
     """
 
     def Connect(self, request_iterator, context):
-        """One stream per pair of replicas, opened by the one whose name sorts first. The metadata
-        `kvorum-group` and `kvorum-node` identify the group and the caller. A new stream replaces the
-        caller's previous one.
+        """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
+        `kvorum-group` the group of the stream's connection 0. If the response's initial metadata has
+        `kvorum-shared`, which releases up to 0.6.0 do not send, the caller may add connections for
+        other groups. A new connection replaces the previous one of its group and caller. The stream
+        ends with its last connection.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -72,7 +74,7 @@ def add_RaftServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class RaftService(object):
-    """Carries one consensus group's Raft frames; see docs/reference/formats.md.
+    """Carries the Raft frames of consensus groups; see docs/reference/formats.md.
     """
 
     @staticmethod

@@ -27,31 +27,35 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RaftServiceStub:
-    """Carries one consensus group's Raft frames; see docs/reference/formats.md."""
+    """Carries the Raft frames of consensus groups; see docs/reference/formats.md."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RaftServiceAsyncStub: ...
     Connect: _grpc.StreamStreamMultiCallable[_raft_pb2.ConnectRequest, _raft_pb2.ConnectResponse]
-    """One stream per pair of replicas, opened by the one whose name sorts first. The metadata
-    `kvorum-group` and `kvorum-node` identify the group and the caller. A new stream replaces the
-    caller's previous one.
+    """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
+    `kvorum-group` the group of the stream's connection 0. If the response's initial metadata has
+    `kvorum-shared`, which releases up to 0.6.0 do not send, the caller may add connections for
+    other groups. A new connection replaces the previous one of its group and caller. The stream
+    ends with its last connection.
     """
 
 @_typing.type_check_only
 class RaftServiceAsyncStub(RaftServiceStub):
-    """Carries one consensus group's Raft frames; see docs/reference/formats.md."""
+    """Carries the Raft frames of consensus groups; see docs/reference/formats.md."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Connect: _aio.StreamStreamMultiCallable[_raft_pb2.ConnectRequest, _raft_pb2.ConnectResponse]  # type: ignore[assignment]
-    """One stream per pair of replicas, opened by the one whose name sorts first. The metadata
-    `kvorum-group` and `kvorum-node` identify the group and the caller. A new stream replaces the
-    caller's previous one.
+    """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
+    `kvorum-group` the group of the stream's connection 0. If the response's initial metadata has
+    `kvorum-shared`, which releases up to 0.6.0 do not send, the caller may add connections for
+    other groups. A new connection replaces the previous one of its group and caller. The stream
+    ends with its last connection.
     """
 
 class RaftServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Carries one consensus group's Raft frames; see docs/reference/formats.md."""
+    """Carries the Raft frames of consensus groups; see docs/reference/formats.md."""
 
     @_abc_1.abstractmethod
     def Connect(
@@ -59,9 +63,11 @@ class RaftServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_raft_pb2.ConnectRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_raft_pb2.ConnectResponse], _abc.AsyncIterator[_raft_pb2.ConnectResponse]]:
-        """One stream per pair of replicas, opened by the one whose name sorts first. The metadata
-        `kvorum-group` and `kvorum-node` identify the group and the caller. A new stream replaces the
-        caller's previous one.
+        """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
+        `kvorum-group` the group of the stream's connection 0. If the response's initial metadata has
+        `kvorum-shared`, which releases up to 0.6.0 do not send, the caller may add connections for
+        other groups. A new connection replaces the previous one of its group and caller. The stream
+        ends with its last connection.
         """
 
 def add_RaftServiceServicer_to_server(servicer: RaftServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -12,6 +12,7 @@ from kvorum.consensus.embedded.ports import Ports
 from kvorum.consensus.embedded.replica import Replica
 from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.embedded.storage.local_disk import LocalDisk
+from kvorum.consensus.embedded.ticker import Ticker
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService, StreamLinks
 from kvorum.consensus.interface import Applied, StateMachine, Status, Subscriber
 from kvorum.consensus.validation import check_deadline, is_loopback
@@ -167,6 +168,7 @@ async def start(
     folder: Path,
     peers: PeerConfig,
     service: RaftService,
+    ticker: Ticker | None = None,
 ) -> RunningConsensus:
     """Recover a replica from disk and start it.
 
@@ -176,6 +178,7 @@ async def start(
         folder: directory of the log and snapshots; created if its parent exists.
         peers: addresses and credentials of the other voters.
         service: accepts their streams; the caller serves it.
+        ticker: the timer that it shares with the other replicas of the process.
 
     Raises:
         InvalidArgumentError: a setting is invalid, or a peer is not on loopback and TLS is off.
@@ -195,7 +198,7 @@ async def start(
     links = StreamLinks(settings.group, settings.node, peers, rng)
     ports = Ports(LoopClock(loop), rng, disk, links)
     try:
-        replica = await asyncio.to_thread(Replica, settings, machine, ports)
+        replica = await asyncio.to_thread(Replica, settings, machine, ports, ticker)
         service.add(links)
     except BaseException:
         disk.close()

@@ -91,7 +91,7 @@ class Raft(SyncObj):
     `machine` must already be restored from `snapshot`, and `journal` aligned with it.
 
     Attributes:
-        seq: sequence number of the last `AppendEntries` built; followers echo it in responses.
+        seq: highest sequence number of an `AppendEntries` so far; followers echo it in responses.
         next_heartbeat_s: when the leader's next heartbeat is due.
         readmitted: voter incarnations recorded by applied log entries; part of every snapshot.
     """
@@ -201,6 +201,17 @@ class Raft(SyncObj):
         """Target of the leadership transfer in progress."""
         return None if self._transfer is None else self._transfer.target
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the leader is known and nothing is pending, so that a tick needs no `work`."""
+        return (
+            self._announced_leader is not None
+            and self._announced_leader == self.leader_name
+            and self._transfer is None
+            and self.applied_index == self.journal.last_index
+            and not self.reads.pending
+        )
+
     def match_index(self, peer: str) -> int:
         """Return the highest index known to be durable on `peer`. Leader only."""
         return self._SyncObj__raftMatchIndex.get(self.nodes[peer], 0)
@@ -246,6 +257,21 @@ class Raft(SyncObj):
             case TimeoutNow():
                 self._on_timeout_now(peer, message)
 
+    def is_repeat(self, peer: str, message: RaftMessage) -> bool:
+        """Whether a message is an idle heartbeat or its response, which only shows liveness.
+
+        Call it before `receive`. Such a message needs no `work`, and its response may be delayed.
+        """
+        if message.term != self.term:
+            return False
+        if isinstance(message, AppendEntries):
+            is_known = message.seq == self._received_seq.get(peer)
+            return is_known and not message.entries and self.leader_name == peer
+        if isinstance(message, AppendEntriesReply) and self.is_leader:
+            is_known = message.seq == self.progress[peer].acked_seq
+            return is_known and message.matches and message.next_index == self.match_index(peer) + 1
+        return False
+
     def tick(self, late_s: float) -> None:
         """Run the timers: election, check-quorum, heartbeat, deadlines and snapshots.
 
@@ -257,7 +283,7 @@ class Raft(SyncObj):
         if self.is_leader and self.now_s >= self._quorum_deadline_s():
             self._become_follower(None)
         if self.is_leader and self.now_s >= self.next_heartbeat_s:
-            self.broadcast_heartbeat()
+            self._send_periodic_heartbeats()
         self.proposals.expire()
         self.reads.expire()
         self.snapshots.maybe_create()
@@ -431,6 +457,9 @@ class Raft(SyncObj):
             self._SyncObj__lastResponseTime[node] = min(self.now_s, seen_s + stall_s)
 
     # Elections, with pre-vote and leader stickiness (H5, H6).
+
+    def _SyncObj__generateRaftTimeout(self) -> float:
+        return self.host.election_timeout_s()
 
     def _reset_election_timer(self) -> None:
         self._SyncObj__raftElectionDeadline = self.now_s + self._SyncObj__generateRaftTimeout()
@@ -702,7 +731,6 @@ class Raft(SyncObj):
         if not rewind:
             # pysyncobj would resend the entries in flight.
             self._SyncObj__raftNextIndex[node] = max(self._SyncObj__raftNextIndex[node], before)
-        self.host.wake()
 
     def _on_snapshot_reply(self, peer: str, message: InstallSnapshotReply) -> None:
         if message.term > self.term:
@@ -736,8 +764,32 @@ class Raft(SyncObj):
 
     def broadcast_heartbeat(self) -> None:
         """Send every connected peer a message, with or without entries."""
-        self.next_heartbeat_s = self.now_s + self.settings.heartbeat_s
+        self._schedule_heartbeat()
         self._replicate(heartbeat=True)
+
+    def _schedule_heartbeat(self) -> None:
+        """Choose the next multiple of the interval, as all other groups of the process do."""
+        interval_s = self.settings.heartbeat_s
+        self.next_heartbeat_s = (self.now_s // interval_s + 1) * interval_s
+
+    def _send_periodic_heartbeats(self) -> None:
+        """Like `broadcast_heartbeat`, but repeat the sequence number that an idle peer confirmed.
+
+        The peer can then tell that no read barrier waits for its response.
+        """
+        self._schedule_heartbeat()
+        cache: _MessageCache = {}
+        _, last_index, last_term = self.journal[-1]
+        for peer, progress in self.progress.items():
+            if not self.connected(peer):
+                continue
+            # A rejection of a sequence number up to `reset_seq` would be ignored.
+            if self.match_index(peer) == last_index and progress.acked_seq > progress.reset_seq:
+                progress.sent_commit = commit = self.commit_index
+                seq = progress.acked_seq
+                self.send(peer, AppendEntries(self.term, seq, commit, last_index, last_term, []))
+            else:
+                self._replicate_to(peer, cache, heartbeat=True)
 
     def broadcast_commit(self) -> None:
         """Send the commit index to peers that lack it, without waiting for the next heartbeat."""

@@ -50,6 +50,9 @@ class RaftHost(Protocol):
     def halt(self, reason: str) -> None:
         """Stop the replica permanently."""
 
+    def election_timeout_s(self) -> float:
+        """Return a random election timeout."""
+
     def publish(self, event: Event) -> None:
         """Notify subscribers."""
 

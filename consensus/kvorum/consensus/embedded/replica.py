@@ -8,7 +8,6 @@ Outgoing messages wait in the `Outbox` until the state that they depend on is du
 from __future__ import annotations
 
 import logging
-import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
@@ -33,6 +32,7 @@ from kvorum.consensus.embedded.storage import identity as identities
 from kvorum.consensus.embedded.storage import wal
 from kvorum.consensus.embedded.storage.wal import WalJournal
 from kvorum.consensus.embedded.storage.wal_format import FOUNDED, Admission, VoterState
+from kvorum.consensus.embedded.ticker import Ticker
 from kvorum.consensus.embedded.transport.handshake import Handshakes
 from kvorum.consensus.embedded.transport.messages import Message, RaftMessage, decode, encode
 from kvorum.consensus.interface import (
@@ -56,9 +56,7 @@ log = logging.getLogger(__name__)
 
 _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Role.LEADER}
 _FREE_SPACE_CHECK_S: Final = 1.0
-"""Interval between checks of free disk space."""
-_TIMER_SLACK_S: Final = 0.001
-"""An event loop may round a delay down to milliseconds, but a tick must not be early."""
+"""Longest interval between checks of free disk space."""
 
 
 class Guard(Protocol):
@@ -128,6 +126,7 @@ class Outbox:
         send: Callable[[str, int, bytes], None],
         disconnect: Callable[[str, int], None],
     ) -> None:
+        self._is_paused = False
         self._durable = durable
         self._send = send
         self._disconnect = disconnect
@@ -149,15 +148,25 @@ class Outbox:
         waiting = self._waiting.get(peer)
         if waiting is None:
             return
-        if not waiting and mark <= self._durable():
+        if not waiting and not self._is_paused and mark <= self._durable():
             self._send(peer, self._epochs[peer], frame)
         elif len(waiting) >= WAITING_MAX:
             self._disconnect(peer, self._epochs[peer])
         else:
             waiting.append((mark, frame))
 
+    def pause(self) -> None:
+        """Hold all frames until `resume` or `release`."""
+        self._is_paused = True
+
+    def resume(self) -> None:
+        """End a pause."""
+        if self._is_paused:
+            self.release()
+
     def release(self) -> None:
         """Send the frames whose mark is now durable."""
+        self._is_paused = False
         durable = self._durable()
         for peer, waiting in self._waiting.items():
             while waiting and waiting[0][0] <= durable:
@@ -167,7 +176,8 @@ class Outbox:
 class Replica:
     """One replica of a group. The constructor recovers it, and is the only call that blocks.
 
-    `machine` must be empty; it is restored from the latest snapshot.
+    `machine` must be empty; it is restored from the latest snapshot. The replicas of one process
+    should share a `ticker`.
 
     Raises:
         InvalidArgumentError: the settings are invalid.
@@ -175,7 +185,13 @@ class Replica:
         DiskFullError, DiskFailedError: see `Disk`.
     """
 
-    def __init__(self, settings: EmbeddedSettings, machine: StateMachine, ports: Ports) -> None:
+    def __init__(
+        self,
+        settings: EmbeddedSettings,
+        machine: StateMachine,
+        ports: Ports,
+        ticker: Ticker | None = None,
+    ) -> None:
         settings.validate()
         self.settings = settings
         self.halted = ""
@@ -185,8 +201,7 @@ class Replica:
         self._subscribers: dict[int, Subscriber] = {}
         self._subscriptions = 0
         self._free_space_checked_s = float("-inf")
-        self._timer: Timer | None = None
-        self._tick_due_s = math.inf
+        self._ticker = ticker or Ticker(ports.clock)
         self._clock = ports.clock
         self._links = ports.links
         self._disk = ports.disk
@@ -243,7 +258,8 @@ class Replica:
     def start(self) -> None:
         """Connect to the peers and start the tick timer."""
         self._links.start(self)
-        self._ports.clock.call_soon(self._tick)
+        self._ticker.add(self)
+        self._clock.call_soon(lambda: self.tick(0.0))
 
     # Guarded entry.
 
@@ -280,37 +296,34 @@ class Replica:
 
     def _work(self) -> None:
         self._work_scheduled = False
+        self._outbox.resume()
         self.raft.work()
         if self.raft.is_leader:  # it may just have been elected
             self._schedule_tick(self.raft.next_heartbeat_s)
 
-    def _tick(self) -> None:
-        now_s = self._ports.clock.now_s()
-        if now_s - self._free_space_checked_s >= _FREE_SPACE_CHECK_S:
+    @property
+    def is_leader(self) -> bool:
+        """See `Ticked`."""
+        return self.raft.is_leader
+
+    def tick(self, late_s: float) -> None:
+        """See `Ticked`."""
+        self._run(lambda: self._tick(late_s))
+
+    def _tick(self, late_s: float) -> None:
+        now_s = self._clock.now_s()
+        if now_s + self.settings.sleep_s_max >= self._free_space_checked_s + _FREE_SPACE_CHECK_S:
             self._free_space_checked_s = now_s
             free_bytes = self._disk.free_bytes() - self.settings.disk_reserve_bytes
             self.raft.proposals.log_capacity_bytes = self.wal.size_bytes + free_bytes
-        late_s, self._tick_due_s = now_s - self._tick_due_s, math.inf
         self.raft.tick(late_s)
-        deadline_s = min(
-            self.raft.next_deadline_s(),
-            self._free_space_checked_s + _FREE_SPACE_CHECK_S,
-            now_s + self.settings.sleep_s_max,
-        )
-        self._schedule_tick(deadline_s)
+        self._schedule_tick(min(self.raft.next_deadline_s(), now_s + self.settings.sleep_s_max))
+        self._outbox.resume()  # now, so that a held response joins the other groups' heartbeats
+        if not self.raft.is_idle:
+            self.wake()
 
     def _schedule_tick(self, deadline_s: float) -> None:
-        """Make sure that a tick runs at `deadline_s`, or at most `tick_s` later."""
-        if deadline_s + _TIMER_SLACK_S >= self._tick_due_s:
-            return
-        now_s = self._clock.now_s()
-        delay_s = max(deadline_s - now_s + _TIMER_SLACK_S, self.settings.tick_s)
-        if now_s + delay_s >= self._tick_due_s:
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._tick_due_s = now_s + delay_s
-        self._timer = self._ports.clock.call_later(delay_s, self._tick)
+        self._ticker.schedule(deadline_s, self.settings.tick_s)
 
     def _on_durable(self) -> None:
         self._outbox.release()
@@ -338,6 +351,7 @@ class Replica:
             self._stop(ReplicaStoppedError("the replica was closed"))
 
     def _stop(self, error: ReplicaStoppedError) -> None:
+        self._ticker.remove(self)
         self.wal.stop()
         self._links.close()
         self._disk.close()
@@ -372,7 +386,8 @@ class Replica:
     def received(self, peer: str, epoch: int, frame: bytes) -> None:
         """See `LinkHandler`."""
         if self._epochs.get(peer) == epoch:
-            self._enter(lambda: self._received(peer, frame))
+            self._run(lambda: self._received(peer, frame))
+            self._ticker.tick_if_due(self.settings.heartbeat_s / 2)
 
     def _received(self, peer: str, frame: bytes) -> None:
         try:
@@ -382,6 +397,11 @@ class Replica:
             self.disconnect(peer)
             return
         raft_message = self._handshakes.receive(peer, message)
+        if raft_message is None or not self.raft.is_repeat(peer, raft_message):
+            self.wake()
+        elif not self.is_leader and self._ticker.has_leader:
+            # No request waits for the response, so it travels with this process's next heartbeat.
+            self._outbox.pause()
         if raft_message is not None:
             self.raft.receive(peer, raft_message)
 
@@ -418,6 +438,12 @@ class Replica:
     def readmit(self, node: str, admission: Admission) -> None:
         """See `RaftHost`."""
         self._handshakes.readmit(node, admission)
+
+    def election_timeout_s(self) -> float:
+        """See `RaftHost`."""
+        low_s, high_s = self.settings.election_min_s, self.settings.election_max_s
+        # A draw lasts for the shortest timeout, so every retry of an election has a new one.
+        return low_s + (high_s - low_s) * self._ticker.draw(self._ports.random, keep_s=low_s)
 
     def publish(self, event: Event) -> None:
         """See `RaftHost`."""

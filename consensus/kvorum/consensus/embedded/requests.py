@@ -289,10 +289,14 @@ class ReadIndex:
         self._confirmed: deque[_Barrier] = deque()
         self._round_seq = 0
 
+    @property
+    def pending(self) -> int:
+        """Number of barriers that have no outcome yet."""
+        return len(self._queued) + len(self._round) + len(self._confirmed)
+
     def add(self, deadline_s: float, done: BarrierDone) -> None:
         """Call `done` once, when local reads are linearizable or at the time `deadline_s`."""
-        raft = self._raft
-        pending = len(self._queued) + len(self._round) + len(self._confirmed)
+        raft, pending = self._raft, self.pending
         if not raft.is_leader:
             done(raft.not_leader())
         elif pending >= raft.settings.reads_max:
@@ -335,6 +339,8 @@ class ReadIndex:
 
     def expire(self) -> None:
         """Fail the barriers whose deadline has passed."""
+        if not self.pending:
+            return
         for pending in (self._queued, self._round, self._confirmed):
             for barrier in [b for b in pending if b.deadline_s <= self._raft.now_s]:
                 pending.remove(barrier)

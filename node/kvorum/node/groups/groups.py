@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 from kvorum.consensus import Consensus, LeaderChanged
 from kvorum.consensus.embedded import backend
 from kvorum.consensus.embedded.settings import EmbeddedSettings
+from kvorum.consensus.embedded.ticker import Ticker
 from kvorum.consensus.embedded.transport.grpc_streams import PeerConfig, RaftService
 from kvorum.consensus.errors import CorruptLogError, CorruptSnapshotError, IdentityError
 from kvorum.consensus.etcd import startup
@@ -78,6 +81,10 @@ class Backends:
         self._channels = channels
         self._raft = raft
 
+    @cached_property
+    def _ticker(self) -> Ticker:
+        return Ticker(backend.LoopClock(asyncio.get_running_loop()))
+
     async def start(self, group: str, shard: int, folder: Path, machine: Machine) -> Consensus:
         """Start the local replica of a group.
 
@@ -105,7 +112,7 @@ class Backends:
         )
         addresses = _Addresses(settings.peers, self._channels)
         peers = PeerConfig(addresses, self._channels.credentials, self._channels.metadata)
-        return await backend.start(settings, machine, folder, peers, self._raft)
+        return await backend.start(settings, machine, folder, peers, self._raft, self._ticker)
 
     def _etcd(self, group: str, members: tuple[Member, ...]) -> EtcdSettings:
         config = self._config

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import grpc
 import grpc.aio
@@ -81,7 +83,7 @@ class LocalGroup:
             b"".join(blob.bytes() for blob in issued.cert_chain_pems),
         )
 
-    async def boot(self, name: str) -> None:
+    async def boot(self, name: str, group: str = "g") -> None:
         peers = PeerConfig(
             {peer: self.addresses[peer] for peer in NAMES if peer != name},
             self.credentials(name) if self.tls else None,
@@ -89,7 +91,7 @@ class LocalGroup:
         )
         self.machines[name] = Kv()
         self.replicas[name] = await start(
-            EmbeddedSettings("c", "g", name, NAMES, **FAST),  # type: ignore[arg-type]
+            EmbeddedSettings("c", group, name, NAMES, **FAST),  # type: ignore[arg-type]
             self.machines[name],
             self.path / name,
             peers,
@@ -120,6 +122,42 @@ async def site(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
         for name in NAMES:
             await site.boot(name)
         yield site
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("shares", "streams"), [(True, 3), (False, 6)], ids=["new", "0.6.0"])
+async def test_groups_share_a_stream_if_the_peer_offers_it_and_outlast_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shares: bool, streams: int
+) -> None:
+    connect, open_calls = RaftService.Connect, set[object]()
+
+    async def counted(service: RaftService, requests: Any, context: Any) -> None:
+        if not shares:
+            send = context.send_initial_metadata
+            context = mock.Mock(wraps=context, send_initial_metadata=lambda _: send(()))
+        open_calls.add(context)
+        try:
+            await connect(service, requests, context)
+        finally:
+            open_calls.remove(context)
+
+    monkeypatch.setattr(RaftService, "Connect", counted)
+    first = LocalGroup(tmp_path)
+    second = LocalGroup(tmp_path / "second", services=first.services, addresses=first.addresses)
+    second.path.mkdir()
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(first.close)
+        stack.push_async_callback(second.close)
+        await first.serve()
+        for site, group in ((first, "g"), (second, "h")):
+            for name in NAMES:
+                await site.boot(name, group)
+            await site.leader()
+        await eventually_async(lambda: len(open_calls) == streams)
+        for replica in first.replicas.values():  # the group that opened the streams
+            await replica.close()
+        await (await second.leader()).propose(b"k=v", 10.0)
+        await eventually_async(lambda: len(open_calls) == 3)
 
 
 @pytest.mark.slow

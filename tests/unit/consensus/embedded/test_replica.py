@@ -170,8 +170,7 @@ def test_idle_replicas_wake_only_for_their_deadlines(monkeypatch: pytest.MonkeyP
     settings = world.replicas[leader].settings
     heartbeats = sum(source == leader for source, _, _ in world.sent) / len(settings.peers)
     assert heartbeats == pytest.approx(10.0 / settings.heartbeat_s, rel=0.05)
-    assert ticks.pop(leader) <= heartbeats + 11  # and a check of the free space every second
-    assert max(ticks.values()) <= 10.0 / settings.sleep_s_max + 11
+    assert max(ticks.values()) <= heartbeats + 1
 
 
 def test_a_sleeping_replica_wakes_for_the_deadline_of_a_request() -> None:

@@ -33,6 +33,7 @@ from kvorum.consensus.embedded.ports import (
 )
 from kvorum.consensus.embedded.replica import Replica
 from kvorum.consensus.embedded.settings import EmbeddedSettings
+from kvorum.consensus.embedded.ticker import Ticker
 from kvorum.consensus.errors import CorruptSnapshotError, UnknownCommandError
 from kvorum.consensus.interface import Applied, Event
 from kvorum.core.errors import KvorumError
@@ -255,13 +256,17 @@ class Links:
 
 @dataclass
 class World:
-    """A group of replicas and the network between them."""
+    """A group of replicas and the network between them.
+
+    Two worlds with the same `clock` and `tickers` are two groups in the same processes.
+    """
 
     count: int = 3
     settings: dict[str, object] = field(default_factory=dict)
+    clock: Clock = field(default_factory=Clock)
+    tickers: dict[str, Ticker] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.clock = Clock()
         self.names = [f"n{number}" for number in range(self.count)]
         self.disks = {name: MemoryDisk(self.clock) for name in self.names}
         self.replicas: dict[str, Replica] = {}
@@ -284,7 +289,7 @@ class World:
             )
             made = EmbeddedSettings("c", "g", name, tuple(self.names))
             made = dataclasses.replace(made, **self.settings, **settings)  # type: ignore[arg-type]
-            replica = Replica(made, self.machines[name], ports)
+            replica = Replica(made, self.machines[name], ports, self.tickers.get(name))
             replica.subscribe(self.events[name].append)
             self.replicas[name] = replica
             replica.start()

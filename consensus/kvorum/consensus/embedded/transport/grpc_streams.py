@@ -1,8 +1,8 @@
-"""Raft transport over gRPC: one bidirectional stream per pair of replicas in a group.
+"""Raft transport over gRPC: one bidirectional stream per pair of nodes, for all their groups.
 
-The replica whose name sorts first dials. With TLS, each side checks that the other's certificate
+The node whose name sorts first dials. With TLS, each side checks that the other's certificate
 contains the expected node name. Without TLS, both addresses must be loopback and the caller sends
-the cluster's peer token.
+the cluster's peer token. A peer up to release 0.6.0 has a stream for each group.
 """
 
 from __future__ import annotations
@@ -11,18 +11,11 @@ import asyncio
 import hmac
 import ipaddress
 import logging
-from collections import deque
-from collections.abc import (
-    AsyncIterable,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Mapping,
-    Sequence,
-)
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 
 import grpc
@@ -30,6 +23,11 @@ import grpc.aio
 
 from kvorum.consensus.embedded.ports import LinkHandler, RandomSource
 from kvorum.consensus.embedded.settings import FRAME_BYTES_MAX
+from kvorum.consensus.embedded.transport.shared_stream import (
+    BATCH_BYTES_MAX,
+    PeerConnection,
+    SharedStream,
+)
 from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
@@ -43,10 +41,7 @@ from kvorum.v1.status import abort
 
 log = logging.getLogger(__name__)
 
-QUEUED_BYTES_MAX: Final = 32 << 20
-"""Send queue limit per peer. Beyond it, the connection is closed."""
-_BATCH_BYTES_MAX: Final = 2 << 20
-_MESSAGE_BYTES_MAX: Final = _BATCH_BYTES_MAX + FRAME_BYTES_MAX + (64 << 10)
+_MESSAGE_BYTES_MAX: Final = BATCH_BYTES_MAX + FRAME_BYTES_MAX + (64 << 10)
 _CONNECT_S: Final = 2.0
 _RETRY_S: Final = (0.05, 0.5)
 STREAM_ERRORS: Final = (grpc.RpcError, TimeoutError, asyncio.InvalidStateError, grpc.aio.UsageError)
@@ -55,7 +50,7 @@ STREAM_ERRORS: Final = (grpc.RpcError, TimeoutError, asyncio.InvalidStateError, 
 OPTIONS: Final = (
     ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", _MESSAGE_BYTES_MAX),
-    # One group's heartbeats must not queue behind another group's snapshot.
+    # Heartbeats must not queue behind the payload of another channel.
     ("grpc.use_local_subchannel_pool", 1),
     proxy_option(),
     # The minimum backoff is also the connect timeout, so it must cover a handshake under load.
@@ -77,61 +72,10 @@ SERVER_OPTIONS: Final = (
 )
 
 _SCHEME: Final = "Bearer "
+_SHARED: Final = "kvorum-shared"
+"""In a response's initial metadata: the stream takes connections of further groups."""
 
-
-class Frames(Protocol):
-    """A stream message in either direction."""
-
-    @property
-    def frames(self) -> Iterable[bytes]:
-        """The frames in the message."""
-
-
-class PeerConnection:
-    """The send queue of one stream."""
-
-    def __init__(self, epoch: int) -> None:
-        self.epoch = epoch
-        self._frames: deque[bytes] = deque()
-        self._bytes = 0
-        self._more = asyncio.Event()
-        self._ended = asyncio.Event()
-
-    @property
-    def ended(self) -> bool:
-        """Whether the connection is closed."""
-        return self._ended.is_set()
-
-    def put(self, frame: bytes) -> None:
-        """Queue a frame, and close the connection if the queue overflows."""
-        self._frames.append(frame)
-        self._bytes += len(frame)
-        if self._bytes > QUEUED_BYTES_MAX:
-            self.end()
-        self._more.set()
-
-    def end(self) -> None:
-        """Close the connection."""
-        self._ended.set()
-        self._more.set()
-
-    async def wait_ended(self) -> None:
-        """Wait until the connection is closed."""
-        await self._ended.wait()
-
-    async def batches(self) -> AsyncIterator[list[bytes]]:
-        """Yield batches of queued frames until the connection is closed."""
-        while not self.ended:
-            if not self._frames:
-                self._more.clear()
-                await self._more.wait()
-                continue
-            batch, size = [], 0
-            while self._frames and size < _BATCH_BYTES_MAX:
-                batch.append(self._frames.popleft())
-                size += len(batch[-1])
-            self._bytes -= size
-            yield batch
+_Call: TypeAlias = "grpc.aio.StreamStreamCall[raft_pb2.ConnectRequest, raft_pb2.ConnectResponse]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +95,70 @@ class PeerConfig:
     metadata: Sequence[tuple[str, str]]
 
 
+class Dialer:
+    """Connects a node's replicas to their peers, on one stream per peer if that peer shares it."""
+
+    def __init__(self) -> None:
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._shared: dict[str, SharedStream] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def connect(self, links: StreamLinks, peer: str) -> PeerConnection | None:
+        """Start a connection; None if it is refused. Raises one of `STREAM_ERRORS`."""
+        async with self._locks[peer]:
+            stream = self._shared.get(peer)
+            if stream is None or stream.ended:
+                return await self._open_stream(links, peer)
+            return stream.connect(links)
+
+    async def _open_stream(self, links: StreamLinks, peer: str) -> PeerConnection | None:
+        async with AsyncExitStack() as resources:
+            channel = await resources.enter_async_context(links.channel(peer))
+            stub: raft_pb2_grpc.RaftServiceAsyncStub = raft_pb2_grpc.RaftServiceStub(channel)
+            call = stub.Connect(metadata=links.metadata())
+            resources.callback(call.cancel)
+            async with asyncio.timeout(_CONNECT_S):
+                metadata = await call.initial_metadata()
+                if call.done():
+                    reason = f"{await call.code()}: {await call.details()}"
+                    log.debug("raft stream failed: group=%s peer=%s: %s", links.group, peer, reason)
+                    return None
+            stream = SharedStream(peer, {})
+            connection = stream.connect(links)
+            if connection is None:
+                return None
+            if metadata.get_all(_SHARED):
+                self._shared[peer] = stream
+            # The stream has its own task, because it may outlast the replica that opened it.
+            task = asyncio.ensure_future(self._run(peer, stream, call, resources.pop_all()))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            return connection
+
+    @staticmethod
+    async def _run(peer: str, stream: SharedStream, call: _Call, resources: AsyncExitStack) -> None:
+        async def write(frames: list[bytes], events: list[raft_pb2.ConnectionEvent]) -> None:
+            await call.write(raft_pb2.ConnectRequest(frames=frames, events=events))
+
+        async with resources:
+            try:
+                await stream.run(call, write)
+            except STREAM_ERRORS as error:
+                log.debug("raft stream failed: peer=%s: %s", peer, error)
+            except Exception:  # a replica has halted on a bug; the others connect again
+                log.exception("raft stream failed: peer=%s", peer)
+
+
 class StreamLinks:
-    """Implements `Links` for one replica."""
+    """Implements `Links` for one replica, and `Endpoint` for its connections.
+
+    Attributes:
+        dialer: `RaftService.add` replaces it with the one that all groups of the node share.
+    """
 
     def __init__(self, group: str, node: str, peers: PeerConfig, rng: RandomSource) -> None:
         self.group = group
+        self.dialer = Dialer()
         self._node = node
         self._peers = peers
         self._rng = rng
@@ -199,32 +202,30 @@ class StreamLinks:
         for connection in self._connections.values():
             connection.end()
 
-    # Streams, whether dialed or accepted.
+    # Connections, whether dialed or accepted.
 
-    def open(self, peer: str) -> PeerConnection | None:
-        """Register a stream of `peer`, replacing any older one; None if it is not accepted."""
+    def open(self, peer: str, connection: PeerConnection) -> bool:
+        """See `Endpoint`. The connection replaces any older one of `peer`."""
         handler = self._handler
         if handler is None or self._closed or peer not in self._peers.addresses:
-            return None
+            return False
         older = self._connections.pop(peer, None)
         if older is not None:
             older.end()
             handler.disconnected(peer, older.epoch)
         self._epochs += 1
-        connection = self._connections[peer] = PeerConnection(self._epochs)
+        connection.epoch = self._epochs
+        self._connections[peer] = connection
         handler.connected(peer, connection.epoch)
-        return connection
+        return True
 
-    def deliver(self, peer: str, connection: PeerConnection, frames: list[bytes]) -> None:
-        """Pass received frames to the handler."""
-        for frame in frames:
-            if connection.ended or self._handler is None:
-                return
+    def deliver(self, peer: str, connection: PeerConnection, frame: bytes) -> None:
+        """See `Endpoint`."""
+        if self._handler is not None:
             self._handler.received(peer, connection.epoch, frame)
 
     def release(self, peer: str, connection: PeerConnection) -> None:
-        """Unregister a stream that has ended."""
-        connection.end()
+        """See `Endpoint`."""
         if self._connections.get(peer) is connection:
             del self._connections[peer]
             if self._handler is not None and not self._closed:
@@ -235,14 +236,16 @@ class StreamLinks:
     async def _dial(self, peer: str) -> None:
         while not self._closed:
             try:
-                async with self._channel(peer) as channel:
-                    await self._run_stream(peer, raft_pb2_grpc.RaftServiceStub(channel))
+                connection = await self.dialer.connect(self, peer)
+                if connection is not None:
+                    await connection.wait_ended()
             except STREAM_ERRORS as error:
                 log.debug("raft stream failed: group=%s peer=%s: %s", self.group, peer, error)
             low, high = _RETRY_S
             await asyncio.sleep(low + (high - low) * self._rng.random())
 
-    def _channel(self, peer: str) -> grpc.aio.Channel:
+    def channel(self, peer: str) -> grpc.aio.Channel:
+        """Return a new channel to the current address of `peer`."""
         address = self._peers.addresses[peer]
         if self._peers.credentials is None:
             return grpc.aio.insecure_channel(address, options=OPTIONS)
@@ -250,68 +253,13 @@ class StreamLinks:
         given = self._peers.credentials
         return grpc.aio.secure_channel(address, given() if callable(given) else given, options)
 
-    async def _run_stream(self, peer: str, stub: raft_pb2_grpc.RaftServiceAsyncStub) -> None:
-        metadata = (
-            ("kvorum-group", self.group),
-            ("kvorum-node", self._node),
-            *self._peers.metadata,
-        )
-        call = stub.Connect(metadata=metadata)
-        try:
-            async with asyncio.timeout(_CONNECT_S):
-                await call.initial_metadata()
-                if call.done():
-                    reason = f"{await call.code()}: {await call.details()}"
-                    log.debug("raft stream failed: group=%s peer=%s: %s", self.group, peer, reason)
-                    return
-            connection = self.open(peer)
-            if connection is None:
-                return
-
-            async def write(frames: list[bytes]) -> None:
-                await call.write(raft_pb2.ConnectRequest(frames=frames))
-
-            try:
-                await pump(connection, call, write, lambda f: self.deliver(peer, connection, f))
-            finally:
-                self.release(peer, connection)
-        finally:
-            call.cancel()
-
-
-async def pump(
-    connection: PeerConnection,
-    incoming: AsyncIterable[Frames],
-    write: Callable[[list[bytes]], Awaitable[object]],
-    deliver: Callable[[list[bytes]], None],
-) -> None:
-    """Send and receive frames until the stream ends or the connection is closed.
-
-    Raises:
-        grpc.RpcError, asyncio.InvalidStateError, grpc.aio.UsageError: the stream broke.
-    """
-
-    async def read() -> None:
-        async for message in incoming:
-            deliver(list(message.frames))
-
-    async def send() -> None:
-        async for frames in connection.batches():
-            await write(frames)
-
-    tasks = [asyncio.ensure_future(each) for each in (read(), send(), connection.wait_ended())]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in done:
-            task.result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    def metadata(self) -> tuple[tuple[str, str], ...]:
+        """Return the metadata of a new stream."""
+        return ("kvorum-group", self.group), ("kvorum-node", self._node), *self._peers.metadata
 
 
 class RaftService(raft_pb2_grpc.RaftServiceServicer):
-    """Authenticates incoming Raft streams and routes each to its group's replica.
+    """Authenticates incoming Raft streams and routes each connection to its group's replica.
 
     The server needs `SERVER_OPTIONS` or equivalent. With TLS, `peer_token` is None and the server
     must require client certificates. Without TLS, `is_peer_token` can be replaced to follow
@@ -329,18 +277,20 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
             raise InvalidArgumentError("the peer token is empty", field="peer_token")
         self._peer_token = peer_token
         self._groups: dict[str, StreamLinks] = {}
+        self._dialer = Dialer()
         self._last_rejection = ""
 
     def add(self, links: StreamLinks) -> None:
-        """Accept streams for a group."""
+        """Accept connections for a group, and let it share the streams of the others."""
         if links.group in self._groups:
             raise InvalidArgumentError(
                 f"group {links.group} already has a replica in this process", field="group"
             )
         self._groups[links.group] = links
+        links.dialer = self._dialer
 
     def remove(self, links: StreamLinks) -> None:
-        """Stop accepting streams for a group."""
+        """Stop accepting connections for a group."""
         self._groups.pop(links.group, None)
 
     async def Connect(  # type: ignore[override]
@@ -351,9 +301,9 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
         """Serve one stream."""
         try:
             links, peer = self._caller(context)
-            await context.send_initial_metadata(())
-            connection = links.open(peer)
-            if connection is None:
+            await context.send_initial_metadata(((_SHARED, "1"),))
+            stream = SharedStream(peer, self._groups)
+            if stream.connect(links) is None:
                 raise UnavailableError(
                     f"the replica of {links.group} does not accept streams from {peer}"
                 )
@@ -363,17 +313,13 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
             self._last_rejection = str(error)
             await abort(context, error)
 
-        async def write(frames: list[bytes]) -> None:
-            await context.write(raft_pb2.ConnectResponse(frames=frames))
+        async def write(frames: list[bytes], events: list[raft_pb2.ConnectionEvent]) -> None:
+            await context.write(raft_pb2.ConnectResponse(frames=frames, events=events))
 
         try:
-            await pump(
-                connection, request_iterator, write, lambda f: links.deliver(peer, connection, f)
-            )
+            await stream.run(request_iterator, write)
         except STREAM_ERRORS as error:
-            log.debug("raft stream failed: group=%s peer=%s: %s", links.group, peer, error)
-        finally:
-            links.release(peer, connection)
+            log.debug("raft stream failed: peer=%s: %s", peer, error)
 
     def _caller(self, context: grpc.aio.ServicerContext[Any, Any]) -> tuple[StreamLinks, str]:
         metadata = context.invocation_metadata() or ()

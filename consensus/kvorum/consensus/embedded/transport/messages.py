@@ -108,7 +108,8 @@ class AppendEntries(msgspec.Struct, tag=8, array_like=True, forbid_unknown_field
     """Replicates the entries after `prev_index`, or acts as a heartbeat.
 
     Attributes:
-        seq: increases with every message, and is echoed in the response.
+        seq: is echoed in the response. It increases with every message, except that a periodic
+            heartbeat to an idle follower repeats the last one that the follower has confirmed.
         prev_index: 0 for a heartbeat that skips the log consistency check.
     """
 
