@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from kvorum.v1 import cluster_pb2 as _cluster_pb2
 from kvorum.v1 import common_pb2 as _common_pb2
+from kvorum.v1 import node_health_pb2 as _node_health_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -152,6 +153,7 @@ class HelloRequest(_message.Message):
     HAS_LOCAL_PLACEMENT_FIELD_NUMBER: _builtins.int
     HAS_HOST_PLACEMENT_FIELD_NUMBER: _builtins.int
     HAS_AUDIT_FIELD_NUMBER: _builtins.int
+    WANTS_HEALTH_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """Whether the caller is draining."""
     address: _builtins.str
@@ -162,6 +164,8 @@ class HelloRequest(_message.Message):
     """Whether the caller's release has host nodes."""
     has_audit: _builtins.bool
     """Whether the caller's release has audit ledgers."""
+    wants_health: _builtins.bool
+    """Whether the response should include `health`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -180,10 +184,11 @@ class HelloRequest(_message.Message):
         has_local_placement: _builtins.bool = ...,
         has_host_placement: _builtins.bool = ...,
         has_audit: _builtins.bool = ...,
+        wants_health: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_audit", b"has_audit", "has_host_placement", b"has_host_placement", "has_local_placement", b"has_local_placement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_audit", b"has_audit", "has_host_placement", b"has_host_placement", "has_local_placement", b"has_local_placement", "wants_health", b"wants_health"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -220,6 +225,7 @@ class HelloResponse(_message.Message):
     UNIX_MS_FIELD_NUMBER: _builtins.int
     HOT_SLOTS_FIELD_NUMBER: _builtins.int
     MOVED_MEMBERS_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """Whether it is draining."""
     unix_ms: _builtins.int
@@ -236,6 +242,10 @@ class HelloResponse(_message.Message):
     def moved_members(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """host:port of each member that it reaches at another address than its map lists, by name."""
 
+    @_builtins.property
+    def health(self) -> _node_health_pb2.GetHealthResponse:
+        """What `GetHealth` would return to the caller, if it was requested. Releases up to 0.6.0 omit it."""
+
     def __init__(
         self,
         *,
@@ -244,10 +254,11 @@ class HelloResponse(_message.Message):
         unix_ms: _builtins.int = ...,
         hot_slots: _abc.Iterable[_builtins.int] | None = ...,
         moved_members: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        health: _node_health_pb2.GetHealthResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "draining", b"draining", "hot_slots", b"hot_slots", "moved_members", b"moved_members", "unix_ms", b"unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "draining", b"draining", "health", b"health", "hot_slots", b"hot_slots", "moved_members", b"moved_members", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,6 +27,7 @@ from kvorum.placement.edges import (
     decode_share,
     encode_edges,
 )
+from kvorum.system import periodic
 from kvorum.v1 import cluster_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -89,7 +90,7 @@ class EdgeRegistry:
     async def run(self) -> NoReturn:
         """Remove the edges whose lease has ended, until cancelled."""
         while True:
-            await asyncio.sleep(POLL_S)
+            await periodic.tick(POLL_S)
             control, now_s = self._groups.control, self._clock.running_ms() / 1000
             is_leader = control is not None and control.is_leader
             listed = self._groups.view.policies.get(EDGES_POLICY, b"") if is_leader else b""

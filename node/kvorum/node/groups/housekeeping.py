@@ -8,12 +8,12 @@ continues.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
+from kvorum.consensus import Event, LeaderChanged
 from kvorum.consensus.machines import Kind, Outcome, ShardMachine
 from kvorum.consensus.machines.command import NO_SESSION
 from kvorum.consensus.machines.control.commands import (
@@ -49,13 +49,14 @@ from kvorum.node.groups.control_client import ControlClient
 from kvorum.node.groups.groups import Groups
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.placement import ClusterMap, NamespaceSpec
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.5
-"""Interval between runs of each step."""
-TICK_ROUNDS: Final = 10
-"""Rounds between log time ticks. Values may outlive their TTL by this long."""
+"""Interval between runs of a leader's steps, and between attempts to register."""
+TICK_S: Final = 5.0
+"""Interval between log time ticks. Values may outlive their TTL by this long."""
 _DELETED_PARTS: Final = 16
 """Partitions of named values that a round sweeps while a deleted namespace has any."""
 _CALL_S: Final = 5.0
@@ -72,7 +73,6 @@ class _Progress:
     joined: bool = False
     bootstrapped_term: int = 0
     announced_term: int = 0
-    rounds: int = 0
     part: int = 0
     deleted_part: int = 0
     compared: tuple[int, int] | None = None  # control revision and shard index of `_set_namespaces`
@@ -110,24 +110,62 @@ class Housekeeper:
         self._had_address = map_store.is_confirmed and own.member in map_store.state.map.members
         self.on_stale: _OnStale = lambda *_, **__: None
         self._failed: dict[str, str] = {}
+        self._wakes: list[asyncio.Event] = []
 
     async def run(self) -> None:
         """Go on until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            for step in (self._join, self._lead_control, self._lead_shard, self._tick):
-                group.create_task(self._repeat(step), name=f"groups{step.__name__}")
+        shard, control = self._groups.shard, self._groups.control
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._register(), name="groups_join")
+            tasks.create_task(self._lead(shard, self._lead_shard), name="groups_lead_shard")
+            if control is not None:
+                leading = self._lead(control, self._lead_control)
+                tasks.create_task(leading, name="groups_lead_control")
+            tasks.create_task(self._watch_map(), name="groups_map")
+            while True:
+                await periodic.tick(TICK_S)
+                await self._attempt(self._tick)
 
-    async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
+    async def _register(self) -> None:
+        wake = self._new_wake()
+        while not self._progress.joined:
+            await self._attempt(self._join)
+            await periodic.wait(wake, INTERVAL_S)
+
+    async def _lead(self, group: Group[Any], step: Callable[[], Awaitable[None]]) -> NoReturn:
+        """Repeat `step` while this node leads `group`, starting as soon as it is elected."""
+        wake = self._new_wake()
+
+        def on_event(event: Event) -> None:
+            if isinstance(event, LeaderChanged):
+                wake.set()
+
+        unsubscribe = group.subscribe(on_event)
+        try:
+            while True:
+                await self._attempt(step)
+                # With etcd, a replica that is named as the leader may get its lease later.
+                await periodic.wait(wake, INTERVAL_S if group.is_leader else TICK_S)
+        finally:
+            unsubscribe()
+
+    def _new_wake(self) -> asyncio.Event:
+        """Return an event that every new map sets."""
+        self._wakes.append(asyncio.Event())
+        return self._wakes[-1]
+
+    async def _watch_map(self) -> NoReturn:
         while True:
-            epoch = self._map_store.map.epoch
-            try:
-                await step()
-                self._failed.pop(step.__name__, None)
-            except KvorumError as error:
-                self._log_change(step.__name__, error)
-            with contextlib.suppress(TimeoutError):  # a new map ends the wait early
-                async with asyncio.timeout(INTERVAL_S):
-                    await self._map_store.wait_newer(epoch)
+            await self._map_store.wait_newer(self._map_store.map.epoch)
+            for wake in self._wakes:
+                wake.set()
+
+    async def _attempt(self, step: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await step()
+            self._failed.pop(step.__name__, None)
+        except KvorumError as error:
+            self._log_change(step.__name__, error)
 
     def _log_change(self, step: str, error: KvorumError) -> None:
         """Log only when the error changes, not on every attempt."""
@@ -141,7 +179,7 @@ class Housekeeper:
     async def _join(self) -> None:
         """Register this incarnation and its address with the control group."""
         # A node that was retired while it was down learns of it in the first sync.
-        if self._progress.joined or not self._groups.view.revision:
+        if not self._groups.view.revision:
             return
         # Only a member of the file that found no seed may still need admission.
         own, is_admitted = self._own, self._map_store.is_confirmed
@@ -316,9 +354,6 @@ class Housekeeper:
 
     async def _tick(self) -> None:
         """Advance log time in idle groups."""
-        self._progress.rounds += 1
-        if self._progress.rounds % TICK_ROUNDS:
-            return
         for group in self._groups.all():
             if group.is_leader:
                 await group.propose(NO_SESSION.command(Kind.TICK), _CALL_S)

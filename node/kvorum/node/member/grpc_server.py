@@ -11,6 +11,7 @@ from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.blocks.bulk_calls import BulkCalls
 from kvorum.node.control.blocks.bulk_sessions import BulkService
 from kvorum.node.control.certificates import NodeCertificates
 from kvorum.node.control.cluster.channels import PeerChannels
@@ -38,7 +39,6 @@ from kvorum.node.member.service.audit import AuditService
 from kvorum.node.member.service.autoscaler import AutoscalerService
 from kvorum.node.member.service.backup import BackupService
 from kvorum.node.member.service.batches import BatchService
-from kvorum.node.member.service.bulk_calls import BulkCalls
 from kvorum.node.member.service.cache import CacheService
 from kvorum.node.member.service.cluster import ClusterService, Drain
 from kvorum.node.member.service.edge import EdgeService
@@ -209,7 +209,9 @@ def _add_services(
 ) -> tuple[StreamingService, ...]:
     """Register the services, fill `handlers`, and return the services with long-lived streams."""
     config, node = deps.config, deps.node
-    replication = ReplicationService(node, deps.membership, deps.replicator.resend, deps.channels)
+    replication = ReplicationService(
+        node, deps.membership, deps.replicator.resend, deps.channels, deps.health.report
+    )
     groups = GroupService(node.authorizer, node.groups, node.salt, node.control.hosts)
     group_pb2_grpc.add_GroupServiceServicer_to_server(groups, server)
     raft_pb2_grpc.add_RaftServiceServicer_to_server(node.groups.raft, server)

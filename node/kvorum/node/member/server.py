@@ -226,7 +226,6 @@ class Node:
             ),
             self._probes,
         )
-        self._heartbeats.on_health = self.health.peers.record_heartbeat
         self._add_routes()
         self._workers = self._create_workers(skew_estimator, read_peer_token)
 
@@ -269,6 +268,7 @@ class Node:
             self._lifecycle.identity,
             self._membership,
         )
+        self._heartbeats.on_health = self.health.peers.record_heartbeat
         self._lifecycle.on_rejection = self._on_rejection
         housekeeper.on_stale = partial(self._lifecycle.record_rejection, "the control group")
         workers: dict[str, Worker] = {

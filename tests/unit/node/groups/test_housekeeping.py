@@ -6,7 +6,7 @@ Method: a real shard state machine that applies proposals immediately, and a zer
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any, cast
@@ -14,6 +14,7 @@ from unittest import mock
 
 import pytest
 
+from kvorum.consensus import LeaderChanged, Subscriber
 from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result, ShardMachine
 from kvorum.consensus.machines.control.commands import delete_namespace
 from kvorum.consensus.machines.shard.manifests import PARTS
@@ -57,6 +58,10 @@ class Leader:
     async def submit(self, kind: Kind, body: bytes, _deadline_s: float) -> Result:
         self.kinds.append(kind)
         return self._log.run(kind, body)
+
+    def subscribe(self, callback: Subscriber) -> Callable[[], None]:
+        self.notify = callback
+        return lambda: None
 
     async def propose(self, _command: bytes, _deadline_s: float) -> None:
         """Accept a tick without advancing the clock."""
@@ -197,3 +202,19 @@ async def test_namespaces_are_compared_with_the_shard_only_after_a_change(
         log.namespace(2)
         await _wait_rounds(leader, 8)
         assert listing.call_count == 3
+
+
+async def test_a_follower_does_nothing_until_it_is_elected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(housekeeping, "INTERVAL_S", 0.0)
+    monkeypatch.setattr(housekeeping, "TICK_S", 3_600.0)
+    log = Shard(ShardMachine())
+    log.own()
+    leader = Leader(log)
+    leader.is_leader = False
+    async with _housekeeping(leader, SimpleNamespace(namespaces={}, deleted={}, revision=1)):
+        await eventually_async(lambda: hasattr(leader, "notify"))
+        leader.is_leader = True
+        await asyncio.sleep(0.01)
+        assert leader.rounds == 0
+        leader.notify(LeaderChanged("n", 1))
+        await _wait_rounds(leader, 4)

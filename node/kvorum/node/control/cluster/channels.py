@@ -76,6 +76,7 @@ class PeerChannels:
         self._peers: dict[Member, Peer] = {}
         self._bulk: dict[str, PeerBulk] = {}
         self._batches: dict[str, BatchChannel] = {}
+        self._heartbeats: dict[str, BatchChannel] = {}
         self._uses_bulk = config.bulk
         self._closed = False
         self._sibling = partial(PeerChannels, config, tls=tls, zone=zone)
@@ -109,6 +110,15 @@ class PeerChannels:
         if member.name not in self._batches:
             self._batches[member.name] = BatchChannel(self.open(member))
         return self._batches[member.name]
+
+    def heartbeats(self, member: Member) -> Peer:
+        """Return `member` on the stream for heartbeats and other small periodic calls.
+
+        Calls of the same tick share a message, and no request delays them.
+        """
+        if member.name not in self._heartbeats:
+            self._heartbeats[member.name] = BatchChannel(self.open(member))
+        return Peer(member.name, self._heartbeats[member.name].channel, self.metadata)
 
     def bulk(self, member: Member) -> PeerBulk | None:
         """Return the bulk connections to `member`; None if this node uses only gRPC."""
@@ -147,8 +157,9 @@ class PeerChannels:
             channel.reopen(self.addresses.get(name))
         if name in self._bulk:
             self._bulk[name].forget()
-        if name in self._batches:
-            self._batches[name].retire()
+        for streams in (self._batches, self._heartbeats):
+            if name in streams:
+                streams[name].retire()
 
     async def discard(self, member: Member) -> None:
         """Close and forget the connections to a node that has no call in progress."""
@@ -166,7 +177,7 @@ class PeerChannels:
             bulk.close()
         for channel in self._all():
             await channel.close()
-        for batches in list(self._batches.values()):
+        for batches in (*self._batches.values(), *self._heartbeats.values()):
             await batches.close()
         for channels in list(self._by_token.values()):
             await channels.close()

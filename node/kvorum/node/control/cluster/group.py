@@ -13,8 +13,8 @@ from kvorum.consensus.interface import Event
 from kvorum.consensus.machines import ControlMachine, Kind, Machine, Proposal, Result
 from kvorum.core import error_fields
 from kvorum.core.errors import UnavailableError
-from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import ClusterMap, Member
+from kvorum.system import periodic
 
 M_co = TypeVar("M_co", bound=Machine, covariant=True)
 
@@ -125,19 +125,21 @@ def members_of(cluster_map: ClusterMap, shard: int) -> tuple[Member, ...]:
 
 
 class KeepaliveTimer:
-    """Decides when to send to a watcher: on every change, else once per `KEEPALIVE_S`."""
+    """Decides when to send to a watcher: on every change, and at each tick of `KEEPALIVE_S`."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._due_s = self._loop.time()
+        self._has_ticked = True
 
     def is_due(self, *, has_changes: bool) -> bool:
-        """Return whether to send now, and restart the timer if so."""
-        now_s = self._loop.time()
-        if not has_changes and now_s < self._due_s:
-            return False
-        self._due_s = now_s + KEEPALIVE_S
+        """Return whether to send now."""
+        if not self._has_ticked:
+            return has_changes
+        self._has_ticked = False
+        periodic.call_at_tick(KEEPALIVE_S, self._on_tick)
         return True
+
+    def _on_tick(self) -> None:
+        self._has_ticked = True
 
 
 class ChangeNotifier(Generic[M]):
@@ -146,18 +148,29 @@ class ChangeNotifier(Generic[M]):
     def __init__(self, group: Group[M]) -> None:
         self._group = group
         self._changed = asyncio.Event()
+        self._awaits_tick = False
         group.subscribe(self._on_event)
 
     def _on_event(self, _: Event) -> None:
+        self._wake()
+
+    def _on_tick(self) -> None:
+        self._awaits_tick = False
+        self._wake()
+
+    def _wake(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
     async def changes(self) -> AsyncIterator[M]:
-        """Yield the machine now, after each event, and at least every `KEEPALIVE_S`."""
+        """Yield the machine now, after each event, and at each tick of `KEEPALIVE_S`."""
         while True:
             changed = self._changed
+            if not self._awaits_tick:
+                self._awaits_tick = True
+                periodic.call_at_tick(KEEPALIVE_S, self._on_tick)
             yield self._group.machine
-            await wait_for_event(changed, KEEPALIVE_S)
+            await changed.wait()
 
 
 class AppliedIndex:

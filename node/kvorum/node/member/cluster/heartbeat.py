@@ -13,7 +13,7 @@ import statistics
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from typing import Final, NoReturn
+from typing import Final, NoReturn, TypeAlias
 
 from kvorum.core.errors import DeadlineError, IncarnationError, KvorumError
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
@@ -27,7 +27,8 @@ from kvorum.node.member.cluster.latency import LatencyWindow
 from kvorum.node.member.cluster.membership import Membership, later_incarnation
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement import Member
-from kvorum.v1 import replication_pb2
+from kvorum.system import periodic
+from kvorum.v1 import node_health_pb2, replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -46,6 +47,8 @@ FRESH_MS: Final = 10_000
 """How long a peer's clock sample is used."""
 
 _OTHERS_MIN: Final = 2
+
+OnHealth: TypeAlias = Callable[[str, node_health_pb2.GetHealthResponse | KvorumError], None]
 
 
 class ClockSkewEstimator:
@@ -105,7 +108,7 @@ class ClockSkewEstimator:
                     self._reported_ms = skew.skew_ms
                 except KvorumError as error:
                     _LOG.debug("clock skew report failed: %s", error)
-            await asyncio.sleep(PERIOD_S)
+            await periodic.tick(PERIOD_S)
 
 
 def heartbeat_request(lifecycle: Lifecycle, *, draining: bool) -> replication_pb2.HelloRequest:
@@ -127,6 +130,10 @@ class Heartbeats:
     A heartbeat carries the sender's address, so that members that have moved can be reached before
     the control group has a quorum to record it. A response lists such addresses, so that two
     members that have both moved find each other through a third.
+
+    Attributes:
+        on_health: called with the health in a response from a member of this shard, or with the
+            error of a heartbeat.
     """
 
     def __init__(
@@ -139,6 +146,7 @@ class Heartbeats:
         skew_estimator: ClockSkewEstimator,
     ) -> None:
         self.round_trips: defaultdict[str, LatencyWindow] = defaultdict(LatencyWindow)
+        self.on_health: OnHealth = lambda _name, _outcome: None
         self._map_store = map_store
         self._channels = channels
         self._lifecycle = lifecycle
@@ -148,7 +156,6 @@ class Heartbeats:
         self._skew_estimator = skew_estimator
         self._errors: dict[str, str] = {}
         self._incarnations: dict[str, int] = {}
-        self._peers: dict[str, Peer] = {}
 
     async def run(self) -> None:
         """Send heartbeats to the current members until cancelled."""
@@ -170,30 +177,33 @@ class Heartbeats:
                 await self._map_store.wait_newer(cluster_map.epoch)
 
     async def _run_for(self, member: Member) -> None:
-        if member.name not in self._peers:
-            channel = self._channels.open(member)  # so that no other call delays a heartbeat
-            self._peers[member.name] = Peer(member.name, channel, self._channels.metadata)
+        peer = self._channels.heartbeats(member)
         loop = asyncio.get_running_loop()
+        is_due = asyncio.Event()
         while True:
-            due = loop.time() + self._interval_s
+            # Scheduled before the call, so that the next one follows a timeout at once.
+            is_due.clear()
+            periodic.call_at_tick(self._interval_s, is_due.set)
             stalled_ms = self._clock.stalled_ms()
             try:
-                await self._send(member)
+                await self._send(member, peer)
             except KvorumError as error:
                 if isinstance(error, DeadlineError) and self._clock.stalled_ms() == stalled_ms:
                     self.round_trips[member.name].record(loop.time(), HEARTBEAT_DEADLINE_S)
                 self._log_change(member, error)
+                self.on_health(member.name, error)
                 if latest := later_incarnation(error):
                     was_accepted = member.name in self._incarnations
                     self._lifecycle.record_rejection(member.name, latest, was_accepted=was_accepted)
             else:
                 self._log_change(member, None)
                 self._lifecycle.rejections.pop(member.name, None)
-            await asyncio.sleep(max(due - loop.time(), 0))
+            await is_due.wait()
 
-    async def _send(self, member: Member) -> None:
+    async def _send(self, member: Member, peer: Peer) -> None:
         request = heartbeat_request(self._lifecycle, draining=self._lifecycle.draining)
-        loop, peer = asyncio.get_running_loop(), self._peers[member.name]
+        request.wants_health = member.shard == self._lifecycle.identity.member.shard
+        loop = asyncio.get_running_loop()
         stalled_ms = self._clock.stalled_ms()
         started_s = time.perf_counter()  # the loop's clock counts whole milliseconds
         response = await peer.call(peer.replication.Hello, request, HEARTBEAT_DEADLINE_S)
@@ -211,6 +221,8 @@ class Heartbeats:
             member.name, answerer.incarnation, draining=response.draining
         )
         self._membership.hot.record_report(member.name, response.hot_slots)
+        if response.HasField("health"):
+            self.on_health(member.name, response.health)
         for name, address in response.moved_members.items():
             if self._errors.get(name):  # an address that works is never replaced
                 self._channels.set_address(name, address)

@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
-from kvorum.consensus import Status
+from kvorum.consensus import AppliedThrough, Event, Status
 from kvorum.core.errors import KvorumError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
@@ -34,6 +34,7 @@ from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.member.replication.stall_barrier import StallBarrier
 from kvorum.node.member.strong.tier import StrongHost
 from kvorum.node.runtime.arena import Arena
+from kvorum.system import periodic
 from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)
@@ -74,6 +75,7 @@ class HealthMonitor:
         backfill: sends blocks to restarted peers, and before this node stops.
         refill: requests the blocks that this node lost in a restart.
         barrier: waits for the writes that it missed in a stall.
+        peers: the health of the other members of the shard.
         on_ready: called once, when the node first becomes ready.
     """
 
@@ -87,7 +89,7 @@ class HealthMonitor:
         self._node = node
         self._probes = probes
         members = [stream.peer for stream in node.replicator.streams.values()]
-        self._peers = ShardPeers(members, channels, node.lifecycle)
+        self.peers = ShardPeers(members, channels, node.lifecycle)
         self._missed_changes = CatchUp(
             members,
             node.driver,
@@ -101,11 +103,14 @@ class HealthMonitor:
             members, node.driver, node.membership, self._missed_changes.delivery_status
         )
         self._polls = CoalescedCall(self._poll)
+        self._has_low_disk = asyncio.Event()
         self._started = False
         self._caught_up: set[str] = set()
         self._has_payloads = False
+        self._statuses: dict[str, Status] = {}  # of voters, until the leader changes or they halt
         self._leaderless_since_ms: dict[str, int] = {}
         self._progress: dict[str, tuple[int, int]] = {}  # by peer: acknowledged entry, and when
+        self._published: Checks | None = None
         self._was_ready = False
         self._needed_bytes = 0
 
@@ -127,21 +132,39 @@ class HealthMonitor:
         except (KvorumError, TimeoutError):
             return []
 
-    def describe_host(self, response: node_health_pb2.GetHealthResponse) -> None:
-        """Add what peers and `kvorum doctor` need to know beyond the checks."""
-        response.disk_low = self._is_disk_low
-        response.arena_bytes = self._node.config.capacity_bytes
-        response.auto_replicas = self._node.config.auto_replicas
-        response.unix_ms = time.time_ns() // 1_000_000
+    def report(self, checks: Checks | None = None) -> node_health_pb2.GetHealthResponse:
+        """Return `checks` or the published ones, and what peers and `kvorum doctor` also need."""
+        checks = checks or self._published or self.checks()
+        return node_health_pb2.GetHealthResponse(
+            answerer=self._node.lifecycle.answerer(),
+            not_live=checks.not_live,
+            not_ready=checks.not_ready,
+            not_safe_to_stop=checks.not_safe_to_stop,
+            disk_low=self._is_disk_low,
+            arena_bytes=self._node.config.capacity_bytes,
+            auto_replicas=self._node.config.auto_replicas,
+            unix_ms=time.time_ns() // 1_000_000,
+        )
 
     @property
     def _is_disk_low(self) -> bool:
         return self._node.resources.conditions.get("disk_low", False)
 
     async def _poll(self) -> int:
-        """Poll the peers, and estimate what they need if one has a smaller arena."""
-        ready, node = await self._peers.poll(), self._node
-        sizes = [one.arena_bytes for one in self._peers.reports.values()]
+        ready = await self.peers.poll()
+        await self._estimate_needed_bytes()
+        return ready
+
+    async def _watch_peers(self) -> NoReturn:
+        while True:
+            await self.peers.poll_unreported()
+            await self._estimate_needed_bytes()
+            await periodic.tick(_POLL_S)
+
+    async def _estimate_needed_bytes(self) -> None:
+        """Estimate what the peers need, if one has a smaller arena."""
+        node = self._node
+        sizes = [one.arena_bytes for one in self.peers.reports.values()]
         if any(0 < size < node.config.capacity_bytes for size in sizes):
             # A peer is assigned as much as this node, and takes over a share of its sole copies.
             policies = (entry.policy for entry in node.groups.view.namespaces.values())
@@ -149,17 +172,22 @@ class HealthMonitor:
             with contextlib.suppress(KvorumError):
                 used_bytes = (await node.driver.totals()).used_bytes
                 self._needed_bytes = int(used_bytes * (1 + growth) / _USABLE_SHARE)
-        return ready
+
+    async def _watch_disks(self) -> NoReturn:
+        while True:
+            await self._has_low_disk.wait()
+            self._has_low_disk.clear()
+            await self._handle_low_disks()
 
     async def _handle_low_disks(self) -> None:
         """Move leadership to a member with disk space, and stop growth if too few have any."""
-        node, reports = self._node, self._peers.reports
+        node, reports = self._node, self.peers.reports
         if node.groups.shard.embedded is None:  # etcd has the logs
             return
         is_low = {name: one.disk_low for name, one in reports.items()}
         is_low[node.config.name] = self._is_disk_low
         low = sorted(name for name in is_low if is_low[name])
-        has_majority = len(is_low) - len(low) > (len(self._peers.not_ready) + 1) // 2
+        has_majority = len(is_low) - len(low) > (len(self.peers.not_ready) + 1) // 2
         for group in node.groups.all():
             group.full_disks = () if has_majority else low
         if self._is_disk_low:
@@ -184,6 +212,8 @@ class HealthMonitor:
 
     async def run(self) -> None:
         """Run until cancelled. The groups and the strong tier must be open."""
+        for replica in self._node.groups.all():
+            replica.subscribe(self._on_group_event)
         self._started = True
         async with asyncio.TaskGroup() as group:
             group.create_task(self.backfill.run(), name="backfill")
@@ -191,12 +221,12 @@ class HealthMonitor:
             group.create_task(self.barrier.run(), name="stall barrier")
             group.create_task(self.refill.watch_disk(), name="disk restore")
             group.create_task(self._catch_up(), name="catching up")
-            group.create_task(_repeat(self.publish, _PUBLISH_S), name="health probes")
-            group.create_task(_repeat(self._poll, _POLL_S), name="peer readiness")
+            group.create_task(self._watch_checks(), name="health probes")
+            group.create_task(self._watch_peers(), name="peer readiness")
             group.create_task(self._node.resources.run(), name="resources")
-            group.create_task(_repeat(self._handle_low_disks, _PUBLISH_S), name="low disks")
+            group.create_task(self._watch_disks(), name="low disks")
             if self._node.config.auto_readmit:
-                group.create_task(_repeat(self._rejoin, _POLL_S), name="readmission")
+                group.create_task(self._rejoin(), name="readmission")
 
     async def _refill_arena(self) -> None:
         # Blocks of a namespace that the node does not know yet would be discarded.
@@ -232,14 +262,30 @@ class HealthMonitor:
         self._has_payloads = True
 
     async def _rejoin(self) -> None:
-        for group in self._node.groups.all():
-            if group.embedded is not None and group.embedded.replica.awaits_readmission:
-                incarnation = group.embedded.replica.identity.incarnation
-                await self._peers.request_readmission(group.name, incarnation)
+        """Request readmission where it is needed, until all replicas vote: they then always do."""
+        groups = self._node.groups.all()
+        while any(group.embedded and not group.status().is_voter for group in groups):
+            for group in groups:
+                if group.embedded is not None and group.embedded.replica.awaits_readmission:
+                    incarnation = group.embedded.replica.identity.incarnation
+                    await self.peers.request_readmission(group.name, incarnation)
+            await periodic.tick(_POLL_S)
+
+    async def _watch_checks(self) -> NoReturn:
+        """Publish the checks periodically, because most of them are limits on some time."""
+        while True:
+            await self.publish()
+            if (
+                self._is_disk_low
+                or any(report.disk_low for report in self.peers.reports.values())
+                or any(group.full_disks for group in self._node.groups.all())
+            ):
+                self._has_low_disk.set()
+            await periodic.tick(_PUBLISH_S)
 
     async def publish(self) -> None:
         """Update the gRPC health service, and log a change of readiness."""
-        checks = self.checks()
+        self._published = checks = self.checks()
         if self._was_ready == bool(checks.not_ready):
             self._was_ready = not checks.not_ready
             if self._was_ready:
@@ -256,7 +302,7 @@ class HealthMonitor:
         if not self._started:
             return Facts(started=False)
         now_ms, groups = node.driver.clock.now_ms(), node.groups
-        statuses = [group.status() for group in groups.all()]
+        statuses = [self._status(group) for group in groups.all()]
         ownership = groups.shard.machine.ownership
         synced = groups.view.revision > 0 and ownership.epoch > 0
         caught_up = len(self._caught_up) == len(statuses)
@@ -275,20 +321,31 @@ class HealthMonitor:
             data_silent_s=node.driver.silent_s,
             refills=self.refill.pending if synced else {},
             fetching_payloads=caught_up and not self._has_payloads,
-            missing_zones=max(ownership.zones_min - 1 - len(self._peers.started), 0),
+            missing_zones=max(ownership.zones_min - 1 - len(self.peers.started), 0),
             groups=tuple(map(self._group_facts, statuses)),
             peers=tuple(
                 PeerFacts(
                     name,
-                    self._peers.not_ready[name],
+                    self.peers.not_ready[name],
                     stream.queue.lag(now_ms).ms / 1000,
                     node.anti_entropy.unrepaired(stream),
-                    getattr(self._peers.reports.get(name), "arena_bytes", 0),
+                    getattr(self.peers.reports.get(name), "arena_bytes", 0),
                     self._is_stopped(name),
                 )
                 for name, stream in node.replicator.streams.items()
             ),
         )
+
+    def _status(self, group: Group[Any]) -> Status:
+        """Return a status that is current in what `_group_facts` reads."""
+        status = self._statuses.get(group.name) or group.status()
+        if status.is_voter and status.leader is not None:
+            self._statuses[group.name] = status
+        return status
+
+    def _on_group_event(self, event: Event) -> None:
+        if not isinstance(event, AppliedThrough):
+            self._statuses.clear()
 
     def _is_stopped(self, name: str) -> bool:
         """Return whether replication to a peer has stopped. `publish` keeps this up to date."""
@@ -323,9 +380,3 @@ async def _pass_barrier(group: Group[Any]) -> None:
         with contextlib.suppress(KvorumError):
             return await group.barrier(_BARRIER_S)
         await asyncio.sleep(_PUBLISH_S)
-
-
-async def _repeat(step: Callable[[], Awaitable[object]], interval_s: float) -> NoReturn:
-    while True:
-        await step()
-        await asyncio.sleep(interval_s)

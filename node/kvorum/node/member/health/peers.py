@@ -1,4 +1,4 @@
-"""Calls from the health monitor to the other members of the shard."""
+"""The health of the other members of the shard, and the health monitor's calls to them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from kvorum.core.errors import KvorumError, ProtocolVersionError
+from kvorum.core.errors import DeadlineError, KvorumError, ProtocolVersionError, UnavailableError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.health.checks import STARTING
 from kvorum.node.control.lifecycle import Lifecycle
@@ -22,12 +22,14 @@ _REJOIN_TIMEOUT_S: Final = 3.0
 
 
 class ShardPeers:
-    """Polls the peers' readiness, and sends them this node's readmission requests.
+    """Tracks the peers' readiness, and sends them this node's readmission requests.
+
+    A peer reports its health in heartbeat responses, and is polled only if it does not.
 
     Attributes:
-        not_ready: why each peer was not ready at the last poll; "" if it was.
+        not_ready: why each peer was last not ready; "" if it was ready.
         started: the peers that have responded with their stores open at least once.
-        reports: the responses to the last poll.
+        reports: the latest report of each peer that responds.
     """
 
     def __init__(
@@ -38,29 +40,56 @@ class ShardPeers:
         self.reports: dict[str, node_health_pb2.GetHealthResponse] = {}
         self._lifecycle = lifecycle
         self._peers = {member.name: channels.peer(member) for member in members}
+        self._reported: set[str] = set()  # by a heartbeat, since `poll_unreported`
+
+    def record_heartbeat(
+        self, name: str, outcome: node_health_pb2.GetHealthResponse | KvorumError
+    ) -> None:
+        """Record the health in a peer's heartbeat response, or why there was no response."""
+        if name not in self._peers:
+            return
+        if not isinstance(outcome, KvorumError):
+            self._reported.add(name)
+            self._record(name, outcome)
+            return
+        self._reported.discard(name)
+        # A peer that rejects this node's heartbeats may still be ready.
+        if isinstance(outcome, DeadlineError | UnavailableError):
+            self._record(name, outcome)
 
     async def poll(self) -> int:
-        """Update `not_ready` and return the number of ready peers."""
-        reasons = await asyncio.gather(*map(self._poll, self._peers))
-        self.not_ready = dict(zip(self._peers, reasons, strict=True))
-        return reasons.count("")
+        """Poll all peers, and return the number of ready ones."""
+        await asyncio.gather(*map(self._poll, self._peers))
+        return sum(not reason for reason in self.not_ready.values())
 
-    async def _poll(self, name: str) -> str:
+    async def poll_unreported(self) -> None:
+        """Poll the peers whose heartbeats have reported no health since the last call."""
+        unreported = self._peers.keys() - self._reported
+        self._reported.clear()
+        if unreported:
+            await asyncio.gather(*map(self._poll, unreported))
+
+    async def _poll(self, name: str) -> None:
         peer = self._peers[name]
         request = node_health_pb2.GetHealthRequest(
             context=request_context(self._lifecycle.identity.map_digest)
         )
         try:
-            response = await peer.call(peer.health.GetHealth, request, POLL_TIMEOUT_S)
-        except ProtocolVersionError:
-            response = node_health_pb2.GetHealthResponse()  # 0.1.0 is ready whenever it responds
+            self._record(name, await peer.call(peer.health.GetHealth, request, POLL_TIMEOUT_S))
+        except ProtocolVersionError:  # 0.1.0 is ready whenever it responds
+            self._record(name, node_health_pb2.GetHealthResponse())
         except KvorumError as error:
+            self._record(name, error)
+
+    def _record(self, name: str, outcome: node_health_pb2.GetHealthResponse | KvorumError) -> None:
+        if isinstance(outcome, KvorumError):
             self.reports.pop(name, None)
-            return f"it does not respond ({error.code.name})"
-        self.reports[name] = response
-        if STARTING not in response.not_ready:
+            self.not_ready[name] = f"it does not respond ({outcome.code.name})"
+            return
+        self.reports[name] = outcome
+        self.not_ready[name] = "; ".join(outcome.not_ready)
+        if STARTING not in outcome.not_ready:
             self.started.add(name)
-        return "; ".join(response.not_ready)
 
     async def request_readmission(self, group: str, disk_incarnation: int) -> None:
         """Send the request to each peer, because a rejected replica does not know the leader."""

@@ -224,7 +224,8 @@ class CatchUp:
     ) -> node_health_pb2.ListChangesResponse:
         request.context.CopyFrom(request_context(self._lifecycle.identity.map_digest))
         request.caller.CopyFrom(self._lifecycle.answerer())
-        source = self._channels.peer(peer)
+        # A request for the status alone shares a message with the heartbeat.
+        source = self._channels.peer(peer) if request.kind else self._channels.heartbeats(peer)
         return await source.call(source.health.ListChanges, request, timeout_s)
 
 

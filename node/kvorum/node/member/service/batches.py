@@ -36,6 +36,11 @@ from kvorum.node.runtime.request_counts import CallStats
 from kvorum.v1 import batch_pb2, batch_pb2_grpc, status
 from kvorum.v1.batching import CALL_BYTES_MAX, CALL_SHARE, CALLS_MAX, SendQueue
 
+_PERIODIC: Final = (
+    "/kvorum.v1.NodeHealthService/ListChanges",
+    "/kvorum.v1.ReplicationService/Hello",
+)
+"""Calls that members make while idle, which the counters of batches leave out."""
 METHODS: Final = (
     "/kvorum.v1.CacheService/Delete",
     "/kvorum.v1.CacheService/Lookup",
@@ -47,13 +52,17 @@ METHODS: Final = (
     "/kvorum.v1.NamedService/GetNamed",
     "/kvorum.v1.NamedService/PutNamed",
     "/kvorum.v1.StrongService/Stage",
+    *_PERIODIC,
 )
 STREAMS_MAX: Final = 1_024
 """Streams of clients. Further clients make one RPC per call."""
 UNSENT_BYTES_MAX: Final = 64 << 10
 """Beyond this many bytes of unsent results, a stream starts no call and its handlers wait."""
 _CALLS_PER_TURN: Final = 32
-"""Calls that all streams together start in one turn of the event loop, which Raft needs too."""
+"""Calls that all clients' streams start in one turn of the event loop, which Raft needs too.
+
+The members' streams have as many, so that no heartbeat waits for the clients.
+"""
 _RESULT_BYTES: Final = 64
 """What a result counts in addition to its content, so that empty ones are limited too."""
 
@@ -75,7 +84,8 @@ class BatchService(batch_pb2_grpc.BatchServiceServicer):
             for path in METHODS
         }
         self._streams: set[_Stream] = set()
-        self._turn = asyncio.Lock()
+        self._client_turn = asyncio.Lock()
+        self._peer_turn = asyncio.Lock()
         self._ended = False
 
     def end(self) -> None:
@@ -100,7 +110,8 @@ class BatchService(batch_pb2_grpc.BatchServiceServicer):
                 limit=f"{STREAMS_MAX} at once",
             )
         if not self._ended:
-            stream = _Stream(context, self._handlers, self._admission.stats, self._turn)
+            turn = self._peer_turn if caller.is_peer else self._client_turn
+            stream = _Stream(context, self._handlers, self._admission.stats, turn)
             self._streams.add(stream)
             try:
                 await stream.run()
@@ -165,8 +176,9 @@ class _Stream:
                     field="calls",
                     limit=f"{CALLS_MAX} calls",
                 )
-            self._stats.batches += 1
-            self._stats.batched_calls += len(request.calls)
+            if counted := sum(call.method not in _PERIODIC for call in request.calls):
+                self._stats.batches += 1
+                self._stats.batched_calls += counted
             arrived_s = self.loop.time()
             for first in range(0, len(request.calls), _CALLS_PER_TURN):
                 async with self._turn:

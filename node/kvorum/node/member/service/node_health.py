@@ -34,16 +34,10 @@ class NodeHealthService(node_health_pb2_grpc.NodeHealthServiceServicer):
     ) -> node_health_pb2.GetHealthResponse:
         """Return the checks."""
         caller = self._node.authorizer.caller(request.context, context)
-        # A peer's poll must not cause polls in turn.
-        checks = self._monitor.checks() if caller.is_peer else await self._monitor.fresh_checks()
-        response = node_health_pb2.GetHealthResponse(
-            answerer=self._node.lifecycle.answerer(),
-            not_live=checks.not_live,
-            not_ready=checks.not_ready,
-            not_safe_to_stop=checks.not_safe_to_stop,
-            stop_costs=() if caller.is_peer else await self._monitor.stop_costs(),
-        )
-        self._monitor.describe_host(response)
+        if caller.is_peer:  # a peer's poll must not cause polls in turn
+            return self._monitor.report(self._monitor.checks())
+        response = self._monitor.report(await self._monitor.fresh_checks())
+        response.stop_costs.extend(await self._monitor.stop_costs())
         return response
 
     async def Refill(

@@ -70,7 +70,7 @@ async def shard(monkeypatch, lifecycle):
     node = catch_up.CatchUp(
         peers,
         SimpleNamespace(apply=apply, clock=clock),
-        SimpleNamespace(peer=lambda peer: peer),
+        SimpleNamespace(peer=lambda peer: peer, heartbeats=lambda peer: peer),
         lifecycle,
         SimpleNamespace(silent_ms=lambda _: 60_000),
         has_disk=True,
