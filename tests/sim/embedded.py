@@ -37,6 +37,8 @@ class OtherGroup:
     The simulated replica then shares its ticks, and holds back its responses to idle heartbeats.
     """
 
+    is_following = False
+
     def __init__(self, process: Process, ticker: Ticker, settings: EmbeddedSettings) -> None:
         self.is_leader = False
         self._process, self._ticker, self._settings = process, ticker, settings

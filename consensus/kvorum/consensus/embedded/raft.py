@@ -393,7 +393,7 @@ class Raft(SyncObj):
         was_leader = self.is_leader
         super()._SyncObj__setState(newState)
         if was_leader and newState != LEADER:
-            self._reset_election_timer()
+            self.reset_election_timer()
             self.reads.fail_all(self.not_leader("this replica lost leadership"))
             self.snapshots.stop_sending_all()
 
@@ -424,7 +424,7 @@ class Raft(SyncObj):
         self._leader_seen_s = self.now_s
         self._pre_votes = None
         if not self._SyncObj__transferInProgress:
-            self._reset_election_timer()
+            self.reset_election_timer()
         self._become_follower(peer)
         return True
 
@@ -461,7 +461,8 @@ class Raft(SyncObj):
     def _SyncObj__generateRaftTimeout(self) -> float:
         return self.host.election_timeout_s()
 
-    def _reset_election_timer(self) -> None:
+    def reset_election_timer(self) -> None:
+        """Start a new election timeout."""
         self._SyncObj__raftElectionDeadline = self.now_s + self._SyncObj__generateRaftTimeout()
 
     def _has_active_leader(self) -> bool:
@@ -474,7 +475,7 @@ class Raft(SyncObj):
         is_alone = not self.settings.peers and self.state != CANDIDATE
         if not is_alone and self.now_s < self._SyncObj__raftElectionDeadline:
             return
-        self._reset_election_timer()
+        self.reset_election_timer()
         if self._SyncObj__transferInProgress or not self.settings.peers:
             self._campaign()
             return
@@ -489,7 +490,7 @@ class Raft(SyncObj):
         transfer = self._SyncObj__transferInProgress
         self._SyncObj__transferInProgress = False
         self._pre_votes = None
-        self._reset_election_timer()
+        self.reset_election_timer()
         self._SyncObj__raftLeader = None
         self._SyncObj__setState(CANDIDATE)
         self._SyncObj__setCurrentTerm(self.term + 1, self.settings.node)

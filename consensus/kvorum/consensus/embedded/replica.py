@@ -306,6 +306,11 @@ class Replica:
         """See `Ticked`."""
         return self.raft.is_leader
 
+    @property
+    def is_following(self) -> bool:
+        """See `Ticked`."""
+        return self.raft.leader_name not in (None, self.settings.node)
+
     def tick(self, late_s: float) -> None:
         """See `Ticked`."""
         self._run(lambda: self._tick(late_s))
@@ -316,6 +321,9 @@ class Replica:
             self._free_space_checked_s = now_s
             free_bytes = self._disk.free_bytes() - self.settings.disk_reserve_bytes
             self.raft.proposals.log_capacity_bytes = self.wal.size_bytes + free_bytes
+        if not self.raft.may_vote and self.raft.leader_name is None and self._ticker.has_follower:
+            # The leader of the other group then starts first, and their heartbeats share messages.
+            self.raft.reset_election_timer()
         self.raft.tick(late_s)
         self._schedule_tick(min(self.raft.next_deadline_s(), now_s + self.settings.sleep_s_max))
         self._outbox.resume()  # now, so that a held response joins the other groups' heartbeats

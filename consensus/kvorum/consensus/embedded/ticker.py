@@ -24,6 +24,10 @@ class Ticked(Protocol):
     def is_leader(self) -> bool:
         """Whether it sends heartbeats."""
 
+    @property
+    def is_following(self) -> bool:
+        """Whether it knows another member as its leader."""
+
     def tick(self, late_s: float, /) -> None:
         """Do what is due, and schedule the next tick. `late_s` is negative for an early one."""
 
@@ -52,6 +56,11 @@ class Ticker:
     def has_leader(self) -> bool:
         """Whether a replica leads, so that the process sends heartbeats in every interval."""
         return any(replica.is_leader for replica in self._replicas)
+
+    @property
+    def has_follower(self) -> bool:
+        """Whether another member leads one of the groups."""
+        return any(replica.is_following for replica in self._replicas)
 
     def schedule(self, deadline_s: float, resolution_s: float) -> None:
         """Make sure that a tick runs at `deadline_s`, or at most `resolution_s` later."""

@@ -39,13 +39,13 @@ class CountingClock:
 class Processes:
     """Three processes with two groups."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, groups_started: int = 2) -> None:
         clock = Clock()
         self.clocks = {name: CountingClock(clock) for name in NAMES}
         tickers = {name: Ticker(self.clocks[name]) for name in NAMES}
         self.groups = [World(clock=clock, tickers=tickers) for _ in range(2)]
         self.run = self.groups[0].run
-        for group in self.groups:
+        for group in self.groups[:groups_started]:
             group.boot()
 
     def elect(self, *leaders: str) -> None:
@@ -117,6 +117,21 @@ def test_groups_that_lose_their_leader_elect_the_same_member_in_time() -> None:
         for group in processes.groups:
             assert not group.replicas["n0"].is_leader
             group.heal()
+
+
+@pytest.mark.parametrize("leader", NAMES)
+def test_a_group_that_forms_later_elects_the_leader_of_the_first(leader: str) -> None:
+    processes = Processes(groups_started=1)
+    first, second = processes.groups
+    current = first.leader()
+    processes.run(0.5)
+    first.replicas[current].transfer(leader, 1.0, lambda _: None)
+    for name in NAMES:
+        second.isolate(name)
+    second.boot()
+    processes.run(2.0)  # beyond every election timeout
+    second.heal()
+    assert second.leader() == leader
 
 
 def test_a_follower_does_not_count_its_own_stall_as_silence() -> None:
