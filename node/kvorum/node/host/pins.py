@@ -30,6 +30,7 @@ from kvorum.node.engine.events.base import host_leases_ms
 from kvorum.node.engine.events.cluster import GetPinRoom, ReleasePins
 from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
+from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement import Member
 from kvorum.placement.host_changes import Follower
 from kvorum.system import periodic
@@ -146,7 +147,9 @@ class PinHandoff:
         """Offer pins until cancelled, also those that a start has restored."""
         while True:
             if self._flushed is None:
-                await periodic.wait(self._is_due, _PAUSE_S_MIN)
+                # A tick could come just before a repeat is due, and double its interval.
+                wait = wait_for_event if self._pins else periodic.wait
+                await wait(self._is_due, _PAUSE_S_MIN)
             flushed, self._flushed = self._flushed, None
             on_hosts = host_leases_ms(self._driver.records())
             self._pins = {name: pins for name, pins in self._pins.items() if name in on_hosts}

@@ -22,7 +22,8 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     def __init__(self, checks: Callable[[], Checks]) -> None:
         self._checks = checks
-        self._probes = GrpcProbes(())
+        self._checked = GrpcProbes(())  # separate, so that a stalled watcher delays no probe
+        self._watched = GrpcProbes(())
         self._watchers = 0
         self._is_watched = asyncio.Event()
 
@@ -30,16 +31,16 @@ class HealthService(health_pb2_grpc.HealthServicer):
         self, request: health_pb2.HealthCheckRequest, context: Context
     ) -> health_pb2.HealthCheckResponse:
         """Return a service's current status."""
-        await self._publish()
-        return await self._probes.servicer.Check(request, context)
+        await self._publish(self._checked)
+        return await self._checked.servicer.Check(request, context)
 
     async def Watch(self, request: health_pb2.HealthCheckRequest, context: Context) -> None:
         """Send a service's status, and then its changes."""
-        await self._publish()
+        await self._publish(self._watched)
         self._watchers += 1
         self._is_watched.set()
         try:
-            await self._probes.servicer.Watch(request, context)
+            await self._watched.servicer.Watch(request, context)
         finally:
             self._watchers -= 1
             if not self._watchers:
@@ -50,7 +51,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
         while True:
             await self._is_watched.wait()
             await asyncio.sleep(_WATCH_S)
-            await self._publish()
+            await self._publish(self._watched)
 
-    async def _publish(self) -> None:
-        await self._probes.publish(self._checks(), draining=False)
+    async def _publish(self, probes: GrpcProbes) -> None:
+        await probes.publish(self._checks(), draining=False)

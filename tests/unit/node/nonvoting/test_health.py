@@ -37,3 +37,17 @@ async def test_a_watcher_gets_changes_and_nothing_runs_once_it_has_left():
     await asyncio.sleep(3_600)
     checks.assert_not_called()
     running.cancel()
+
+
+@timed
+async def test_a_stalled_watcher_does_not_hold_up_a_check():
+    async def never_written(_):
+        await asyncio.Event().wait()
+
+    checks = mock.Mock(return_value=READY)
+    service = HealthService(checks)
+    watching = asyncio.create_task(service.Watch(READINESS, mock.Mock(write=never_written)))
+    await asyncio.sleep(1)
+    checks.return_value = NOT_READY
+    assert (await service.Check(READINESS, None)).status == NOT_SERVING
+    watching.cancel()
