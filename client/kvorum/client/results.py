@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.buffers.shm import SharedMemory, ShmLocations
+from kvorum.client.buffers.shm import PartLocations, SharedMemory, ShmLocations
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import KvorumError, LeaseExpiredError
 from kvorum.core.lookups.miss_reason import MissReason, WireEnum
@@ -103,7 +103,7 @@ class Hit:
     consistency: str = ""
     staleness_s: float = 0.0
     zones: tuple[tuple[str, ...], ...] = ()
-    located: ShmLocations | None = field(default=None, compare=False, repr=False)
+    located: ShmLocations | PartLocations | None = field(default=None, compare=False, repr=False)
     billed: list[int] | None = field(default_factory=lambda: [0], compare=False, repr=False)
 
     def __bool__(self) -> bool:
@@ -119,7 +119,7 @@ def full_hit(  # noqa: PLR0913, PLR0917  # positional for speed
     fingerprint_digest: bytes,
     leases: tuple[NodeLease, ...],
     transports: tuple[str, ...],
-    located: ShmLocations | None,
+    located: ShmLocations | PartLocations | None,
 ) -> Hit:
     """Build an eventual-tier `Hit` in which every block was found.
 

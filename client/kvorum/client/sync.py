@@ -223,8 +223,14 @@ class Client:
         """Internal: run a validated lookup."""
         self._check_usable()
         hit = self._lookups.lookup(call) if call.blocks else None
-        if hit is None or (hit.reason is not None and may_extend(self.core.operations.meta, hit)):
+        if (
+            hit is not None
+            and hit.reason is not None
+            and may_extend(self.core.operations.meta, hit)
+        ):
             call.local_hit = hit
+            hit = self._lookups.extend(call, hit)
+        if hit is None:
             return self.run(self.core.finish_lookup(call))
         return self.core.operations.record_lookup(call, hit)
 

@@ -1364,12 +1364,15 @@ class LookupRemoteRequest(_message.Message):
     FIRST_FIELD_NUMBER: _builtins.int
     INDEPENDENT_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
+    ENGINE_FIELD_NUMBER: _builtins.int
     first: _builtins.int
     """Position in `keys` of the first missing block."""
     independent: _builtins.bool
     """Whether blocks after a missing one are useful too."""
     lease_ms: _builtins.int
     """Milliseconds for which the holders keep the blocks, at most 60,000."""
+    engine: _builtins.int
+    """A random number that identifies an engine which copies hits while their requests queue; else 0."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -1391,10 +1394,11 @@ class LookupRemoteRequest(_message.Message):
         first: _builtins.int = ...,
         independent: _builtins.bool = ...,
         lease_ms: _builtins.int = ...,
+        engine: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "first", b"first", "independent", b"independent", "keys", b"keys", "lease_ms", b"lease_ms", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "engine", b"engine", "first", b"first", "independent", b"independent", "keys", b"keys", "lease_ms", b"lease_ms", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1437,6 +1441,9 @@ class LookupRemoteResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RUNS_FIELD_NUMBER: _builtins.int
+    PREFETCH_BYTES_FIELD_NUMBER: _builtins.int
+    prefetch_bytes: _builtins.int
+    """With `runs` and `engine`: the bytes of such copies that the engine may keep in the arena."""
     @_builtins.property
     def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemoteRun]:
         """In the order of `keys`."""
@@ -1445,10 +1452,11 @@ class LookupRemoteResponse(_message.Message):
         self,
         *,
         runs: _abc.Iterable[Global___RemoteRun] | None = ...,
+        prefetch_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["runs", b"runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefetch_bytes", b"prefetch_bytes", "runs", b"runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ its requests' earlier tokens have exactly that KV, so any wrong byte fails the t
 
 import functools
 import pickle
+import queue
 import random
 import socket
 import zlib
@@ -119,6 +120,7 @@ class SchedulerConnector(Connector):
         self.before_step = self._scheduler.before_step
         self.undo_loads = self._scheduler.undo_loads
         self._monitor.start(self, [PAGE_TOKENS])
+        self._scheduler.idle.watch_input(self._monitor.input_queue)
         return self._scheduler
 
     def update_connector_output(self, output):
@@ -150,7 +152,7 @@ class Rank(Connector):
 
     def bind_connector_metadata(self, transfers):
         self._get_connector_metadata = lambda: transfers
-        self._start_saves()
+        self._start_transfers()
 
     def build_connector_worker_meta(self):
         return self._take_results()
@@ -204,7 +206,7 @@ class Engine:
         self.model_executor = SimpleNamespace(
             collective_rpc=self.collective_rpc, add_lora=None, remove_lora=None
         )
-        self.input_queue = None  # marks an engine with a process of its own
+        self.input_queue = queue.Queue()  # marks an engine with a process of its own
         self.scheduler = FakeScheduler(SchedulerConnector(config), pages, step_tokens)
         session = session_of(options["weights_revision"], writer, ranks, replicas)
         self.side = self.scheduler.connector.start(session, ranks)

@@ -62,6 +62,7 @@ class FakeRequest:
     def __init__(self, prompt, *, page_tokens=PAGE_TOKENS, **fields):
         self.request_id = f"request-{next(_REQUEST_IDS)}"
         self.arrival_time = time.time()
+        self.priority = 0
         self.status = Status.WAITING
         self.all_token_ids = list(prompt)
         self.num_prompt_tokens = len(prompt)

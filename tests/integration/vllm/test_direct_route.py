@@ -3,11 +3,14 @@
 The engine checks all KV that a request uses, so a test that asserts a hit also asserts its bytes.
 """
 
+import asyncio
 import contextlib
 import secrets
 import socket
 import threading
 from collections import Counter
+from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -16,8 +19,13 @@ from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.connector import audit_link
 from kvorum.client.engines.vllm import planner, scheduler, shared_windows, worker
 from kvorum.client.engines.vllm.messages import Load, part_of
+from kvorum.client.engines.vllm.waiting import idle
+from kvorum.client.ops.remote_hits import RemoteHits
 from kvorum.client.prompts.chains import ChainOps
+from kvorum.client.transport.bulk.get import BulkGet
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.status.supply import Source
+from kvorum.v1 import cache_pb2, host_pb2
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.direct_engine import (
     BLOCK,
@@ -426,3 +434,198 @@ class TestOutages:
             with contextlib.closing(engine):
                 assert engine.serve(PROMPT) == 0
         assert "Kvorum is unreachable" in caplog.text
+
+
+def stored_elsewhere(start, *prompts, **options):
+    """Return an engine on another host than the one that has the prompts."""
+    writer, reader = start(), start("host-1", **options)
+    for prompt in prompts:
+        writer.serve(prompt)
+        wanted = len(prompt) // BLOCK * BLOCK
+        eventually(lambda p=prompt, n=wanted: reader.side.client.lookup(p).tokens == n)
+    return reader
+
+
+def holders(engine, prompt):
+    return [block.nodes[0] for block in engine.side.client.lookup(prompt).blocks]
+
+
+class SlowNetwork:
+    """Holds the copies between hosts until `is_open` is set."""
+
+    def __init__(self, monkeypatch):
+        self.is_open = threading.Event()
+        self.copies = []
+        copy = RemoteHits.copy
+
+        async def held(remote, meta, blocks, *args):
+            self.copies.append([block.index for block in blocks])
+            while not self.is_open.is_set():  # another thread sets it
+                await asyncio.sleep(0.005)
+            return await copy(remote, meta, blocks, *args)
+
+        monkeypatch.setattr(RemoteHits, "copy", held)
+
+
+class TestRemoteHits:
+    def test_a_hit_is_copied_while_its_request_queues(self, start):
+        reader = stored_elsewhere(start, PROMPT)
+        request = reader.add(PROMPT)
+        eventually(lambda: holders(reader, PROMPT) == ["host-1"] * 5)
+        assert not reader.used_pages
+        reader.step_until(lambda: request.status is not Status.WAITING)
+        assert reader.side.hit_sources(request, STORED) == {Source.REMOTE: STORED}
+        reader.settle()
+        assert reader.starts[request.request_id] == [STORED]
+
+    def test_a_request_has_no_pages_until_its_copy_ends_and_others_go_first(
+        self, start, monkeypatch
+    ):
+        reader, network = stored_elsewhere(start, PROMPT), SlowNetwork(monkeypatch)
+        remote = reader.add(PROMPT)
+        eventually(lambda: network.copies)
+        reader.step_until(reader.add(tokens(BLOCK // 2, "other")).is_finished)
+        assert remote.status is Status.WAITING
+        assert not reader.used_pages
+        network.is_open.set()
+        reader.settle()
+        assert reader.starts[remote.request_id] == [STORED]
+        assert network.copies == [[0, 1, 2, 3, 4]]
+
+    def test_a_copy_that_is_too_slow_is_recomputed_and_saved_on_this_host(self, start, monkeypatch):
+        monkeypatch.setattr(planner, "_LOAD_BASE_S", 0.0)
+        monkeypatch.setattr(idle, "_WAIT_S", 0.001)
+        reader = stored_elsewhere(start, PROMPT)
+        reader.side._load_queue._base_s = 60.0
+        assert reader.side.client.fetch(reader.side.client.lookup(PROMPT[: 2 * BLOCK])).tokens
+        SlowNetwork(monkeypatch)
+        assert reader.serve(PROMPT) == 2 * BLOCK
+        assert holders(reader, PROMPT) == ["host-1"] * 5
+
+    def test_an_aborted_request_ends_its_copy(self, start, monkeypatch):
+        reader, network = stored_elsewhere(start, PROMPT), SlowNetwork(monkeypatch)
+        request = reader.add(PROMPT)
+        eventually(lambda: network.copies)
+        reader.abort(request)
+        eventually(lambda: not reader.side._prefetcher._running)
+        assert not reader.side._prefetcher._held
+        assert holders(reader, PROMPT) == ["host-0"] * 5
+
+    def test_an_engine_that_only_saves_copies_nothing(self, start, monkeypatch):
+        reader, network = stored_elsewhere(start, PROMPT), SlowNetwork(monkeypatch)
+        reader.side.may_load = reader.scheduler.connector._kv_transfer_config.is_kv_consumer = False
+        assert reader.serve(PROMPT) == 0
+        assert not network.copies
+
+
+class TestCosts:
+    @pytest.fixture
+    def reads(self, monkeypatch):
+        """The number of items in each read request."""
+        counts, run = [], BulkGet.run
+
+        def record(get):
+            counts.append(len(get._request.items))
+            run(get)
+
+        monkeypatch.setattr(BulkGet, "run", record)
+        return counts
+
+    def test_a_remote_hit_makes_no_grpc_call(self, start, monkeypatch):
+        reader, sent, call = stored_elsewhere(start, PROMPT), set(), RpcClient._call
+
+        def record(rpc, node, method, request, *args, **options):
+            sent.add(type(request))
+            return call(rpc, node, method, request, *args, **options)
+
+        reader.serve(tokens(BLOCK + 1, "connects the worker"))
+        monkeypatch.setattr(RpcClient, "_call", record)
+        assert reader.serve(PROMPT + tokens(BLOCK, "more")) == STORED
+        assert not sent & {
+            cache_pb2.LookupRequest,
+            cache_pb2.TouchRequest,
+            host_pb2.LookupRemoteRequest,
+        }
+
+    def test_a_host_without_bulk_calls_is_called_over_grpc(self, start):
+        reader = stored_elsewhere(start, PROMPT)
+        (pool,) = reader.side.client.core.operations.bulk._pools.values()
+        pool._calls_paused_until = float("inf")
+        assert serve_with_sources(reader, PROMPT) == {Source.REMOTE: STORED}
+
+    @pytest.mark.parametrize("blocks", [5, 40])
+    def test_each_rank_loads_from_the_offsets_of_the_lookup(self, start, reads, blocks):
+        prompt = tokens(blocks * BLOCK, "stored")
+        start(ranks=2, pages=512).serve(prompt)
+        reader = start(ranks=2, pages=512)
+        reader.serve(tokens(BLOCK + 1, "connects the workers"))
+        assert reader.serve(prompt + tokens(2 * BLOCK, "more")) == len(prompt)
+        assert not reads
+
+    def test_offsets_are_not_used_once_the_node_might_refuse_the_blocks(self, start, reads):
+        engine = start()
+        engine.serve(PROMPT)
+        hit = engine.side.client.lookup(PROMPT, lease_s=60)
+        # The host's own lease is shorter than the lookup's.
+        assert hit.located.until_s < hit.lease_until - 30
+        assert engine.side.client.fetch(hit).tokens == STORED
+        assert not reads
+        expired = replace(hit, located=hit.located._replace(until_s=0.0))
+        assert engine.side.client.fetch(expired).tokens == STORED
+        assert reads == [5]
+
+    def test_a_delete_ends_the_offsets_of_a_block_that_is_being_read(self, start):
+        engine = start()
+        engine.serve(PROMPT)
+        client = engine.side.client
+        hit = client.lookup(PROMPT)
+        with client.view(hit):
+            assert not client.delete(PROMPT).unconfirmed
+            assert client.fetch(hit).tokens == 0
+
+    @pytest.fixture
+    def waiting(self, start, hold, monkeypatch):
+        """An engine that waits for a held load, and has no time limit that ends such a wait."""
+        start().serve(PROMPT)
+        engine, gate, polls = start(), hold("fetch"), []
+        monkeypatch.setattr(idle, "_WAIT_S", 30.0)
+        poll = engine.side.idle._poll
+
+        def step_until_asleep(on_sleep):
+            """Take steps until one blocks; return whether `on_sleep` has ended that wait."""
+
+            def record(timeout_ms):
+                if ready := poll.poll(0):
+                    return ready
+                on_sleep()
+                polls.append(bool(ready := poll.poll(timeout_ms)))
+                return ready
+
+            engine.side.idle._poll = SimpleNamespace(poll=record)
+            for _ in range(20):
+                engine.step()
+                if polls:
+                    break
+            engine.side.idle._poll = poll
+            return polls == [True]
+
+        request = engine.add(PROMPT)
+        engine.step_until(lambda: request.status is Status.WAITING_FOR_REMOTE_KVS)
+        return engine, gate, step_until_asleep
+
+    def test_an_engine_sleeps_until_its_load_ends(self, waiting):
+        engine, gate, step_until_asleep = waiting
+        assert step_until_asleep(gate.open)
+        engine.settle()
+        assert list(engine.starts.values()) == [[STORED]]
+
+    def test_input_ends_the_sleep(self, waiting):
+        engine, _, step_until_asleep = waiting
+        assert step_until_asleep(lambda: engine.input_queue.put_nowait("a request"))
+
+    def test_an_engine_polls_if_the_wake_ups_of_a_worker_are_lost(self, start):
+        engine = start()
+        engine.side._session = engine.side._session._replace(wake_address=b"\0another machine")
+        engine.serve(PROMPT)
+        engine.serve(tokens(2 * BLOCK, "other"))
+        assert engine.side.idle.must_poll

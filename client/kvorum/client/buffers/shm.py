@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
 import numpy as np
@@ -32,6 +32,7 @@ from kvorum.v1.bulk import (
     parse_places,
 )
 from kvorum.v1.bulk.frame_sizes import repeated
+from kvorum.v1.bulk.shm_locations import PART_PLACE, parse_part_places
 
 DESCRIPTORS: Final = 2
 _SLOT_BYTES: Final = 4
@@ -163,6 +164,13 @@ class ShmLocations:
         self._count = count
         self._places: Locations | None = None
 
+    @classmethod
+    def of(cls, shared: SharedMemory, places: Locations) -> Self:
+        """Return locations that are parsed, and within the bounds of `shared`."""
+        located = cls(shared, b"", len(places.offsets))
+        located._places = places
+        return located
+
     def __len__(self) -> int:
         return self._count
 
@@ -221,6 +229,37 @@ class ShmLocations:
 
     def _leases_valid(self, places: Locations) -> bool:
         return self.shared.valid(zip(places.slots, places.generations, strict=True))
+
+
+class PartLocations(NamedTuple):
+    """Where each part of a hit's leading blocks is, for other processes on this machine to copy.
+
+    Attributes:
+        until_s: the monotonic time until which the node would serve the blocks.
+        packed: a `PART_PLACE` for each of the `parts` of each block.
+    """
+
+    node: str
+    incarnation: int
+    until_s: float
+    parts: int
+    packed: bytes
+
+    def of_blocks(self, first: int, end: int) -> Self:
+        """Return those of some consecutive blocks."""
+        size = self.parts * PART_PLACE.size
+        return self._replace(packed=self.packed[first * size : end * size])
+
+    def of_part(self, shared: SharedMemory | None, part: int) -> ShmLocations | None:
+        """Return one part's locations in this process's mapping of the node, if they apply."""
+        if shared is None or shared.incarnation != self.incarnation:
+            return None
+        if time.monotonic() >= self.until_s:
+            return None
+        places = parse_part_places(self.packed, self.parts, part)
+        if places is None or not shared.contains_places(places):
+            return None
+        return ShmLocations.of(shared, places)
 
 
 def _release_inherited() -> None:

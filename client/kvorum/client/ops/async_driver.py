@@ -34,7 +34,7 @@ from kvorum.client.ops.planner.budgets import default_budget_s
 from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.ops.recording import BlockRecorder
-from kvorum.client.ops.remote_hits import HomeCopies, extend_hit, may_extend
+from kvorum.client.ops.remote_hits import HomeCopies, RemoteHits, may_extend
 from kvorum.client.ops.store import NO_CAPACITY, StoreRunner
 from kvorum.client.ops.tallies import TallySender
 from kvorum.client.policy import Consistency
@@ -82,7 +82,11 @@ _FAILURES: Final = frozenset(
 
 
 class AsyncDriver:
-    """Owns the components of one client and runs its operations on the event loop."""
+    """Owns the components of one client and runs its operations on the event loop.
+
+    Attributes:
+        locates_parts: set by a caller whose hits other processes fetch, such as an engine's ranks.
+    """
 
     def __init__(
         self,
@@ -101,6 +105,8 @@ class AsyncDriver:
         self.rpc = RpcClient(pool, self.health, metadata, self._on_error)
         self.bulk = BulkTransport(self.rpc, settings, pool.tls, loopback_only=target.loopback_only)
         self.transports = Transports(self.rpc, self.bulk)
+        self.remote_hits = RemoteHits(self.transports)
+        self.locates_parts = False
         self.hangs = HangDetector(self.rpc, settings.hedge_max_s, self.bulk.call_soon)
         self._refresher = MetadataRefresher(target, self.transports, settings, self.stats)
         self.filters = self._refresher.filters
@@ -218,7 +224,7 @@ class AsyncDriver:
             call.plan = self._plan(query._replace(meta=meta), chain, ())
             hit = await self._lookups.run(call.plan, chain, budget)
         if may_extend(meta, hit):
-            return await extend_hit(self.rpc, query, chain, hit, budget)
+            return await self.remote_hits.extend(query, chain, hit, budget)
         return hit
 
     def _plan(self, query: LookupQuery, chain: Chain, tried: Collection[str]) -> LookupPlan:
@@ -299,7 +305,7 @@ class AsyncDriver:
     async def _fetch_at_home(self, meta: ClusterMetadata, call: FetchCall) -> FetchOutcome:
         """Read what the home has, and then what it can copy from other hosts."""
         outcome = call.partial or await self._fetch_from(meta, call, None)
-        copies = HomeCopies(self.rpc, meta, call)
+        copies = HomeCopies(self.remote_hits, meta, call)
         while outcome.reason is not None and await copies.copy_next(outcome):
             outcome = await self._fetch_from(meta, call, outcome)
         if outcome.reason is not None and copies.is_late:

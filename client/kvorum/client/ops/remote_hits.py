@@ -1,35 +1,52 @@
 """Extends a lookup and a fetch at the client's home to the blocks of other hosts.
 
-The home does the work, so the client has no connection to any other host.
+The home does the work, so the client has no connection to any other host. Its two methods travel as
+bulk calls, which cost an engine's process far less than gRPC. A host of 0.6.0 needs gRPC.
 """
 
 from __future__ import annotations
 
 import time
 from bisect import bisect_right
+from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from itertools import accumulate
-from typing import Final
+from typing import Final, TypeVar
+
+import grpc.aio
+from google.protobuf.message import DecodeError, Message
 
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.calls import FetchCall
 from kvorum.client.ops.planner.budgets import LookupBudget
 from kvorum.client.ops.prefix import locate_blocks
 from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
+from kvorum.client.transport.bulk.call import AsyncCall, Call
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.exchange import run_on_connection
+from kvorum.client.transport.bulk.sessions import Transports
+from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.lookup_messages import LookupQuery
-from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
+from kvorum.client.transport.rpc import namespace_ref, request_context
 from kvorum.core import limits
-from kvorum.core.errors import DeadlineError, KvorumError
+from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.keys import Chain
 from kvorum.core.lookups.block_states import STATE_BYTES
 from kvorum.core.lookups.miss_reason import MissReason
+from kvorum.placement import Member
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
+from kvorum.v1.bulk.calls import CALLS_FIELD, Method
+
+RequestT = TypeVar("RequestT", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
 
 REMOTE_WAIT_S: Final = 0.25
 """What the default budget gains for the directory, a holder, and a new connection to that."""
 _COPY_BYTES: Final = 256 << 20
 """A larger hit is copied and read in turns, so that it need not fit in the home's arena."""
-_COPY_LEASE_MS: Final = 2_000
+_COPY_LEASE_S: Final = 2.0
 _FINAL: Final = frozenset(
     {None, MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED, MissReason.FINGERPRINT}
 )
@@ -40,44 +57,174 @@ def may_extend(meta: ClusterMetadata | None, hit: Hit) -> bool:
     return meta is not None and meta.home is not None and hit.reason not in _FINAL
 
 
-async def extend_hit(
-    rpc: RpcClient, query: LookupQuery, chain: Chain, hit: Hit, budget: LookupBudget
-) -> Hit:
-    """Add the blocks of other hosts. After any failure, the hit stays as it is."""
-    meta, sent_at = query.meta, time.monotonic()
-    timeout_s = min(budget.deadline - sent_at, budget.wait_s + REMOTE_WAIT_S)
-    if meta.home is None or timeout_s <= 0:
-        return hit
-    known = {block.index for block in hit.blocks} if chain.independent else ()
-    indexes = [at for at in range(len(query.keys)) if at not in known]
-    request = host_pb2.LookupRemoteRequest(
-        context=request_context(meta.map_digest),
-        namespace=namespace_ref(meta.namespace, meta.fingerprint_digest),
-        keys=[query.keys[at] for at in indexes],
-        first=0 if chain.independent else len(hit.blocks),
-        independent=chain.independent,
-        lease_ms=query.lease_ms,
-    )
-    try:
-        method = rpc.link(meta.home).host.LookupRemote
-        response = await rpc.unary_untracked(meta.home.name, method, request, timeout_s)
-    except KvorumError:
-        return hit
-    blocks = list(hit.blocks)
-    for block in _parse(meta, chain, indexes, response):
-        if chain.independent or block.index == len(blocks):
-            blocks.append(block)
-    if len(blocks) == len(hit.blocks):
-        return hit
-    return replace(
-        hit,
-        tokens=len(blocks) * chain.block_tokens,
-        blocks=tuple(sorted(blocks)),
-        reason=None if len(blocks) == len(query.keys) else hit.reason,
-        lease_until=hit.lease_until
-        or (sent_at + query.lease_ms / 1000 if query.lease_ms else None),
-        located=None,
-    )
+def copy_window(blocks: Sequence[LocatedBlock]) -> int:
+    """Return how many of the leading blocks one `RemoteHits.copy` takes."""
+    totals = list(accumulate(block.size_bytes for block in blocks[: limits.BATCH_ITEMS_MAX]))
+    return max(bisect_right(totals, _COPY_BYTES), 1)
+
+
+class RemoteHits:
+    """Calls the home. After any failure of a lookup, the hit stays as it is.
+
+    Attributes:
+        engine: set to a random number by a caller that copies hits before it fetches them.
+        prefetch_bytes: how much of the home's arena that caller may use; 0 until the home has said.
+    """
+
+    def __init__(self, transports: Transports) -> None:
+        self.engine = 0
+        self.prefetch_bytes = 0
+        self._rpc, self._bulk = transports
+
+    async def extend(self, query: LookupQuery, chain: Chain, hit: Hit, budget: LookupBudget) -> Hit:
+        """Add the blocks of other hosts to a hit."""
+        home, lookup = query.meta.home, _RemoteLookup(query, chain, hit, budget)
+        if home is None or lookup.deadline <= lookup.sent_at:
+            return hit
+        request, response = lookup.request(self.engine), host_pb2.LookupRemoteResponse()
+        try:
+            stub = self._rpc.link(home).host.LookupRemote
+            await self._call(home, Method.LOOKUP_REMOTE, stub, request, response, lookup.deadline)
+        except KvorumError:
+            return hit
+        return self._accept(lookup, response)
+
+    def extend_blocking(
+        self, query: LookupQuery, chain: Chain, hit: Hit, budget: LookupBudget
+    ) -> Hit | None:
+        """`extend` in the caller's thread; None if that needs gRPC."""
+        home, lookup = query.meta.home, _RemoteLookup(query, chain, hit, budget)
+        if home is None or lookup.deadline <= lookup.sent_at:
+            return hit
+        pool = self._bulk.pool(home)
+        if pool is None or not pool.takes_calls:
+            return None
+        if (conn := self._bulk.acquire(home, lookup.deadline)) is None:
+            return None
+        try:
+            response = run_on_connection(self._bulk, home, conn, partial(self._look_up_on, lookup))
+        except KvorumError as error:
+            return None if error.field == CALLS_FIELD else hit
+        return None if response is None else self._accept(lookup, response)
+
+    def _look_up_on(
+        self, lookup: _RemoteLookup, conn: Connection
+    ) -> host_pb2.LookupRemoteResponse | None:
+        if not conn.supports_calls:
+            return None
+        timeouts = Timeouts(lookup.deadline, lookup.deadline - lookup.sent_at)
+        call = Call(conn, Method.LOOKUP_REMOTE, self._bulk.metadata, timeouts)
+        response = host_pb2.LookupRemoteResponse()
+        _exchange(lookup.request(self.engine), response, call)
+        return response
+
+    def _accept(self, lookup: _RemoteLookup, response: host_pb2.LookupRemoteResponse) -> Hit:
+        if response.runs:
+            self.prefetch_bytes = response.prefetch_bytes
+        return lookup.extended(response)
+
+    async def copy(
+        self, meta: ClusterMetadata, blocks: Sequence[LocatedBlock], lease_s: float, deadline: float
+    ) -> Sequence[int]:
+        """Have the home copy and lease a `copy_window`; return each block's miss reason, or 0.
+
+        Nothing is returned if the home cannot be called.
+
+        Raises:
+            KvorumError: the call failed.
+        """
+        home = meta.home
+        if home is None or deadline <= time.monotonic() or not self._rpc.health.allows(home.name):
+            return ()
+        request = cache_pb2.TouchRequest(
+            context=request_context(meta.map_digest),
+            namespace=namespace_ref(meta.namespace, meta.fingerprint_digest),
+            blocks=[common_pb2.BlockRef(key=block.key, slot=block.slot) for block in blocks],
+            lease_ms=round(lease_s * 1000),
+            copy=True,
+        )
+        response, stub = cache_pb2.TouchResponse(), self._rpc.link(home).cache.Touch
+        await self._call(home, Method.TOUCH, stub, request, response, deadline)
+        return response.misses
+
+    async def _call(  # both forms of the method, and both messages
+        self,
+        home: Member,
+        method: Method,
+        stub: grpc.aio.UnaryUnaryMultiCallable[RequestT, ResponseT],
+        request: RequestT,
+        response: ResponseT,
+        deadline: float,
+    ) -> None:
+        """Fill `response`. A slow holder is no reason to avoid the home: no health is tracked."""
+        pool = self._bulk.pool(home)
+        if pool is not None and pool.takes_calls:
+            call = AsyncCall(self._bulk.executor, pool, method, self._bulk.metadata, deadline)
+            with closing(call):
+                try:
+                    await call.run(partial(_exchange, request, response))
+                except KvorumError as error:
+                    if call.is_served or isinstance(error, DeadlineError):
+                        raise
+                else:
+                    return
+        timeout_s = deadline - time.monotonic()
+        response.CopyFrom(await self._rpc.unary_untracked(home.name, stub, request, timeout_s))
+
+
+def _exchange(request: Message, response: Message, call: Call) -> None:
+    """Make a unary call, and fill `response`."""
+    call.send([memoryview(request.SerializeToString())], last=True)
+    while not call.is_over:
+        call.wait()
+        try:
+            if call.responses:
+                response.ParseFromString(bytes(call.responses.popleft()))
+        except DecodeError as error:
+            message = f"unparsable response from {call.conn.node}"
+            raise ChecksumError(message, field="response") from error
+
+
+class _RemoteLookup:
+    """The request for the blocks that a hit lacks, and the hit that its response gives."""
+
+    def __init__(self, query: LookupQuery, chain: Chain, hit: Hit, budget: LookupBudget) -> None:
+        self.sent_at = time.monotonic()
+        self.deadline = min(budget.deadline, self.sent_at + budget.wait_s + REMOTE_WAIT_S)
+        self._query = query
+        self._chain = chain
+        self._hit = hit
+        known = {block.index for block in hit.blocks} if chain.independent else ()
+        self._indexes = [at for at in range(len(query.keys)) if at not in known]
+
+    def request(self, engine: int) -> host_pb2.LookupRemoteRequest:
+        query, meta, is_independent = self._query, self._query.meta, self._chain.independent
+        return host_pb2.LookupRemoteRequest(
+            context=request_context(meta.map_digest),
+            namespace=namespace_ref(meta.namespace, meta.fingerprint_digest),
+            keys=[query.keys[at] for at in self._indexes],
+            first=0 if is_independent else len(self._hit.blocks),
+            independent=is_independent,
+            lease_ms=query.lease_ms,
+            engine=engine,
+        )
+
+    def extended(self, response: host_pb2.LookupRemoteResponse) -> Hit:
+        query, chain, hit = self._query, self._chain, self._hit
+        blocks = list(hit.blocks)
+        for block in _parse(query.meta, chain, self._indexes, response):
+            if chain.independent or block.index == len(blocks):
+                blocks.append(block)
+        if len(blocks) == len(hit.blocks):
+            return hit
+        lease_until = self.sent_at + query.lease_ms / 1000 if query.lease_ms else None
+        return replace(
+            hit,
+            tokens=len(blocks) * chain.block_tokens,
+            blocks=tuple(sorted(blocks)),
+            reason=None if len(blocks) == len(query.keys) else hit.reason,
+            lease_until=hit.lease_until or lease_until,
+        )
 
 
 def _parse(
@@ -101,9 +248,9 @@ class HomeCopies:
         is_late: whether the last copy ran out of time.
     """
 
-    def __init__(self, rpc: RpcClient, meta: ClusterMetadata, call: FetchCall) -> None:
+    def __init__(self, remote: RemoteHits, meta: ClusterMetadata, call: FetchCall) -> None:
         self.is_late = False
-        self._rpc = rpc
+        self._remote = remote
         self._meta = meta
         self._call = call
         self._requested = 0  # the position after the last block that was requested
@@ -117,32 +264,18 @@ class HomeCopies:
             ]
             if not missing:
                 break
-            totals = list(accumulate(blocks[at].size_bytes for at in missing))
-            window = missing[
-                : min(max(bisect_right(totals, _COPY_BYTES), 1), limits.BATCH_ITEMS_MAX)
-            ]
+            window = missing[: copy_window([blocks[at] for at in missing])]
             self._requested = window[-1] + 1
             if await self._copy([blocks[at] for at in window]):
                 return True
         return False
 
     async def _copy(self, blocks: list[LocatedBlock]) -> bool:
-        meta, timeout_s = self._meta, self._call.deadline - time.monotonic()
-        if meta.home is None or timeout_s <= 0 or not self._rpc.health.allows(meta.home.name):
-            return False
-        request = cache_pb2.TouchRequest(
-            context=request_context(meta.map_digest),
-            namespace=namespace_ref(meta.namespace, meta.fingerprint_digest),
-            blocks=[common_pb2.BlockRef(key=block.key, slot=block.slot) for block in blocks],
-            lease_ms=_COPY_LEASE_MS,
-            copy=True,
-        )
         try:
-            method = self._rpc.link(meta.home).cache.Touch
-            # A slow holder is no reason to avoid the home.
-            response = await self._rpc.unary_untracked(meta.home.name, method, request, timeout_s)
+            misses = await self._remote.copy(self._meta, blocks, _COPY_LEASE_S, self._call.deadline)
         except KvorumError as error:
             self.is_late = isinstance(error, DeadlineError)
             return False
-        self.is_late = common_pb2.MISS_REASON_TIMEOUT in response.misses
-        return not all(response.misses)
+        if misses:
+            self.is_late = common_pb2.MISS_REASON_TIMEOUT in misses
+        return not all(misses)

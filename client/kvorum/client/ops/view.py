@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 
+from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.buffers.tensors import STORAGE_DTYPE, Array
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
@@ -65,7 +66,7 @@ def _view_from_lookup(driver: AsyncDriver, meta: ClusterMetadata, call: ViewCall
     deletion, which invalidates the view.
     """
     hit, located = call.hit, call.hit.located
-    if located is None or hit.lease_until is None or call.layers is not None:
+    if not isinstance(located, ShmLocations) or hit.lease_until is None or call.layers is not None:
         return None
     now = time.monotonic()
     if hit.lease_until - now < call.lease_s / 2:

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, Self
 
-from kvorum.client.buffers.shm import ShmLocations
+from kvorum.client.buffers.shm import PartLocations, ShmLocations
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.policy import Consistency
 from kvorum.client.results import NodeLease
@@ -32,6 +32,7 @@ class LookupQuery(NamedTuple):
         is_partial: whether segments are omitted or other nodes are queried too. Shared-memory
             locations would then be unused, and an older node would count them as reads.
         is_repeated: whether other replicas were sent all these segments before.
+        locates_parts: whether to request `PartLocations`.
     """
 
     meta: ClusterMetadata
@@ -43,6 +44,7 @@ class LookupQuery(NamedTuple):
     quiet: bool = False
     is_partial: bool = False
     is_repeated: bool = False
+    locates_parts: bool = False
 
     @classmethod
     def of(
@@ -58,11 +60,11 @@ class LookupQuery(NamedTuple):
         if len(keys) > size and not chain.independent:
             mode = _USE if meta.strong else _PEEK
             keys = keys[: limits.LOOKUP_BLOCKS_MAX // size * size]
-        return _NEW(cls, (meta, keys, lease_ms, consistency, mode, (), False, False, False))
+        return _NEW(cls, (meta, keys, lease_ms, consistency, mode, (), False, False, False, False))
 
     def for_spans(self, spans: Iterable[Span]) -> Self:
         """Return the request for some segments only."""
-        meta, all_keys, lease_ms, consistency, mode, _, quiet, is_partial, is_repeated = self
+        meta, all_keys, lease_ms, consistency, mode, _, quiet, is_partial, is_repeated, _ = self
         keys: list[bytes] = []
         successors: list[bytes] = []
         for begin, end, _, _ in spans:
@@ -80,6 +82,7 @@ class LookupQuery(NamedTuple):
             quiet,
             is_partial,
             is_repeated,
+            self.locates_parts,
         )
         return _NEW(type(self), values)
 
@@ -116,7 +119,8 @@ class LookupResponse(NamedTuple):
         states: one per key, packed as in `kvorum.core.lookups.block_states`; none for modes
             after `PEEK`.
         present: the blocks before the first miss; after `RETAIN`, all that were retained.
-        located: set if the node shares its memory and holds all blocks.
+        located: set if the node shares its memory, and holds all blocks or locates their parts.
+            The `until_s` of the latter counts from the request.
         zones: on the strong tier, the zones that hold each block, by key.
     """
 
@@ -124,7 +128,7 @@ class LookupResponse(NamedTuple):
     present: int
     lease: NodeLease | None
     transport: str
-    located: ShmLocations | None = None
+    located: ShmLocations | PartLocations | None = None
     staleness_s: float = 0.0
     zones: Mapping[bytes, tuple[str, ...]] | None = None
 

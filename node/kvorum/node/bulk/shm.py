@@ -12,16 +12,24 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
+import numpy as np
+
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.engine.events import PartSpan
+from kvorum.node.engine.events.blocks import LocatedParts
 from kvorum.node.engine.memory.allocator import generation_index
 from kvorum.system import memfd
 from kvorum.system.huge_pages import map_aligned
 from kvorum.v1 import bulk
 from kvorum.v1.bulk.frame_sizes import equal_size
+from kvorum.v1.bulk.shm_locations import PARTS_HEAD
 
 _WORD: Final = 4
 _END: Final = 1 << 32
+_PART_PLACE: Final = np.dtype(
+    [("slot", "<u4"), ("generation", "<u4"), ("offset", "<u8"), ("size", "<u4"), ("crc", "<u4")]
+)
+"""The layout of `PART_PLACE`."""
 
 
 def shared_file(name: str, size: int, *, writable: bool) -> tuple[int, memoryview]:
@@ -129,3 +137,15 @@ def pack_locations(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes
         locations.append(board.entry(offset))
         checksums.append(span_checksums)
     return bulk.pack_places((codec, frames, frame_bytes), locations, checksums)
+
+
+def pack_part_locations(board: LeaseBoard, located: LocatedParts, now_ms: int) -> bytes:
+    """Return the locations section of a response to a LOOKUP with EACH_PART."""
+    slots = board.slots + generation_index(located.offsets, len(board.ledger))
+    places = np.empty(slots.shape, _PART_PLACE)
+    places["slot"] = slots
+    places["generation"] = np.frombuffer(board.counters, np.uint32)[slots]
+    places["offset"] = located.offsets
+    places["size"] = located.sizes
+    places["crc"] = located.checksums
+    return PARTS_HEAD.pack(slots.shape[1], max(located.until_ms - now_ms, 0)) + places.tobytes()

@@ -24,6 +24,7 @@ from kvorum.node.engine.events import (
     PartSpan,
     Refetch,
 )
+from kvorum.node.engine.events.blocks import LocateParts
 from kvorum.node.engine.events.cluster import Block, SetMirroredSlots
 from kvorum.node.engine.index.table import LIVE
 from kvorum.node.ipc.mirror_messages import ListUsed, UsedBlocks
@@ -55,6 +56,8 @@ class LeasedEngine(Engine):
             raise UnavailableError(
                 "the node has no lease", field=error_fields.NODE, hint="use another node"
             )
+        if isinstance(event, LocateParts):  # its readers send no request that could be rejected
+            event.until_ms = int(min(event.until_ms, self._until_ms(event.namespace)))
         return super().handle(event, now_ms)
 
     def totals(self) -> EngineStatus:

@@ -110,6 +110,7 @@ from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.tiers import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.warm import WarmTier
 from kvorum.placement.host_changes import Action, HostChange
+from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -173,12 +174,13 @@ class DataProcess:
         self._warm_tier.compacts_raw = settings.compact_raw
         self._tuning = Tuning()
         self._scrubber = Scrubber(self._driver, self._tiers, settings.scrub_bytes_per_s)
-        if settings.is_edge or settings.is_host:  # they serve no strong tier and no calls
+        if settings.is_edge or settings.is_host:  # they serve no strong tier
             fd_socket = None
         self._forwarder = (
             None if fd_socket is None else StrongPutForwarder(fd_socket, self._forward)
         )
-        self._relay = None if fd_socket is None else CallRelay(fd_socket, self._forward)
+        has_calls = settings.is_host or fd_socket is not None
+        self._relay = CallRelay(fd_socket, self._forward) if has_calls else None
         self._bulk = self._bulk_server(arena) if settings.bulk else None
         self._peers = PeerReader(lambda: None if self._bulk is None else self._bulk.tls)
         self._puller = ReplicaPuller(
@@ -567,7 +569,10 @@ class DataProcess:
         while True:
             self._driver.clock.tick()
             self._driver.apply(Tick())
-            await asyncio.sleep(_SWITCH_TICK_S if self._driver.engine.is_switching else TICK_S)
+            if self._driver.engine.is_switching:
+                await asyncio.sleep(_SWITCH_TICK_S)
+            else:
+                await periodic.tick(TICK_S)
 
 
 def _build_engine(settings: DataSettings) -> Engine:

@@ -32,6 +32,7 @@ from kvorum.node.engine.events.blocks import (
     CommitReplicas,
     DescribeReplicas,
     DropOverwritten,
+    LocateParts,
 )
 from kvorum.node.engine.events.cluster import (
     DropOlder,
@@ -339,6 +340,7 @@ class Engine:
             events.EndRead: self._reads.end,
             events.Corrupt: self._reads.corrupt,
             events.Touch: lookups.touch,
+            LocateParts: lookups.locate_parts,
             AddTally: lookups.add_tally,
             events.BeginReplica: self._replicas.begin,
             events.CommitReplica: self._replicas.commit,

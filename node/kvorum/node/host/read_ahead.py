@@ -3,8 +3,8 @@
 An engine fetches a hit in small windows, and a block travels on one connection. So copies of only
 the requested blocks would keep few connections busy.
 
-A lookup only records the hit, because its request may be queued or may never load it. Each fetch of
-an absent block then shows where the reader is, and extends the copies from there.
+A lookup only records the hit, because its request may be far back in a queue or may never load it.
+Each request for an absent block then shows where the reader is, and extends the copies from there.
 """
 
 from __future__ import annotations
@@ -40,6 +40,9 @@ ARENA_SHARES: Final = 4
 """The blocks ahead of all readers together take at most one such share of the arena."""
 LEASE_S: Final = 2.0
 """How long a copied block is kept for its reader, and how long a reader may pause."""
+_ENGINE_S: Final = 60.0
+"""How long an engine keeps its share of the arena for prefetches after a remote hit."""
+_ENGINES_MAX: Final = 256
 _PIECE_BYTES_MIN: Final = 64 << 20
 """Much of a copy's CPU time does not depend on its size."""
 
@@ -169,6 +172,21 @@ class ReadAhead:
         self._blocks = 0  # of `_hits`
         self._by_key: dict[tuple[NamespaceId, bytes], _Hit] = {}
         self._active: set[_Hit] = set()
+        self._engines: dict[int, float] = {}  # when each had a remote hit, the earliest first
+
+    def prefetch_share(self, engine: int) -> int:
+        """Return the bytes that an engine may copy for queued requests.
+
+        The engines with recent remote hits divide another share of the arena equally.
+        """
+        now_s = time.monotonic()
+        self._engines.pop(engine, None)
+        self._engines[engine] = now_s
+        for other, hit_s in list(self._engines.items()):
+            if hit_s > now_s - _ENGINE_S and len(self._engines) <= _ENGINES_MAX:
+                break
+            del self._engines[other]
+        return self._bytes_max // len(self._engines)
 
     def remember(
         self, record: NamespaceRecord, prompt: Sequence[bytes], first: int, sizes: Sequence[int]

@@ -69,6 +69,8 @@ class HostBlocks(EventualBlocks):
             sizes = [stat.size_bytes for run in runs for stat in run.stats]
             self._read_ahead.remember(record, keys, request.first, sizes)
         response = host_pb2.LookupRemoteResponse()
+        if runs and request.engine:
+            response.prefetch_bytes = self._read_ahead.prefetch_share(request.engine)
         for host, first, stats in runs:
             states = [STATE.pack(0, 0, one.parts, one.size_bytes, one.group) for one in stats]
             response.runs.add(host=host, first=first, states=b"".join(states))

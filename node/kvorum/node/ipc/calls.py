@@ -1,9 +1,9 @@
 """IPC messages of bulk calls, and the shared memory that holds their payload.
 
 The data process owns a call's connection (`kvorum.node.bulk.requests.calls`), and the control
-process runs its handler (`kvorum.node.member.service.bulk_calls`). A call has a number, and with it
+process runs its handler (`kvorum.node.control.blocks.bulk_calls`). A call has a number, and with it
 `WINDOW` slots of the *call area*. Its requests use them in turn, and after the last request its
-responses do.
+responses do. A host node's calls have no payload, so it has no such area.
 """
 
 from __future__ import annotations
@@ -19,6 +19,10 @@ from kvorum.v1.bulk.calls import WINDOW
 
 CALLS_MAX: Final = 16
 """Concurrent calls of all tenants, and as many of all members."""
+HOST_CALLS_MAX: Final = 128
+"""Concurrent calls on a host node: the lookups and copies of eight engines, with room to spare."""
+HOST_MESSAGE_BYTES_MAX: Final = 1 << 20
+"""Enough for the keys of the longest lookup."""
 SLOT_BYTES: Final = limits.FRAME_BYTES + (32 << 10)
 AREA_BYTES: Final = 2 * CALLS_MAX * WINDOW * SLOT_BYTES
 AREA_NUMBER: Final = 0
@@ -27,9 +31,9 @@ AREA_NUMBER: Final = 0
 _INLINE_BYTES: Final = 16 << 10
 
 
-def uses_slot(size: int) -> bool:
+def uses_slot(area: memoryview, size: int) -> bool:
     """Return whether a message goes through a slot. Small and oversized ones go over IPC."""
-    return _INLINE_BYTES < size <= SLOT_BYTES - HEADER_BYTES
+    return bool(area) and _INLINE_BYTES < size <= SLOT_BYTES - HEADER_BYTES
 
 
 def slot_offset(call: int, index: int) -> int:

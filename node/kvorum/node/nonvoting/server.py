@@ -18,6 +18,7 @@ from kvorum.core.config.setting_scopes import changed_settings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.auth import Authenticator
+from kvorum.node.control.blocks.bulk_calls import BulkCalls
 from kvorum.node.control.blocks.bulk_sessions import BulkService
 from kvorum.node.control.blocks.eventual import CacheReads
 from kvorum.node.control.certificates import NodeCertificates
@@ -296,6 +297,15 @@ class NonVotingNode(abc.ABC):
         }
         for name, methods in own_services.items():
             services.setdefault(name, {}).update(methods)
+        if is_host:
+            by_path = {
+                f"/kvorum.v1.{name}/{method}": handler
+                for name, methods in services.items()
+                for method, handler in methods.items()
+            }
+            child.driver.on_call = BulkCalls(
+                child.driver, interceptor, by_path, is_host=True
+            ).handle
         server.add_generic_rpc_handlers(
             [grpc.method_handlers_generic_handler(f"kvorum.v1.{n}", m) for n, m in services.items()]
         )

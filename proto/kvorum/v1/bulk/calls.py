@@ -29,6 +29,8 @@ class Method(enum.IntEnum):
     REPLICATE = 3
     STAGE = 4
     FETCH = 5
+    LOOKUP_REMOTE = 6
+    TOUCH = 7
 
 
 PATHS: Final = {
@@ -37,9 +39,13 @@ PATHS: Final = {
     Method.REPLICATE: "/kvorum.v1.ReplicationService/Replicate",
     Method.STAGE: "/kvorum.v1.StrongService/Stage",
     Method.FETCH: "/kvorum.v1.StrongService/Fetch",
+    Method.LOOKUP_REMOTE: "/kvorum.v1.HostService/LookupRemote",
+    Method.TOUCH: "/kvorum.v1.CacheService/Touch",
 }
 PEER_METHODS: Final = frozenset({Method.REPLICATE, Method.STAGE, Method.FETCH})
 """Methods for members. The others are for tenants."""
+HOST_METHODS: Final = frozenset({Method.LOOKUP_REMOTE, Method.TOUCH})
+"""Methods that host nodes serve. Members serve the others."""
 
 
 class CallOpen(NamedTuple):

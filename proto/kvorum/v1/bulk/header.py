@@ -80,6 +80,8 @@ class Flag(enum.IntFlag):
             supports this.
         REPEATED: in LOOKUP: another replica was sent these blocks for the same prompt.
         UNLEASE: in LOOKUP with the mode `PEEK`: the mode is `RELEASE` instead.
+        EACH_PART: in LOOKUP with LOCATE: locate each part of the present prefix, for copies only.
+            In its response: the locations have that form.
         MULTIPLE: in STAGE: the node may grant a multiple of the size.
         NODE_CHECKSUMS: in COMMIT of the eventual tier: the node computes the checksums as it
             copies. In the AUTH response: the node supports this.
@@ -104,6 +106,7 @@ class Flag(enum.IntFlag):
     UNLEASE = 32768
     NODE_CHECKSUMS = UNLEASE
     MULTIPLE = UNLEASE
+    EACH_PART = TRAILER
 
 
 REPLY: Final = int(Flag.REPLY)
@@ -126,6 +129,7 @@ REPEATED: Final = int(Flag.REPEATED)
 UNLEASE: Final = int(Flag.UNLEASE)
 NODE_CHECKSUMS: Final = int(Flag.NODE_CHECKSUMS)
 MULTIPLE: Final = int(Flag.MULTIPLE)
+EACH_PART: Final = int(Flag.EACH_PART)
 
 
 class Header(NamedTuple):

@@ -17,6 +17,14 @@ from kvorum.v1.bulk.header import Octets
 PLACES_BYTES_MAX: Final = 8 << 10
 """Larger location lists are omitted, and the fetch sends a request instead."""
 
+PARTS_HEAD: Final = struct.Struct("<II")
+"""Starts the locations of EACH_PART: the parts per block, and the milliseconds that they last."""
+PART_PLACE: Final = struct.Struct("<IIQII")
+"""Follows for each part of each block: slot, generation, offset, size and CRC-32C.
+
+The size is 0 if the part is not in the arena as one raw frame.
+"""
+
 _HEAD: Final = struct.Struct("<BxHI")
 _PLACE: Final = struct.Struct("<IIQ")
 
@@ -73,3 +81,17 @@ def parse_places(data: Octets, count: int) -> Locations | None:
     end = _HEAD.size + count * _PLACE.size
     slots, generations, offsets = zip(*_PLACE.iter_unpack(data[_HEAD.size : end]), strict=True)
     return Locations(codec, frames, frame_bytes, slots, generations, offsets, bytes(data[end:]))
+
+
+def parse_part_places(data: Octets, parts: int, part: int) -> Locations | None:
+    """Return one part's locations from `PART_PLACE`s; None unless all exist and have one size."""
+    row_bytes = parts * PART_PLACE.size
+    starts = range(part * PART_PLACE.size, len(data), row_bytes)
+    if part >= parts or not data or len(data) % row_bytes:
+        return None
+    places = [PART_PLACE.unpack_from(data, start) for start in starts]
+    slots, generations, offsets, sizes, crcs = zip(*places, strict=True)
+    if not 0 < min(sizes) == max(sizes) <= limits.PART_BYTES_MAX:
+        return None
+    checksums = struct.pack(f"<{len(crcs)}I", *crcs)
+    return Locations(0, 1, sizes[0], slots, generations, offsets, checksums)

@@ -69,7 +69,7 @@ class LoadQueue:
             _COMPUTE_FACTOR * tokens + sum(load.tokens for load in earlier)
         )
         allowed_bytes = size_bytes
-        if not self._can_compare:
+        if not self.can_compare:
             allowed_bytes += sum(load.size_bytes for load in earlier)
         limit_s = max(self._base_s + allowed_bytes / BYTES_PER_S_MIN, compute_s)
         limit_s += max(0.0, -self._lag_s)
@@ -84,7 +84,7 @@ class LoadQueue:
 
     def is_too_slow_for(self, tokens: int) -> bool:
         """Return whether to compute `tokens` instead of waiting for the earlier loads."""
-        if not (self._loads and self._can_compare):
+        if not (self._loads and self.can_compare):
             return False
         return self._lag_s > self._base_s + self._s_per_token * tokens
 
@@ -116,5 +116,6 @@ class LoadQueue:
         return given_up
 
     @property
-    def _can_compare(self) -> bool:
+    def can_compare(self) -> bool:
+        """Whether the time to compute tokens is known, and may decide against a load."""
         return self._uses_break_even and self._s_per_token > 0

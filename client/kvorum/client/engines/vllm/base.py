@@ -137,6 +137,10 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         elif release and not earlier:
             _LOG.warning("Kvorum found no KV of vLLM %s for these weights", release)
         side.may_save = self._kv_transfer_config.is_kv_producer
+        side.may_load = self._kv_transfer_config.is_kv_consumer
+        side.idle.is_enabled = self._vllm_config.parallel_config.data_parallel_size == 1
+        if not self._monitor.is_in_process:
+            side.idle.watch_input(self._monitor.input_queue)
         side.is_traced = bool(self._vllm_config.observability_config.otlp_traces_endpoint)
         side.is_paused = self._monitor.is_paused
         self._start_actions(side)

@@ -89,7 +89,6 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
         draft = config.speculative_config
         scheduler.shares_pages = config.cache_config.enable_prefix_caching
         scheduler.drops_last_page = draft is not None and releases.draft_reads_ahead(draft)
-        scheduler.steps_alone = config.parallel_config.data_parallel_size == 1
         return scheduler, f"route=direct block_tokens={block_tokens}"
 
     def update_connector_output(self, connector_output: Any) -> None:
@@ -124,9 +123,9 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
         self._describe(kv_caches, self._kv.page_bytes, checked=views, audited=audited)
 
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
-        """Start the saves. Their pages are from earlier steps, so they need not follow this one."""
+        """Start the loads and saves. vLLM has cleared the new pages by now."""
         super().bind_connector_metadata(connector_metadata)
-        self._start_saves()
+        self._start_transfers()
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Return at once: a request is scheduled only after its whole load."""

@@ -19,6 +19,7 @@ class Request(Protocol):
 
     Attributes:
         arrival_time: in seconds since the epoch.
+        priority: lower ones are admitted first, with the scheduling policy `priority`.
         status: a `RequestStatus`.
         all_token_ids: the prompt and the output, without drafts and tokens still being sampled.
         num_computed_tokens: includes the tokens of a step once the connector has planned it, and
@@ -34,6 +35,7 @@ class Request(Protocol):
 
     request_id: str
     arrival_time: float
+    priority: int
     status: Enum
     all_token_ids: TokenIds
     num_prompt_tokens: int

@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+from kvorum.client.buffers.shm import PartLocations
+
 if TYPE_CHECKING:
     import numpy as np
     import numpy.typing as npt
@@ -101,6 +103,7 @@ class Session(NamedTuple):
 
     Attributes:
         home: the host node of all ranks, if they span hosts. A block needs its parts on one node.
+        wake_address: of the scheduler's `IdleWait`.
     """
 
     fingerprint: Fingerprint
@@ -108,13 +111,17 @@ class Session(NamedTuple):
     replicas: int
     hosts: Mapping[tuple[int, int], str]
     home: str | None = None
+    wake_address: bytes = b""
 
 
 def part_of(hit: Hit, first_block: int, end_block: int) -> Hit:
     """Return some consecutive blocks of a hit that has any, in a form that can be sent."""
     blocks, zones = hit.blocks[first_block:end_block], hit.zones[first_block:end_block]
     tokens = hit.tokens // len(hit.blocks) * len(blocks)
-    return replace(hit, tokens=tokens, blocks=blocks, zones=zones, located=None)
+    located = None
+    if isinstance(hit.located, PartLocations):
+        located = hit.located.of_blocks(first_block, first_block + len(blocks))
+    return replace(hit, tokens=tokens, blocks=blocks, zones=zones, located=located)
 
 
 class Load(NamedTuple):
@@ -156,8 +163,6 @@ class Transfers:
     """The ids of earlier saves to cancel, unless they have started."""
     given_up: list[str] = field(default_factory=list)
     """The requests whose loads to cancel, likewise."""
-    is_idle: bool = False
-    """Whether the engine has nothing to do until a transfer ends or a request arrives."""
 
 
 class LoadResult(NamedTuple):
@@ -189,7 +194,10 @@ class Results:
 
     loads: list[LoadResult] = field(default_factory=list)
     saves: list[SaveResult] = field(default_factory=list)
+    has_lost_wake_up: bool = False
+    """Whether a worker cannot reach the scheduler's `IdleWait`."""
 
     def aggregate(self, other: Results) -> Results:
         """Combine the results of two workers."""
-        return Results(self.loads + other.loads, self.saves + other.saves)
+        has_lost_wake_up = self.has_lost_wake_up or other.has_lost_wake_up
+        return Results(self.loads + other.loads, self.saves + other.saves, has_lost_wake_up)

@@ -1,9 +1,9 @@
 """The scheduler side of both routes: background lookups, break-even, admission and accounting.
 
-vLLM's scheduler thread calls it. It blocks for at most `_FRESH_WAIT_S` per engine step. The calls
-for one request are, in order:
+vLLM's scheduler thread calls it. It blocks for at most `_FRESH_WAIT_S` per engine step, unless the
+engine has nothing to compute. The calls for one request are, in order:
 
-1. `arrived` starts its lookup.
+1. `arrived` starts its lookup, and that the copy of its remote blocks to the host node.
 2. `before_step` precedes every step, and undoes its load if its adapter or the weights changed,
    or audits have found wrong KV.
 3. The route's `match` is repeated in each step until vLLM has room, and decides what to load.
@@ -19,7 +19,7 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from concurrent import futures
 from typing import Any, Final, Generic, NamedTuple, Protocol
 
@@ -48,6 +48,8 @@ from kvorum.client.engines.vllm.request_state import (
     Timing,
 )
 from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions, Spans
+from kvorum.client.engines.vllm.waiting.idle import IdleWait
+from kvorum.client.engines.vllm.waiting.prefetch import Prefetch, Prefetcher
 from kvorum.client.metrics import Unloaded
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
@@ -63,10 +65,14 @@ _FRESH_WAIT_S: Final = 0.005
 """Time that a step waits for a new lookup. Otherwise the request loses a step, 15 ms or more."""
 _REFRESH_S: Final = limits.LEASE_S_DEFAULT / 2
 """Age at which the lookup of a waiting request is repeated, which renews its lease."""
+_RETRY_STEPS: Final = 2
+"""The step that is being planned, and the one in which vLLM asks again."""
 _LOAD_BASE_S: Final = 1.0
 SAVE_QUEUE_S_MAX: Final = 60.0
 """A save that waited this long for a thread is dropped."""
 _REASONS_MAX: Final = 32
+_OWN_WAITS: Final = frozenset({"WAITING", "WAITING_FOR_REMOTE_KVS", "PREEMPTED", "RUNNING"})
+"""The statuses in which a request that gets no tokens waits for the cache, or for pages."""
 _DEFAULT_PARAMS: Final = RequestParams()
 _UNSAVED_PARAMS: Final = RequestParams(save=False)
 _WARN_INTERVAL_S: Final = 10.0
@@ -112,6 +118,8 @@ class Planner(ABC, Generic[Found]):
         actions: set if requests may have parameters for Kvorum.
         announcer: set if the engine publishes KV events.
         may_save: False if the engine only loads.
+        may_load: False if it only saves.
+        idle: where the engine waits instead of taking empty steps.
         is_traced: whether vLLM exports spans.
         is_paused: returns whether a caller has paused the engine, and so waits for the saves.
     """
@@ -121,6 +129,8 @@ class Planner(ABC, Generic[Found]):
         self.actions: RequestActions | None = None
         self.announcer: Announcer | None = None
         self.may_save = True
+        self.may_load = True
+        self.idle = IdleWait(checks.provenance.steps)
         self.is_traced = False
         self.is_paused: Callable[[], bool] = lambda: False
         self.break_even = BreakEven()
@@ -134,6 +144,8 @@ class Planner(ABC, Generic[Found]):
         """Whether `Auditor.must_stop` has been applied."""
         self._keys = checks.keys
         self._load_queue = LoadQueue(_LOAD_BASE_S, uses_break_even=settings.break_even)
+        waits = LoadQueue(_LOAD_BASE_S, uses_break_even=settings.break_even)
+        self._prefetcher = Prefetcher(waits, self.idle.wake)
         self._computed_tokens = 0
         self._threads = futures.ThreadPoolExecutor(_LOOKUP_THREADS, "kvorum-lookup")
         self._states: dict[str, RequestState[Found]] = {}
@@ -181,8 +193,17 @@ class Planner(ABC, Generic[Found]):
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace `client` while no transfer runs; raises `KvorumError` and then keeps it."""
 
+    def _blocks_to_load(self, _found: Found, _usable_tokens: int) -> Sequence[LocatedBlock]:
+        """Return the blocks that a load of a hit would fetch, in order. Runs in a thread."""
+        return ()
+
+    def _awaits_transfers(self) -> bool:
+        """Return whether transfers run that wake `idle` when they end, and none needs a step."""
+        return False
+
     def arrived(self, request: Request) -> None:
         """Start the lookup of a new request."""
+        self.idle.stay_awake()
         self._follow_audits()  # an idle engine takes no steps
         state = self.state(request)
         if state.origin is None and state.adapter.done():
@@ -204,7 +225,9 @@ class Planner(ABC, Generic[Found]):
         return count_by_source(state.sources, start, start + external_tokens)
 
     def before_step(self, free_pages: Callable[[Request], bool]) -> None:
-        """Undo the loads whose KV must not be used."""
+        """Wait if the step would be empty, and undo the loads whose KV must not be used."""
+        if self.idle.may_wait and self._awaits_cache():
+            self.idle.wait(has_other_events=self._has_other_events())
         self._follow_audits()
 
         def free_if_outdated(request: Request) -> bool:
@@ -217,6 +240,9 @@ class Planner(ABC, Generic[Found]):
         """Check the adapters and take the measurements of the step that `output` describes."""
         self._waited_s = 0.0
         self.provenance.steps.plan(output)
+        has_given_up = self._prefetcher.step(time.monotonic(), output.total_num_scheduled_tokens)
+        if has_given_up or output.total_num_scheduled_tokens:
+            self.idle.stay_awake()
         for request in list(self._prefilling.values()):
             self._observe_first_token(request)
         for request_id, tokens in output.num_scheduled_tokens.items():
@@ -227,6 +253,7 @@ class Planner(ABC, Generic[Found]):
     def finished(self, request: Request) -> dict[str, Any] | None:
         """Record a request's metrics, file it, and return the `kv_transfer_params` to respond."""
         self.provenance.adapters.confirm()  # an in-process engine may take no further step
+        self.idle.stay_awake()
         self._observe_first_token(request)
         self._prefilling.pop(request.request_id, None)
         timing = self._timings.pop(request.request_id, None) or Timing()
@@ -305,6 +332,17 @@ class Planner(ABC, Generic[Found]):
             self.actions.close()
         self.auditor.close()
         self.client.close()
+        self.idle.close()
+
+    def _awaits_cache(self) -> bool:
+        if self._prefetcher.is_awaited or self._awaits_transfers():
+            return True
+        return any(state.pending and not state.pending.done() for state in self._states.values())
+
+    def _has_other_events(self) -> bool:
+        """Return whether a request may wait for another connector, a grammar or more input."""
+        statuses = {state.request.status.name for state in self._states.values()}
+        return self.provenance.foreign.has_other_connectors or not statuses <= _OWN_WAITS
 
     def _follow_audits(self) -> None:
         if self.auditor.refresh():
@@ -318,6 +356,7 @@ class Planner(ABC, Generic[Found]):
             if self._poll(state):  # without a lookup it has saved nothing
                 self._file(state, self._timings.get(request_id))
             state.drop_lookup()
+            self._prefetcher.release(state.prefetch)
             if state.phase is Phase.WAITING:
                 state.advance(Phase.OUTDATED)
 
@@ -326,6 +365,7 @@ class Planner(ABC, Generic[Found]):
     ) -> RequestState[Found]:
         """Create the state of a request that has no pages."""
         if earlier is not None:
+            self._prefetcher.release(earlier.prefetch)
             self._count_unloaded(earlier)
             self._count_unverified(earlier)
             if request.lora_request and earlier.start_tokens is not None:  # its keys may change
@@ -337,6 +377,7 @@ class Planner(ABC, Generic[Found]):
             usable_tokens=request.num_tokens - 1,
             adapter=self.provenance.expect(request, restarts, self._threads),
             pending_since_s=time.monotonic(),
+            prefetch=Prefetch((request.priority, request.arrival_time)),
             # Other connectors add keys of their own while the request runs.
             unknown_param=earlier.unknown_param if earlier else unknown_param(request),
         )
@@ -367,6 +408,7 @@ class Planner(ABC, Generic[Found]):
 
     def _release_state(self, state: RequestState[Found]) -> None:
         """Count what a finished request has not loaded or saved, and cancel its lookup."""
+        self._prefetcher.release(state.prefetch)
         self._count_unloaded(state)
         if not self._count_unverified(state):
             self._count_unsaved(state.complete_tokens - state.saved_tokens)
@@ -384,12 +426,16 @@ class Planner(ABC, Generic[Found]):
             return state
         if self._wait_briefly(state, state.adapter):
             return None
+        if not self.provenance.assign(state):
+            return state
         # With other hashes, vLLM's own hit is no longer `local_tokens`.
-        return None if self.provenance.assign(state) else state
+        self.idle.stay_awake(_RETRY_STEPS)
+        return None
 
     def _allocated(self, request: Request, external_tokens: int) -> RequestState[Found]:
         state = self.state(request)
         state.advance(Phase.LOADING if external_tokens else Phase.ALLOCATED)
+        self._prefetcher.release(state.prefetch)
         if external_tokens:
             self.provenance.foreign.claim_load(request.request_id)
         return state
@@ -414,6 +460,7 @@ class Planner(ABC, Generic[Found]):
                 return False
         state.load = LoadPhase.AUDITED
         self.provenance.isolate(state)
+        self.idle.stay_awake(_RETRY_STEPS)
         return True
 
     def _waits_for_audit(self, state: RequestState[Found]) -> bool:
@@ -529,6 +576,7 @@ class Planner(ABC, Generic[Found]):
         # The default budget is about one prefill. In a busy engine, a miss delays the others too.
         budget_s = limits.LOOKUP_BUDGET_S_CAP if len(self._states) > 1 else None
         state.pending = self._threads.submit(self._look_up, state, tokens, budget_s)
+        state.pending.add_done_callback(self.idle.wake)
 
     def _look_up(
         self, state: RequestState[Found], tokens: list[int], budget_s: float | None
@@ -537,14 +585,21 @@ class Planner(ABC, Generic[Found]):
         request = state.request
         try:
             extras, started_s = self._compute_extras(state), time.monotonic()
+            client = self.client
+            self._prefetcher.connect(client)
             found = self._find(tokens, extras, budget_s)
             self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
-            return self._screen(request, found, extras, started_s)
+            lookup = self._screen(request, found, extras, started_s)
+            if self.may_load and not (lookup.suspects or releases.skips_loads(request)):
+                blocks = self._blocks_to_load(lookup.found, state.usable_tokens)
+                self._prefetcher.start(state.prefetch, client, blocks)
         except (KvorumError, OSError) as error:
             if not self.is_suspended:  # the connector has logged that
                 self._warn_once("request bypasses Kvorum: %s", str(error))
         except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
             _LOG.exception("Kvorum lookup failed")
+        else:
+            return lookup
         return None
 
     def _screen(
@@ -608,6 +663,7 @@ class Planner(ABC, Generic[Found]):
         tokens = state.hit_tokens - state.local_tokens
         if arrived < wanted:
             state.load = LoadPhase.FAILED
+        seconds += state.prefetch.waited_s
         self.break_even.observe_fetch(tokens, seconds * wanted / max(arrived, 1))
 
     def _observe_given_up(self, state: RequestState[Found]) -> None:
@@ -632,11 +688,13 @@ class Planner(ABC, Generic[Found]):
             return
         self._poll(state)
         has_failed = state.load in (LoadPhase.FAILED, LoadPhase.GIVEN_UP)
+        has_failed |= state.prefetch.is_given_up
         reason = Unloaded.LOAD_FAILED if has_failed else state.unloaded
         loadable_end = max(state.start_tokens, state.loadable_tokens)
         if tokens := loadable_end - state.start_tokens:
             process_metrics().record_unloaded(tokens, reason)
-            if warning := _UNLOADED_WARNINGS.get(reason):
+            warning = _UNLOADED_WARNINGS.get(reason)
+            if warning := _GIVEN_UP_WARNING if state.prefetch.is_given_up else warning:
                 self._warn_of_tokens(warning, tokens)
         if state.found_tokens > loadable_end:
             process_metrics().record_unloaded(state.found_tokens - loadable_end, Unloaded.NO_STATE)
@@ -711,6 +769,7 @@ class Planner(ABC, Generic[Found]):
             if timing.prefill_tokens >= PREFILL_TOKENS_MIN:
                 all_tokens = self._computed_tokens - timing.earlier_tokens
                 self._load_queue.observe_compute(all_tokens, prefill_s)
+                self._prefetcher.waits.observe_compute(all_tokens, prefill_s)
             state = self._states.get(request.request_id)
             if self.actions and state and state.params.pins and (extras := self._extras(state)):
                 self.actions.pin(request, state.params, extras)

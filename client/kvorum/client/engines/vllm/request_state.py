@@ -16,6 +16,7 @@ from kvorum.client.engines.connector.sources import SourceRun
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.origins import Origin
+from kvorum.client.engines.vllm.waiting.prefetch import Prefetch
 from kvorum.client.metrics import Unloaded
 from kvorum.client.results import LocatedBlock
 from kvorum.core.status.supply import Source
@@ -152,6 +153,7 @@ class RequestState(Generic[Found]):
         restarts: how often it has become outdated since it last ran.
         usable_tokens: its tokens but the last, which vLLM must compute itself.
         adapter: the adapter that it is expected to run with, and so is looked up for.
+        prefetch: copies the remote blocks of its hit until it has pages.
         origin: set once `adapter` is known, and before it gets pages.
         params: what its caller asked for.
         error: why that is ignored.
@@ -180,6 +182,7 @@ class RequestState(Generic[Found]):
     usable_tokens: int
     adapter: futures.Future[Adapter]
     pending_since_s: float
+    prefetch: Prefetch = field(default_factory=Prefetch)
     phase: Phase = Phase.WAITING
     load: LoadPhase = LoadPhase.UNDECIDED
     save: SavePhase = SavePhase.SAVING

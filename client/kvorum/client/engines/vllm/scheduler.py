@@ -17,7 +17,7 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import numpy as np
@@ -55,6 +55,7 @@ from kvorum.client.engines.vllm.requests import BlockKeys, Spans
 from kvorum.client.engines.vllm.worker import finish_saves, start_saves
 from kvorum.client.metrics import Unloaded
 from kvorum.client.prompts.chains import ChainOps
+from kvorum.client.results import LocatedBlock
 
 _SAVE_BASE_S: Final = 10.0
 _HELD_SHARE_MAX: Final = 0.25
@@ -88,7 +89,6 @@ class Scheduler(Planner[Hit]):
     Attributes:
         shares_pages: whether vLLM's prefix cache gives loaded pages to other requests.
         drops_last_page: whether a page has a draft model's KV of the token after it.
-        steps_alone: False if other data-parallel engines may wait for this one's steps.
     """
 
     def __init__(  # noqa: PLR0913  # keyword-only
@@ -105,8 +105,8 @@ class Scheduler(Planner[Hit]):
         super().__init__(settings, settings.open_client(session.fingerprint), checks)
         self.shares_pages = True
         self.drops_last_page = False
-        self.steps_alone = True
-        self._session = session
+        self.client.core.operations.locates_parts = True
+        self._session = session._replace(wake_address=self.idle.address)
         self._pool = pool
         self._page_tokens = page_tokens
         self._page_bytes = page_bytes
@@ -148,17 +148,19 @@ class Scheduler(Planner[Hit]):
         self._loads.pop(request.request_id, None)
         if state.lookup is None:
             return
+        found = self._with_copies(state, state.lookup.found)
+        is_declined = state.unloaded is Unloaded.BREAK_EVEN or state.load is LoadPhase.GIVEN_UP
+        if state.prefetch.is_given_up or (is_declined and not external_tokens):
+            # Otherwise each later turn would find the same slow hit on another host.
+            state.saved_tokens = min(state.saved_tokens, self._at_home(found))
         if not external_tokens:
-            if state.unloaded is Unloaded.BREAK_EVEN or state.load is LoadPhase.GIVEN_UP:
-                # Otherwise each later turn would find the same slow hit on another host.
-                state.saved_tokens = min(state.saved_tokens, self._at_home(state.lookup.found))
             return
         state.hit_tokens = state.local_tokens + external_tokens
         first_page = state.local_tokens // self._page_tokens
         end_page = -(-state.hit_tokens // self._page_tokens)
         first_block, skipped = divmod(first_page, self._block_pages)
-        hit = part_of(state.lookup.found, first_block, -(-end_page // self._block_pages))
-        state.sources = prompt_runs(self.client, hit.blocks)
+        hit = part_of(found, first_block, -(-end_page // self._block_pages))
+        state.sources = prompt_runs(self.client, state.prefetch.as_found(hit.blocks))
         size_bytes = (end_page - first_page) * self._page_bytes
         timeout_s = self._start_load(state, request.request_id, size_bytes)
         load = Load(request.request_id, hit, skipped, pages[first_page:end_page], timeout_s)
@@ -184,11 +186,9 @@ class Scheduler(Planner[Hit]):
         late = self._load_queue.step(time.monotonic(), output.total_num_scheduled_tokens)
         given_up = [*self._aborted_loads, *map(str, late)]
         self._aborted_loads = []
-        is_idle = self.steps_alone and not any(
-            state.phase is Phase.RUNNING or (state.pending and not state.pending.done())
-            for state in self._states.values()
-        )
-        return Transfers(self._session, loads, confirmed, dropped, given_up, is_idle)
+        if loads or confirmed or dropped or given_up:
+            self.idle.stay_awake(0)  # a worker may end them within the step, without a wake-up
+        return Transfers(self._session, loads, confirmed, dropped, given_up)
 
     def send_saves(self, call_workers: Callable[..., list[Any]]) -> None:
         """Start the confirmed saves without a step."""
@@ -204,6 +204,8 @@ class Scheduler(Planner[Hit]):
 
     def apply(self, results: Results) -> None:
         """Account for the transfers that workers have ended."""
+        self.idle.stay_awake()
+        self.idle.must_poll |= results.has_lost_wake_up
         for load in results.loads:
             self._end_load(load)
         for save in results.saves:
@@ -246,6 +248,7 @@ class Scheduler(Planner[Hit]):
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace the client. The workers replace theirs in the next step."""
         self.client = self._settings.open_client(fingerprint)
+        self.client.core.operations.locates_parts = True
         self._session = self._session._replace(fingerprint=fingerprint)
 
     def release_pages(self, call_workers: Callable[..., list[int]]) -> None:
@@ -302,6 +305,20 @@ class Scheduler(Planner[Hit]):
         remote = (block.index for block in found.blocks if meta.is_remote(block.nodes))
         return next(remote, len(found.blocks)) * self._block_tokens
 
+    def _blocks_to_load(self, found: Hit, usable_tokens: int) -> Sequence[LocatedBlock]:
+        end, _ = self._extent(found, usable_tokens)
+        return found.blocks[: -(-max(end, 0) // self._block_tokens)]
+
+    def _with_copies(self, state: RequestState[Hit], found: Hit) -> Hit:
+        """Return a hit in which the home has the blocks that it has copied since the lookup."""
+        meta = self.client.core.operations.meta
+        if meta is None or meta.home is None or not state.prefetch.copied:
+            return found
+        return replace(found, blocks=state.prefetch.as_copied(found.blocks, meta.home.name))
+
+    def _awaits_transfers(self) -> bool:
+        return not self._unsent and (self.is_saving or self.is_loading)
+
     def _whole_blocks(self, tokens: int) -> int:
         return tokens - tokens % self._block_tokens
 
@@ -315,6 +332,15 @@ class Scheduler(Planner[Hit]):
             return None  # it will be a hit in vLLM's own cache
         if not self._is_worthwhile(state, end - local_tokens):
             return 0
+        if missing := state.prefetch.missing(local_tokens // self._block_tokens):
+            tokens = len(missing) * self._block_tokens
+            size_bytes = sum(block.size_bytes for block in missing)
+            if self._prefetcher.must_wait(state.prefetch, tokens, size_bytes, time.monotonic()):
+                return None
+            if state.prefetch.is_given_up:
+                end = min(end, missing[0].index * self._block_tokens)
+            if end <= local_tokens:
+                return 0
         last_block = self._whole_blocks(end - 1)
         self.auditor.consider(state, last_block, last_block + self._block_tokens)
         return self.auditor.shorten(state, end) - local_tokens

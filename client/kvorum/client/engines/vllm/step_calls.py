@@ -121,21 +121,20 @@ class StepCalls(ABC):
 
     # The workers' methods.
 
-    def _start_saves(self) -> None:
+    def _start_transfers(self) -> None:
+        """The step uses none of their pages, so a load can end with it instead of the next one."""
         worker, transfers = self._step()
+        while worker and transfers.loads:
+            worker.start_load(transfers.loads.pop(0))
         while worker and transfers.saves:
             worker.start_save(transfers.saves.pop(0))
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        """Start this step's loads."""
+        """Cancel the transfers that the scheduler no longer wants."""
         worker, transfers = self._step()
-        while worker and transfers.loads:
-            worker.start_load(transfers.loads.pop(0))
         if worker:
             worker.give_up_loads(transfers.given_up)
             worker.drop_saves(transfers.dropped)
-            if transfers.is_idle:
-                worker.wait_for_result()
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
         """Collect the transfers that have ended; return the requests whose loads did."""

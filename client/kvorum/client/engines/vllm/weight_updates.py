@@ -150,6 +150,11 @@ class WeightMonitor:
         withdrawn = WithdrawnPages(self._cache, page_tokens)
         intercept(self._scheduler, "_preempt_request", withdrawn.preempt)
 
+    @property
+    def input_queue(self) -> Any:
+        """The engine core's queue of requests and calls, unless `is_in_process`."""
+        return self._core.input_queue
+
     def is_paused(self) -> bool:
         """Return whether the engine is paused, as it is before an update."""
         return bool(self._scheduler.pause_state.name != "UNPAUSED")

@@ -1,7 +1,7 @@
 """The worker side of the direct route: moves pages between vLLM and the cluster.
 
-In each step, vLLM's calls lead to `start_save` for the pages of earlier steps, and after the
-forward pass to `start_load`, `give_up_loads`, `drop_saves` and `take_results`.
+In each step, vLLM's calls lead to `start_load`, and to `start_save` for the pages of earlier steps.
+After the forward pass they lead to `give_up_loads`, `drop_saves` and `take_results`.
 
 A transfer is split into windows that fit a staging buffer. Each thread has one buffer, which bounds
 the memory. The windows of a load are fetched in parallel, and those of a save are stored in order.
@@ -41,6 +41,7 @@ from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.routes import SHARED_MEMORY
 from kvorum.client.engines.vllm.shared_windows import SharedWindows
+from kvorum.client.engines.vllm.waiting.idle import Waker
 from kvorum.client.ops.calls import writing_as
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment
@@ -55,8 +56,6 @@ _WINDOW_BYTES_MAX: Final = 64 << 20
 """Larger windows are no faster, and leave threads idle on short prompts."""
 _STAGED_WINDOW_BYTES: Final = 256 << 20
 """Of a save that bypasses the buffer. A save ends after the first window with a refused block."""
-_IDLE_WAIT_S: Final = 0.005
-"""Also the longest delay of a request that arrives meanwhile."""
 _REFUSED_SAVES_MAX: Final = 4096
 """A refusal is needed only until the scheduler has it, and stops the request's saves."""
 _WORKERS: Final[weakref.WeakValueDictionary[str, Worker]] = weakref.WeakValueDictionary()
@@ -146,8 +145,7 @@ class Worker:
         self._queued_loads: dict[str, _RunningLoad] = {}
         self._loaded: deque[tuple[LoadResult, list[int]]] = deque()
         self._saved: deque[SaveResult] = deque()
-        self._unreported_loads = 0
-        self._ended = threading.Event()
+        self._waker = Waker(session.wake_address)
         _WORKERS[session.writer] = self
 
     def use(self, fingerprint: Fingerprint) -> None:
@@ -164,7 +162,6 @@ class Worker:
         running = _RunningLoad(load, self._kv.record_event(), len(load.pages), len(firsts))
         with self._lock:
             self._queued_loads[load.request_id] = running
-        self._unreported_loads += 1
         for first in firsts:
             self._loader.submit(self._run_window, running, first, next(self._window_numbers))
 
@@ -204,22 +201,12 @@ class Worker:
         self._checks.drain()  # the check of a dropped save reads pages too
         return self._last_save_id
 
-    def wait_for_result(self) -> None:
-        """Wait briefly for a transfer to end.
-
-        vLLM would take an empty step every millisecond, and so keep the GIL from the transfers.
-        """
-        self._ended.clear()
-        if (self._saves or self._unreported_loads) and not (self._loaded or self._saved):
-            self._ended.wait(_IDLE_WAIT_S)
-
     def take_results(self) -> tuple[Results, set[int]]:
         """Return the transfers that ended since the last call, and the pages that did not load."""
         loads = [self._loaded.popleft() for _ in range(len(self._loaded))]
         saves = [self._saved.popleft() for _ in range(len(self._saved))]
-        self._unreported_loads -= len(loads)
         failed = {page for _, pages in loads for page in pages}
-        return Results([result for result, _ in loads], saves), failed
+        return Results([result for result, _ in loads], saves, self._waker.has_failed), failed
 
     def close(self) -> None:
         """Drop queued loads, and wait for saves until their deadlines."""
@@ -227,6 +214,7 @@ class Worker:
         self._shared.close()
         self._saver.shutdown()
         self._checks.close()
+        self._waker.close()
         _close(self._client)
         self._kv.close()
 
@@ -251,6 +239,7 @@ class Worker:
                     del self._queued_loads[load.request_id]
                 else:
                     self._give_up(running)
+                    self._waker.wake()
         begin = max(0, first * self._block_pages - load.skipped)
         end = min(len(load.pages), (first + self._window) * self._block_pages - load.skipped)
         filled = 0
@@ -269,7 +258,7 @@ class Worker:
                 seconds = time.monotonic() - running.queued_s
                 result = LoadResult(load.request_id, running.valid, seconds)
                 self._loaded.append((result, load.pages[running.valid :]))
-                self._ended.set()
+                self._waker.wake()
 
     def _fill(self, running: _RunningLoad, first: int, number: int, pages: list[int]) -> int:
         """Load the window from block `first`; return how many of its pages are filled."""
@@ -318,7 +307,7 @@ class Worker:
             _LOG.exception("Kvorum save failed")
         seconds = (time.monotonic() - started_s) / self._threads
         self._saved.append(SaveResult(save.save_id, is_stored, seconds, distances, non_finite))
-        self._ended.set()
+        self._waker.wake()
 
     def _save_order(self, save: Save, deadline: float) -> Iterator[range]:
         """Yield the blocks of a save in the order in which to store them.

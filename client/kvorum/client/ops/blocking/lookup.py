@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from time import monotonic
 from typing import NamedTuple
 
+from kvorum.client.buffers.shm import PartLocations, ShmLocations
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import LookupCall
@@ -61,10 +63,24 @@ class BlockingLookups:
         now = monotonic()
         budget = call.budget = planner.lookup_budget(meta, chain, call.budget_s, now)
         query = LookupQuery.of(meta, chain, call.lease_s)
+        if driver.locates_parts and not chain.independent:
+            query = query._replace(locates_parts=True)
         if len(chain.keys) <= meta.segment_blocks and not chain.independent:
-            return self._lookup_segment(call, budget, query, chain, now)
-        plan = LookupPlan(planner, query, chain, (), planner.caches(meta, now))
-        return self._lookup_rounds(call, budget, plan, chain)
+            hit = self._lookup_segment(call, budget, query, chain, now)
+        else:
+            plan = LookupPlan(planner, query, chain, (), planner.caches(meta, now))
+            hit = self._lookup_rounds(call, budget, plan, chain)
+        if hit is not None and isinstance(located := hit.located, PartLocations):
+            return replace(hit, located=located._replace(until_s=now + located.until_s))
+        return hit
+
+    def extend(self, call: LookupCall, hit: Hit) -> Hit | None:
+        """Add the blocks of other hosts to the home's; None to continue on the event loop."""
+        meta, chain, budget = self._driver.meta, call.chain, call.budget
+        if meta is None or chain is None or budget is None:
+            return None
+        query = LookupQuery.of(meta, chain, call.lease_s)
+        return self._driver.remote_hits.extend_blocking(query, chain, hit, budget)
 
     def _lookup_segment(
         self,
@@ -116,7 +132,7 @@ class BlockingLookups:
         plan = call.plan = LookupPlan(planner, query, chain, (), lambda _: cache)
         plan.request(member.name)
         plan.add(member.name, sent_at, response)
-        return self._lookup_rounds(call, budget, plan, chain)
+        return self._lookup_rounds(call, budget, plan, chain, located)
 
     def _route(self, meta: ClusterMetadata, slot: int, now: float) -> _Route | None:
         """Return the route of a slot; None if its node has no bulk session.
@@ -138,10 +154,14 @@ class BlockingLookups:
         return route
 
     def _lookup_rounds(
-        self, call: LookupCall, budget: LookupBudget, plan: LookupPlan, chain: Chain
+        self,
+        call: LookupCall,
+        budget: LookupBudget,
+        plan: LookupPlan,
+        chain: Chain,
+        located: ShmLocations | PartLocations | None = None,
     ) -> Hit | None:
         """Query replicas until none can extend the prefix, and make sure that it is leased."""
-        located = None
         while nodes := plan.next_round():
             sent_at = monotonic()
             responses = self._exchange(call, budget, [plan.request(node) for node in nodes])

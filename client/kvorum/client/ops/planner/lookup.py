@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from kvorum.client.buffers.shm import ShmLocations
+from kvorum.client.buffers.shm import PartLocations, ShmLocations
 from kvorum.client.errors import miss_reason_of
 from kvorum.client.ops.planner.budgets import EDGE_WAIT_S_MAX, LookupBudget
 from kvorum.client.ops.planner.requests import KEY_S, LookupRequests, RequestPlanner
@@ -370,12 +370,14 @@ class LookupPlan:
         queries = prefix.by_replica(spans)
         return self._planner.deliverable([(self.members[node], queries[node]) for node in queries])
 
-    def hit(self, chain: Chain, located: ShmLocations | None = None) -> Hit:
+    def hit(self, chain: Chain, located: ShmLocations | PartLocations | None = None) -> Hit:
         """Return the result."""
         meta, merge = self.query.meta, self.merge
         blocks, holders = merge.found(), merge.holders()
         leases = [one for node, one in self._leases.items() if node in holders]
         ends = [sent_at + lease.duration_ms / 1000 for sent_at, lease in leases]
+        if isinstance(located, ShmLocations) and len(located) != len(blocks):
+            located = None
         hit = Hit(
             len(blocks) * chain.block_tokens,
             blocks,
@@ -385,7 +387,7 @@ class LookupPlan:
             meta.fingerprint_digest,
             tuple([lease for _, lease in leases]),
             tuple(self._transports),
-            located=located if located is not None and len(located) == len(blocks) else None,
+            located=located,
         )
         if not meta.strong or chain.independent:
             return hit

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from kvorum.client.buffers.shm import ShmLocations
+from kvorum.client.buffers.shm import PartLocations, ShmLocations
 from kvorum.client.results import NodeLease
 from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import is_node_error
@@ -19,8 +19,9 @@ from kvorum.core.lookups.block_states import STATE_BYTES
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.placement import Member
 from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, QUIET, Header, Opcode
-from kvorum.v1.bulk.header import REPEATED
+from kvorum.v1.bulk.header import EACH_PART, REPEATED
 from kvorum.v1.bulk.lookups import MODE_FLAGS, pack_lookup, split_found
+from kvorum.v1.bulk.shm_locations import PARTS_HEAD
 
 UNUSED_LOCATIONS_MAX: Final = 256
 """Stop requesting locations after this many lookups without a read; saves the node 2 us each."""
@@ -158,7 +159,7 @@ def receive_lookup(
 
 def _encode(conn: Connection, query: LookupQuery) -> tuple[int, bytes, int]:
     """Return a request's flags and body, and the number of blocks that its response describes."""
-    _, keys, lease_ms, _, mode, successors, quiet, is_partial, is_repeated = query
+    _, keys, lease_ms, _, mode, successors, quiet, is_partial, is_repeated, locates_parts = query
     if not conn.supports_modes:
         mode = _USE
     flags = MODE_FLAGS[mode]
@@ -168,7 +169,9 @@ def _encode(conn: Connection, query: LookupQuery) -> tuple[int, bytes, int]:
         flags |= REPEATED
     if (shared := conn.shared) is not None and not is_partial:
         shared.lookups_since_read += 1
-        if shared.lookups_since_read <= UNUSED_LOCATIONS_MAX:
+        if locates_parts:
+            flags |= LOCATE | EACH_PART
+        elif shared.lookups_since_read <= UNUSED_LOCATIONS_MAX:
             flags |= LOCATE
     return flags | DESCRIBE, pack_lookup(keys, lease_ms), len(keys)
 
@@ -191,7 +194,11 @@ def _decode(conn: Connection, frame: tuple[Header, bytes], count: int) -> Lookup
             )
         )
     lease = _NEW(NodeLease, (conn.node, expires, lease_ms, conn.incarnation)) if lease_ms else None
-    located = None
-    if places and conn.shared is not None:
+    located: ShmLocations | PartLocations | None = None
+    if header.flags & EACH_PART and len(places) > PARTS_HEAD.size:
+        parts, valid_ms = PARTS_HEAD.unpack_from(places)
+        packed = places[PARTS_HEAD.size :]
+        located = PartLocations(conn.node, conn.incarnation, valid_ms / 1000, parts, packed)
+    elif places and conn.shared is not None:
         located = ShmLocations(conn.shared, places, count)
     return _NEW(LookupResponse, (states, present, lease, conn.transport_name, located, 0.0, None))

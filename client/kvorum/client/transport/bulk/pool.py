@@ -107,6 +107,11 @@ class ConnectionPool:
         self.remote: RemoteArena | None = None
 
     @property
+    def memory(self) -> SharedMemory | None:
+        """The node's arena, if it is mapped."""
+        return self._shared
+
+    @property
     def is_mapped(self) -> bool:
         """Whether the node's arena is in shared memory."""
         return self._shared is not None

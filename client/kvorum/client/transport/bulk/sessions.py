@@ -88,6 +88,11 @@ class BulkTransport:
         pool = self.pool(member)
         return pool is not None and pool.shares(memory)
 
+    def memory_of(self, node: str) -> SharedMemory | None:
+        """Return a node's arena, if it is mapped."""
+        pools = list(self._pools.values())
+        return next((pool.memory for pool in pools if pool.node == node), None)
+
     def local_nodes(self) -> set[str]:
         """Return the names of the nodes that can be reached without the network."""
         return {pool.node for pool in list(self._pools.values()) if pool.may_map}

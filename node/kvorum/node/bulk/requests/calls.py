@@ -18,6 +18,7 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     OverloadedError,
     PermissionDeniedError,
+    ProtocolVersionError,
     TooLargeError,
 )
 from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Payload
@@ -29,6 +30,8 @@ from kvorum.node.ipc.calls import (
     AREA_BYTES,
     AREA_NUMBER,
     CALLS_MAX,
+    HOST_CALLS_MAX,
+    HOST_MESSAGE_BYTES_MAX,
     CallInput,
     CallMessage,
     CallOutput,
@@ -38,7 +41,14 @@ from kvorum.node.ipc.calls import (
 )
 from kvorum.node.ipc.forwarded_put import AREA
 from kvorum.v1 import bulk
-from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, PEER_METHODS, WINDOW, parse_call
+from kvorum.v1.bulk.calls import (
+    CALLS_FIELD,
+    HOST_METHODS,
+    MESSAGE_BYTES_MAX,
+    PEER_METHODS,
+    WINDOW,
+    parse_call,
+)
 
 _CALL: Final = int(bulk.Opcode.CALL)
 
@@ -69,21 +79,33 @@ class _Call:
 class CallRelay:
     """The calls of all connections. The call area's descriptor is sent over `fd_socket`.
 
+    A host node passes no socket.
+
     Attributes:
+        is_host: whether it serves `HOST_METHODS`, or else the others.
+        message_bytes_max: the limit of a request.
         area: the slots of all calls. Pages are allocated when they are first used.
         send: transmits an event to the control process.
     """
 
-    def __init__(self, fd_socket: socket.socket, send: Callable[[CallInput], None]) -> None:
+    def __init__(self, fd_socket: socket.socket | None, send: Callable[[CallInput], None]) -> None:
         self.send = send
+        self.is_host = fd_socket is None
+        self.message_bytes_max = HOST_MESSAGE_BYTES_MAX if self.is_host else MESSAGE_BYTES_MAX
+        self.area = memoryview(b"")
+        if fd_socket is not None:
+            self._share_area(fd_socket)
+        self._calls: dict[int, _Call] = {}
+        count = self._calls_max = HOST_CALLS_MAX if self.is_host else CALLS_MAX
+        # Of tenants, and of members. The lowest number is reused first, so few pages are touched.
+        self._free = (list(range(count)), list(range(count, 2 * count)))
+
+    def _share_area(self, fd_socket: socket.socket) -> None:
         descriptor, self.area = shared_file("kvorum-calls", AREA_BYTES, writable=True)
         try:
             socket.send_fds(fd_socket, [AREA.pack(AREA_NUMBER)], [descriptor])
         finally:
             os.close(descriptor)
-        self._calls: dict[int, _Call] = {}
-        # Of tenants, and of members. The lowest number is reused first, so few pages are touched.
-        self._free = (list(range(CALLS_MAX)), list(range(CALLS_MAX, 2 * CALLS_MAX)))
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -94,9 +116,9 @@ class CallRelay:
         """Allocate a call; raise `OverloadedError` if there are too many."""
         if not self._free[is_peer]:
             raise OverloadedError(
-                f"too many calls in progress: {CALLS_MAX}",
+                f"too many calls in progress: {self._calls_max}",
                 field=CALLS_FIELD,
-                limit=f"{CALLS_MAX} at once",
+                limit=f"{self._calls_max} at once",
                 retry_after_s=RETRY_AFTER_S,
             )
         number = heapq.heappop(self._free[is_peer])
@@ -108,7 +130,7 @@ class CallRelay:
         call.users -= 1
         if not call.users:
             del self._calls[call.number]
-            heapq.heappush(self._free[call.number >= CALLS_MAX], call.number)
+            heapq.heappush(self._free[call.number >= self._calls_max], call.number)
 
     def respond(self, output: CallOutput) -> None:
         """Pass a handler's output to its connection."""
@@ -145,8 +167,9 @@ class ConnectionCalls:
         call = self._call
         if call is None:  # it ended while the caller was still sending
             return
-        offset = slot_offset(call.number, call.received) if uses_slot(size) else 0
-        target = self._relay.area[offset : offset + size] if offset else memoryview(bytearray(size))
+        area = self._relay.area
+        offset = slot_offset(call.number, call.received) if uses_slot(area, size) else 0
+        target = area[offset : offset + size] if offset else memoryview(bytearray(size))
         call.users += 1
         call.received += header.count
         call.is_closed = bool(header.flags & bulk.LAST)
@@ -172,7 +195,7 @@ class ConnectionCalls:
         """Reject an invalid frame. It cancels its call, which must not miss a message."""
         call = self._call
         try:
-            _check_message(header)
+            _check_message(header, self._relay.message_bytes_max)
             if call is not None:
                 _check_order(call, header, opens=opens)
         except InvalidArgumentError:
@@ -181,6 +204,8 @@ class ConnectionCalls:
 
     def _open(self, header: bulk.Header, body: bytes, *, is_peer: bool) -> CallStart:
         method, authorization = parse_call(body)
+        if (method in HOST_METHODS) != self._relay.is_host:
+            raise ProtocolVersionError(f"this node does not serve {method.name}", field="method")
         if (method in PEER_METHODS) != is_peer:
             raise PermissionDeniedError(
                 f"the session is not valid for {method.name}",
@@ -236,16 +261,16 @@ class ConnectionCalls:
         self._relay.release(call)
 
 
-def _check_message(header: bulk.Header) -> None:
+def _check_message(header: bulk.Header, bytes_max: int) -> None:
     if header.count > 1 or not (header.count or header.flags & bulk.LAST):
         raise InvalidArgumentError(
             f"the frame has {header.count} messages", field="header.count", limit="1; 0 with LAST"
         )
-    if header.payload_bytes > MESSAGE_BYTES_MAX * header.count:
+    if header.payload_bytes > bytes_max * header.count:
         raise TooLargeError(
             f"the message has {header.payload_bytes} bytes",
             field="header.payload_bytes",
-            limit=f"{MESSAGE_BYTES_MAX * header.count} bytes",
+            limit=f"{bytes_max * header.count} bytes",
         )
 
 

@@ -10,11 +10,12 @@ from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookups.block_states import with_shards
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.bulk.shm import pack_locations
+from kvorum.node.bulk.shm import pack_locations, pack_part_locations
 from kvorum.node.engine.events import Lookup, PartSpan
+from kvorum.node.engine.events.blocks import LocateParts
 from kvorum.placement.block_routing import block_shards
 from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, MODE, QUIET, REPLY, Header, Opcode, pack_plain
-from kvorum.v1.bulk.header import REPEATED, UNLEASE
+from kvorum.v1.bulk.header import EACH_PART, REPEATED, UNLEASE
 from kvorum.v1.bulk.lookups import FOUND, MODE_FLAGS, parse_lookup
 
 _LOOKUP: Final = int(Opcode.LOOKUP)
@@ -39,9 +40,10 @@ def lookup(
     count, flags = header.count, header.flags
     driver, role = context.driver, context.role
     mode, describe, is_quiet, locate = _options(flags)
-    if locate:
-        # A client may map located blocks, but with a cold tier a lease lets them leave.
-        locate = can_locate and (not lease_ms or context.cold_tier is None)
+    locates_parts = locate and can_locate and flags & EACH_PART != 0
+    # A client may map located blocks, but with a cold tier a lease lets them leave.
+    may_leave = lease_ms and context.cold_tier is not None
+    locate = locate and can_locate and not (may_leave or locates_parts)
     try:
         size = ns.segment_blocks or _segment_blocks(context, ns)
         wanted, owned, shards = keys[:count], (True,) * count, None
@@ -82,6 +84,10 @@ def lookup(
         response += locations
         describe |= LOCATE
         _count_located(context, ns, found.spans)
+    elif locates_parts and context.board and found.present and until_ms:
+        located = driver.apply(LocateParts(ns.namespace, wanted[: found.present], until_ms))
+        response += pack_part_locations(context.board, located, driver.clock.now_ms())
+        describe |= LOCATE | EACH_PART
     staleness_ms = role.staleness_ms(driver.clock.now_ms()) if role.behind_since_ms else 0
     return pack_plain(
         _LOOKUP,

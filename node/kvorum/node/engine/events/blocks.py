@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.lookups.lookup_mode import LookupMode
@@ -32,6 +32,10 @@ from kvorum.node.engine.events.base import (
     WriteReply,
 )
 from kvorum.node.engine.events.tiers import Cold
+
+if TYPE_CHECKING:  # a control process does without NumPy
+    import numpy as np
+    from numpy.typing import NDArray
 
 
 class PartSpan(NamedTuple):
@@ -223,6 +227,31 @@ class Lookup(Event[LookupReply]):
     shard: int = 0
     is_tallied: bool = False
     is_repeated: bool = False
+
+
+@dataclass(slots=True)
+class LocatedParts:
+    """Arrays of [block, part]. A size is 0 unless the part is in the arena as one raw frame.
+
+    A location is valid while its generation counter is unchanged, and at most until `until_ms`.
+    """
+
+    offsets: NDArray[np.uint64]
+    sizes: NDArray[np.uint32]
+    checksums: NDArray[np.uint32]
+    until_ms: int
+
+
+@dataclass(slots=True)
+class LocateParts(Event[LocatedParts]):
+    """Locate blocks that a lookup has just found and leased until `until_ms`.
+
+    Unlike `Lookup.locate`, it does not keep them in the arena, so their readers must copy.
+    """
+
+    namespace: NamespaceId
+    keys: Sequence[bytes]
+    until_ms: int
 
 
 @dataclass(slots=True)

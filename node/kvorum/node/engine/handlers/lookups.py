@@ -30,12 +30,14 @@ from kvorum.node.engine.events import (
     Touch,
 )
 from kvorum.node.engine.events.base import ReadAhead
+from kvorum.node.engine.events.blocks import LocatedParts, LocateParts
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.eviction.retention import LEASE_MS_END
 from kvorum.node.engine.eviction.segment_links import PromptPath
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
 from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, REACHABLE, BlockTable
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES, OFFLOADED
 from kvorum.node.engine.state import State
 
 _MISSES: Final = {int(reason): reason for reason in Miss}
@@ -43,6 +45,8 @@ _NOT_OWNED: Final = bytes([Miss.STALE_EPOCH])
 _VECTORIZE_MIN: Final = 12
 """From this many rows on, NumPy is faster than a loop."""
 _PEEK: Final = LookupMode.PEEK  # an enum member lookup costs 0.3 µs
+_LOCATED_PARTS_MAX: Final = 16_384
+"""Later blocks are omitted. This covers 256k tokens of eight ranks."""
 FILTERS_MAX: Final = 64
 """Namespaces with a filter at one time; the least recently requested is discarded."""
 FILTER_IDLE_MS: Final = 60_000
@@ -77,7 +81,7 @@ def pack_present(
 
 
 class LookupHandler:
-    """Handles `Lookup`, `Touch` and `AddTally`.
+    """Handles `Lookup`, `LocateParts`, `Touch` and `AddTally`.
 
     A reply needs only the blocks' states. Counters, accesses and leases follow it, in the
     `AccessBuffer`: nothing can evict a block before that is flushed.
@@ -172,6 +176,23 @@ class LookupHandler:
         self._use(found, is_end=True)
         self._reuse.refresh(event.keys)
         return tuple(misses), self._lease(namespace, found, event.lease_ms)
+
+    def locate_parts(self, event: LocateParts) -> LocatedParts:
+        """Return where the parts of present blocks are. Only NumPy loops over them."""
+        namespace, table = self._namespaces.get(event.namespace), self._parts.runs
+        keys = event.keys[: max(_LOCATED_PARTS_MAX // namespace.parts, 1)]
+        rows = list(map(namespace.rows.get, keys))
+        present = rows[: rows.index(None)] if None in rows else rows
+        runs = np.empty((len(present), namespace.parts), np.int32)
+        runs[:, 0] = self._rows.all_run[np.array(present, np.int64)]
+        for part in range(1, namespace.parts):
+            runs[:, part] = table.all_older[runs[:, part - 1]]  # the column of `next`
+        is_plain = (table.all_state[runs] != OFFLOADED) & (table.all_codec[runs] == 0)
+        if table.crcs and not table.crcs.keys().isdisjoint(runs.ravel().tolist()):
+            is_plain[:] = False  # they have several frames
+        offsets = table.all_start[runs].astype(np.uint64) * GRANULE_BYTES
+        sizes = table.all_length[runs] * is_plain
+        return LocatedParts(offsets * is_plain, sizes, table.all_crc[runs], event.until_ms)
 
     def add_tally(self, event: AddTally) -> None:
         """Count the results that a client sent."""

@@ -234,6 +234,8 @@ class BlockStore:
                 unused.append(run)
                 continue
             fill((parts.runs.owner,), parts.runs_of(run), NO_ROW)
+            for part in parts.runs_of(run):  # a client with its offset must not start a read now
+                parts.allocator.bump_generation(part)
             drain = self._drains[run] = _Drain(count, parts.arena_bytes(run))
             self.draining_bytes += drain.arena_bytes
             self.index_bytes += parts.index_bytes(run)

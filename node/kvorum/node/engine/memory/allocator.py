@@ -12,7 +12,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, Final, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,6 +37,7 @@ _SPLITS: Final = 1 << _SPLIT_BITS
 _OWN_CLASS_TRIES: Final = 8
 _CAPACITY_BYTES_MAX: Final = GRANULE_BYTES << 31
 _ENTRY_MAX: Final = (1 << 32) - 1
+Offsets = TypeVar("Offsets", int, NDArray[np.uint64])
 _SPREAD: Final = 0x9E37_79B1  # Fibonacci hashing, because block offsets are evenly spaced
 
 
@@ -89,12 +90,15 @@ class RunTable(ColumnTable):
     crc: array[int]
     codec: array[int]
     shape: array[int]
+    all_start: NDArray[np.uint32]
     all_size: NDArray[np.uint32]
     all_below: NDArray[np.int32]
     all_above: NDArray[np.int32]
     all_newer: NDArray[np.int32]
     all_older: NDArray[np.int32]
     all_state: NDArray[np.uint8]
+    all_length: NDArray[np.uint32]
+    all_crc: NDArray[np.uint32]
     all_codec: NDArray[np.uint8]
 
     def __init__(self) -> None:
@@ -123,9 +127,9 @@ def granule_bytes(size_bytes: int) -> int:
     return -(-size_bytes // GRANULE_BYTES) * GRANULE_BYTES
 
 
-def generation_index(offset: int, entries: int) -> int:
+def generation_index(offset: Offsets, entries: int) -> Offsets:
     """Return the index of an offset's counter in a generation table of size `entries`."""
-    return (offset // GRANULE_BYTES * _SPREAD >> 12) % entries
+    return (offset // GRANULE_BYTES * _SPREAD >> 12) % entries  # type: ignore[return-value]  # NumPy keeps the dtype
 
 
 def _class_holding(size: int) -> int:

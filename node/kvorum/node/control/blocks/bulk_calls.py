@@ -33,7 +33,7 @@ from kvorum.node.ipc.calls import (
     uses_slot,
 )
 from kvorum.node.ipc.client import RemoteDriver
-from kvorum.v1.bulk.calls import PATHS, WINDOW, Method
+from kvorum.v1.bulk.calls import HOST_METHODS, PATHS, WINDOW, Method
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ class _CallContext:
         self._flush()
         await self._until(lambda: self._unsent < WINDOW)
         data = self._serialize(response)
-        if uses_slot(len(data)) and self._is_closed and not self._requests:
+        if uses_slot(self._area, len(data)) and self._is_closed and not self._requests:
             offset = slot_offset(self.number, self._responses)
             self._area[offset : offset + len(data)] = data
             self._held = CallMessage(offset, len(data))
@@ -133,16 +133,22 @@ class _CallContext:
 
 
 class BulkCalls:
-    """Serves bulk calls with `handlers`, the gRPC handlers by method path."""
+    """Serves the bulk calls of a member or a host node with the gRPC `handlers`, by method path."""
 
     def __init__(
-        self, driver: RemoteDriver, interceptor: CallInterceptor, handlers: Mapping[str, Handler]
+        self,
+        driver: RemoteDriver,
+        interceptor: CallInterceptor,
+        handlers: Mapping[str, Handler],
+        *,
+        is_host: bool = False,
     ) -> None:
         self._driver = driver
-        self._area = driver.areas.find(AREA_NUMBER)
+        self._area = memoryview(b"") if is_host else driver.areas.find(AREA_NUMBER)
         self._handlers: dict[int, Handler] = {
             method: interceptor.wrap(handlers[path], path, raise_error)
             for method, path in PATHS.items()
+            if (method in HOST_METHODS) == is_host
         }
         self._calls: dict[int, tuple[_CallContext, asyncio.Task[None]]] = {}
         self._ended = False

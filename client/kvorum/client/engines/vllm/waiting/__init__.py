@@ -1,0 +1,1 @@
+"""What an engine does while its requests wait for KV."""

@@ -1,0 +1,235 @@
+"""Copies the remote blocks of hits to the engine's host node while their requests queue.
+
+A request that took GPU pages first would hold them for as long as the network needs. So it gets
+none until its copy has ended, and vLLM admits the requests behind it meanwhile.
+
+Copies start in the order of vLLM's queue, while those of requests without pages fit in the share of
+the arena that the host node has named. A `LoadQueue` limits the wait of a request that vLLM could
+admit: once computing has become faster, its copy is given up.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import logging
+import secrets
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvorum.client import Client
+from kvorum.client.engines.connector.load_queue import LoadQueue
+from kvorum.client.ops.remote_hits import copy_window
+from kvorum.client.results import LocatedBlock
+from kvorum.core import limits
+from kvorum.core.errors import KvorumError
+
+_LOG: Final = logging.getLogger("vllm.kvorum")
+
+_RUNNING_MAX: Final = 2
+"""The host node spreads one copy over many connections. The second hides the round trips."""
+_WINDOW_S: Final = 30.0
+
+
+@dataclass(slots=True, eq=False)
+class Prefetch:
+    """The copy for one request.
+
+    Attributes:
+        order: the request's place in vLLM's queue.
+        blocks: those of its hit that were on other nodes, as the lookup has found them.
+        held: the leading ones that count towards the share, once the copy has started.
+        copied: the keys of those that the home has confirmed.
+        has_ended: whether no further block will be copied.
+        is_given_up: whether its request has stopped waiting for it.
+        awaited_s: when its request first waited for it; 0 until then.
+        waited_s: for how long it has waited.
+    """
+
+    order: tuple[int, float] = (0, 0.0)
+    blocks: Sequence[LocatedBlock] = ()
+    held: Sequence[LocatedBlock] = ()
+    copied: set[bytes] = field(default_factory=set)
+    running: Future[None] | None = None
+    has_ended: bool = False
+    is_given_up: bool = False
+    awaited_s: float = 0.0
+    waited_s: float = 0.0
+
+    def missing(self, first_index: int) -> list[LocatedBlock]:
+        """Return the blocks from an index of the prompt on that have not been copied."""
+        return [x for x in self.blocks if x.index >= first_index and x.key not in self.copied]
+
+    def as_found(self, blocks: Sequence[LocatedBlock]) -> Sequence[LocatedBlock]:
+        """Return blocks with their holders before the copy, which a later lookup has lost."""
+        earlier = {block.key: block for block in self.blocks}
+        return [earlier.get(block.key, block) for block in blocks] if earlier else blocks
+
+    def as_copied(self, blocks: tuple[LocatedBlock, ...], home: str) -> tuple[LocatedBlock, ...]:
+        """Return blocks with the home as the holder of those that it has copied."""
+        nodes = (home,)
+        return tuple([x._replace(nodes=nodes) if x.key in self.copied else x for x in blocks])
+
+
+class Prefetcher:
+    """The copies of one engine. `start` is for any thread, the rest for the scheduler's.
+
+    `_lock` guards `_queued`, `_running`, `_held` and the fields of each `Prefetch`. Invariant: the
+    blocks in `_held` fit in the share that was current when the last of them started.
+
+    Args:
+        waits: for the requests that vLLM could admit.
+        on_end: called in any thread when a copy has ended.
+    """
+
+    def __init__(self, waits: LoadQueue, on_end: Callable[[], None]) -> None:
+        self.waits = waits
+        self._on_end = on_end
+        self._engine = secrets.randbits(63) + 1
+        self._lock = threading.RLock()  # a future may run its callback at once
+        self._numbers = itertools.count()
+        self._queued: list[tuple[tuple[int, float], int, Prefetch, Client]] = []
+        self._running = 0
+        self._held = Counter[bytes]()
+        self._held_bytes = 0
+        self._awaited: set[Prefetch] = set()
+
+    def connect(self, client: Client) -> None:
+        """Have a client's lookups request a share of the arena."""
+        client.core.operations.remote_hits.engine = self._engine
+
+    def start(self, prefetch: Prefetch, client: Client, blocks: Sequence[LocatedBlock]) -> None:
+        """Queue the copy of those of a hit's blocks that are on other nodes, at most once."""
+        meta = client.core.operations.meta
+        if meta is None or not client.core.operations.remote_hits.prefetch_bytes:
+            return
+        remote = [block for block in blocks if meta.is_remote(block.nodes)]
+        with self._lock:
+            if remote and not (prefetch.blocks or prefetch.has_ended):
+                prefetch.blocks = remote
+                heapq.heappush(
+                    self._queued, (prefetch.order, next(self._numbers), prefetch, client)
+                )
+                self._start_next()
+
+    def must_wait(self, prefetch: Prefetch, tokens: int, size_bytes: int, now_s: float) -> bool:
+        """Return whether a request waits for `tokens` that its copy has yet to deliver."""
+        if prefetch.has_ended:
+            return False
+        if prefetch not in self._awaited:
+            if self.waits.is_too_slow_for(tokens):
+                self._give_up(prefetch)
+                return False
+            # The time to compute the tokens is the limit, once that is known.
+            self.waits.add(prefetch, tokens, 0 if self.waits.can_compare else size_bytes, now_s)
+            self._awaited.add(prefetch)
+            prefetch.awaited_s = now_s
+        return True
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether any request waits for its copy."""
+        return bool(self._awaited)
+
+    def step(self, now_s: float, tokens: int) -> bool:
+        """Begin a step that computes `tokens`; return whether that has given up a copy."""
+        for prefetch in [one for one in self._awaited if one.has_ended]:
+            self._end_wait(prefetch)
+        late = self.waits.step(now_s, tokens)
+        for prefetch in self._awaited.intersection(late):
+            self._give_up(prefetch)
+        return bool(late)
+
+    def release(self, prefetch: Prefetch) -> None:
+        """End a copy and free its share, because its request has pages or needs none."""
+        with self._lock:
+            prefetch.has_ended = True
+            held, prefetch.held = prefetch.held, ()
+            for block in held:
+                self._held[block.key] -= 1
+                if not self._held[block.key]:
+                    del self._held[block.key]
+                    self._held_bytes -= block.size_bytes
+            if prefetch.running is not None:
+                prefetch.running.cancel()
+            self._start_next()
+        self._end_wait(prefetch)
+
+    def _give_up(self, prefetch: Prefetch) -> None:
+        prefetch.is_given_up = True
+        self.release(prefetch)
+
+    def _end_wait(self, prefetch: Prefetch) -> None:
+        if prefetch in self._awaited:
+            self._awaited.remove(prefetch)
+            self.waits.remove(prefetch, len(prefetch.copied) / len(prefetch.blocks))
+            prefetch.waited_s = time.monotonic() - prefetch.awaited_s
+
+    def _start_next(self) -> None:
+        while self._queued and self._running < _RUNNING_MAX:
+            _, _, prefetch, client = self._queued[0]
+            if prefetch.has_ended:
+                heapq.heappop(self._queued)
+                continue
+            share_bytes = client.core.operations.remote_hits.prefetch_bytes
+            fitting = self._fitting(prefetch.blocks, share_bytes)
+            # A hit that exceeds the share gets all of it. Its load copies the rest.
+            if len(fitting) < len(prefetch.blocks) and self._held:
+                return
+            heapq.heappop(self._queued)
+            self._run(prefetch, client, fitting)
+
+    def _fitting(self, blocks: Sequence[LocatedBlock], share_bytes: int) -> Sequence[LocatedBlock]:
+        """Return the leading blocks that fit beside the held ones. Hits may share blocks."""
+        free_bytes = share_bytes - self._held_bytes
+        for count, block in enumerate(blocks):
+            if block.key not in self._held:
+                free_bytes -= block.size_bytes
+                if free_bytes < 0:
+                    return blocks[:count]
+        return blocks
+
+    def _run(self, prefetch: Prefetch, client: Client, blocks: Sequence[LocatedBlock]) -> None:
+        try:
+            prefetch.running = client.submit(_copy(client, blocks, prefetch.copied))
+        except KvorumError:  # the client is closed
+            prefetch.has_ended = True
+            return
+        prefetch.held = blocks
+        self._held_bytes += sum(x.size_bytes for x in blocks if x.key not in self._held)
+        self._held.update(block.key for block in blocks)
+        self._running += 1
+        prefetch.running.add_done_callback(lambda done: self._on_done(prefetch, done))
+
+    def _on_done(self, prefetch: Prefetch, done: Future[None]) -> None:
+        if not done.cancelled() and (error := done.exception()):
+            _LOG.error("Kvorum prefetch failed", exc_info=error)
+        with self._lock:
+            prefetch.running = None
+            prefetch.has_ended = True
+            self._running -= 1
+            self._start_next()
+        self._on_end()
+
+
+async def _copy(client: Client, blocks: Sequence[LocatedBlock], copied: set[bytes]) -> None:
+    """Copy blocks in order, until one is missing. The load reports why."""
+    operations = client.core.operations
+    while blocks and (meta := operations.meta):
+        window = blocks[: copy_window(blocks)]
+        deadline = time.monotonic() + _WINDOW_S
+        try:
+            copy = operations.remote_hits.copy(meta, window, limits.LEASE_S_DEFAULT, deadline)
+            misses = await copy
+        except KvorumError:
+            return
+        arrived = [block.key for block, miss in zip(window, misses, strict=False) if not miss]
+        copied.update(arrived)
+        if len(arrived) < len(window):
+            return
+        blocks = blocks[len(window) :]
