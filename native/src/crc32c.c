@@ -11,6 +11,7 @@
 #define CRC_TARGET __attribute__((target("sse4.2")))
 #define MIXED_TARGET __attribute__((target("avx,pclmul")))
 #define FOLD_TARGET __attribute__((target("sse4.2,avx512f,vpclmulqdq")))
+#define STREAM_TARGET __attribute__((target("sse4.2,avx2,vpclmulqdq")))
 #define step8(crc, word) ((uint32_t)_mm_crc32_u64(crc, word))
 #define step1(crc, byte) _mm_crc32_u8(crc, byte)
 #elif defined(__aarch64__) && __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
@@ -146,7 +147,10 @@ static uint32_t sum(uint32_t crc, const uint8_t *data, size_t size, const uint8_
 #define FOLD_BYTES 256
 #define FOLD_BYTES_MIN 1024
 
-static int can_fold;
+/* A smaller copy is likely to be read from the cache. */
+#define STREAM_BYTES_MIN (2 << 20)
+
+static int can_fold, can_stream;
 static uint32_t fold_low, fold_high;
 
 /* Reduces `size` bytes, a multiple of FOLD_BYTES, to FOLD_BYTES that have the same remainder:
@@ -189,6 +193,32 @@ copy_folded(uint32_t crc, uint8_t *target, const uint8_t *data, size_t size) {
     return fold(crc, target, data, size);
 }
 
+/* `copy_folded` for CPUs without AVX-512, such as Zen 3. Its non-temporal stores do not read the
+ * target first, which doubles the rate there. `target` starts a cache line. */
+STREAM_TARGET static uint32_t copy_streamed(uint32_t crc, uint8_t *target, const uint8_t *data,
+                                            size_t size) {
+    const __m256i factor = _mm256_broadcastsi128_si256(_mm_set_epi64x(fold_high, fold_low));
+    __m256i sums[FOLD_BYTES / 32];
+    for (size_t i = 0; i < FOLD_BYTES / 32; i++) {
+        sums[i] = _mm256_loadu_si256((const __m256i *)data + i);
+        _mm256_stream_si256((__m256i *)target + i, sums[i]);
+    }
+    sums[0] ^= _mm256_set_epi64x(0, 0, 0, crc);
+    for (size_t at = FOLD_BYTES; at < size; at += FOLD_BYTES) {
+#pragma GCC unroll 8
+        for (size_t i = 0; i < FOLD_BYTES / 32; i++) {
+            __m256i next = _mm256_loadu_si256((const __m256i *)(data + at) + i);
+            _mm256_stream_si256((__m256i *)(target + at) + i, next);
+            sums[i] = _mm256_clmulepi64_epi128(sums[i], factor, 0x00) ^
+                      _mm256_clmulepi64_epi128(sums[i], factor, 0x11) ^ next;
+        }
+    }
+    _mm_sfence(); /* before another thread or a device reads the target */
+    uint8_t folded[FOLD_BYTES];
+    memcpy(folded, sums, FOLD_BYTES);
+    return sum_lanes(0, folded, FOLD_BYTES);
+}
+
 static size_t foldable(size_t size) {
     return can_fold && size >= FOLD_BYTES_MIN ? size - size % FOLD_BYTES : 0;
 }
@@ -208,8 +238,16 @@ uint32_t crc32c_copy(uint32_t crc, void *target, const void *source, size_t size
     size_t done = 0;
     crc = ~crc;
 #ifdef FOLD_BYTES
-    if ((done = foldable(size)))
+    if ((done = foldable(size))) {
         crc = copy_folded(crc, target, source, done);
+    } else if (can_stream && size >= STREAM_BYTES_MIN) {
+        size_t head = -(uintptr_t)target % LINE_BYTES;
+        memmove(target, source, head);
+        crc = sum_lanes(crc, target, head);
+        done = size - (size - head) % FOLD_BYTES;
+        crc = copy_streamed(crc, (uint8_t *)target + head, (const uint8_t *)source + head,
+                            done - head);
+    }
 #endif
     for (; done < size; done += COPY_BYTES) {
         size_t piece = size - done < COPY_BYTES ? size - done : COPY_BYTES;
@@ -233,6 +271,7 @@ const char *crc32c_init(void) {
     fold_low = times_x(ONE, 8 * FOLD_BYTES + 64 - 33);
     fold_high = times_x(ONE, 8 * FOLD_BYTES - 33);
     can_fold = __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("vpclmulqdq");
+    can_stream = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq");
     if (can_fold)
         return "VPCLMULQDQ";
 #endif
