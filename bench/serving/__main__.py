@@ -22,7 +22,7 @@ from typing import Final
 
 from bench.serving import models, traffic
 from bench.serving.forked import saved_model
-from bench.serving.paced import measurement, workloads
+from bench.serving.paced import baseline, measurement, workloads
 from bench.serving.paced.fleets import FLEETS
 from bench.serving.report import CPU_FIGURES, FIGURES, Row, describe, progress, summarize
 from bench.serving.systems import CACHE_GIB, SYSTEMS, Kvorum, KvorumWithDisk, System
@@ -152,14 +152,18 @@ def _report_paced(flags: argparse.Namespace) -> str:
     tokens_per_s = flags.tokens_per_s or workloads.TOKENS_PER_S
     count = flags.conversations or workloads.CONVERSATIONS
     names = [name for name in workloads.WORKLOADS if name in (flags.workloads or [name])]
-    measured = [*measurement.rows(flags.systems * flags.rounds, names, count, tokens_per_s)]
+    systems = [*flags.systems, *[baseline.SYSTEM] * bool(flags.baseline)]
+    measured: list[Row] = []
+    for system in systems * flags.rounds:
+        if system == baseline.SYSTEM:
+            measured += baseline.rows(flags.baseline, names, count, tokens_per_s)
+        else:
+            measured += measurement.rows([system], names, count, tokens_per_s)
     rounds = defaultdict[tuple[object, object], list[Row]](list)
     for row in measured:
         rounds[row["workload"], row["system"]].append(row)
     rows = [
-        summarize(rounds[name, system], measurement.FIGURES)
-        for name in names
-        for system in flags.systems
+        summarize(rounds[name, system], measurement.FIGURES) for name in names for system in systems
     ]
     if flags.json:
         setup = {"gpu": "simulated", "tokens_per_s": tokens_per_s, "conversations": count}
@@ -188,6 +192,12 @@ def _parse_flags() -> argparse.Namespace:
     parser.add_argument(
         "--rounds", type=int, default=1, help="times that the systems take turns; 1 to 9"
     )
+    parser.add_argument(
+        "--baseline",
+        type=Path,
+        metavar="CHECKOUT",
+        help="with --paced: also run the host nodes and the connector of another built checkout",
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     flags = parser.parse_args()
     # More conversations would not fit in the caches.
@@ -195,8 +205,10 @@ def _parse_flags() -> argparse.Namespace:
         value = getattr(flags, name)
         if value is not None and not 1 <= value <= highest:
             parser.error(f"--{name.replace('_', '-')} is {value}, expected 1 to {highest}")
-    if not flags.paced and (flags.workloads or flags.tokens_per_s):
-        parser.error("--workloads and --tokens-per-s need --paced")
+    if not flags.paced and (flags.workloads or flags.tokens_per_s or flags.baseline):
+        parser.error("--workloads, --tokens-per-s and --baseline need --paced")
+    if flags.baseline and (problem := baseline.problem(flags.baseline)):
+        parser.error(f"--baseline: {problem}")
     known = FLEETS if flags.paced else SYSTEMS
     flags.systems = [*dict.fromkeys(flags.systems or known)]
     if unknown := [name for name in flags.systems if name not in known]:

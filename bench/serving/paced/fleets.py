@@ -113,9 +113,17 @@ class Fleet:
         return gpu.Counts(*counts.tolist())
 
     def totals(self) -> Counter[str]:
-        """Return the GPUs' `Counts` and the CPU times so far. A restart resets an engine's time."""
+        """Return the GPUs' `Counts`, the seconds of each as `gpu-N`, and the CPU times so far.
+
+        A restart resets an engine's CPU time.
+        """
+        busy_s = {
+            path.name: gpu.Counts(*gpu.map_counts(path).tolist()).busy_us / 1e6
+            for path in self._directory.glob("gpu-*")
+        }
         return Counter(
             **self.gpu_counts()._asdict(),
+            **busy_s,
             engine_cpu_s=self._cpu_s(engine.pid for engine in self._engines),
             cache_cpu_s=self._cpu_s(self._cache_pids),
         )

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections import deque
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -18,6 +21,9 @@ from numpy.typing import NDArray
 PAGE_TOKENS: Final = 128
 STEP_TOKENS: Final = 100
 """A step's fixed cost, as the time of this many tokens."""
+CHECK_TOKENS_PER_TOKEN: Final = 0.001
+"""The cost of the check for non-finite KV. It makes three passes over a token's 40 KiB, which take
+an H100 about 0.05 µs at 2.5 TB/s. Computing the token takes it 50 µs."""
 _MARK_STRIDE_WORDS: Final = 509
 """Under 4 KiB, and prime so that marks fall on both keys and values."""
 
@@ -25,11 +31,12 @@ Words = NDArray[np.uint64]
 
 
 class Counts(NamedTuple):
-    """The work of one or more GPUs."""
+    """The work of one or more GPUs. `busy_us` is their simulated time."""
 
     computed_tokens: int
     checked_pages: int
     wrong_pages: int
+    busy_us: int = 0
 
 
 def map_counts(path: Path) -> NDArray[np.int64]:
@@ -93,12 +100,37 @@ def _page_digests(tokens: NDArray[np.int32]) -> Words:
     return np.frombuffer(b"".join(digests), np.uint64)
 
 
+class PacedChecks:
+    """Replaces the connector's check for non-finite KV, which a GPU runs beside its steps.
+
+    The save waits for the check's time, and the next step is longer by it. Thread-safe.
+    """
+
+    def __init__(self, tokens_per_s: float) -> None:
+        self._page_s = PAGE_TOKENS * CHECK_TOKENS_PER_TOKEN / tokens_per_s
+        self._unpaid_s: deque[float] = deque()
+
+    def launch(self, pages: Sequence[int]) -> SimpleNamespace:
+        """Return a `Verdict` that finds nothing: `MarkedKv` writes only finite values."""
+        seconds = len(pages) * self._page_s
+        self._unpaid_s.append(seconds)
+        return SimpleNamespace(first_non_finite=partial(time.sleep, seconds))
+
+    def take_s(self) -> float:
+        """Return the time of the checks since the last call."""
+        return sum(self._unpaid_s.popleft() for _ in range(len(self._unpaid_s)))
+
+
 def install(counts_path: Path, tokens_per_s: float) -> None:
     """Replace vLLM's model runner in this process and in those that it forks."""
     import torch  # noqa: PLC0415  # only the forked processes have it loaded
     from vllm import _custom_ops  # noqa: PLC0415  # likewise
     from vllm.v1.worker import cpu_worker  # noqa: PLC0415  # likewise
 
+    from kvorum.client.engines.vllm import finite  # noqa: PLC0415  # likewise
+
+    checks = PacedChecks(tokens_per_s)
+    finite.FiniteCheck.launch = checks.launch
     _custom_ops._supports_onednn = False  # noqa: SLF001  # packing unused weights delays the start
     counts = map_counts(counts_path)
 
@@ -109,14 +141,15 @@ def install(counts_path: Path, tokens_per_s: float) -> None:
             self._marked = MarkedKv([layer.numpy() for layer in layers])
 
         def _model_forward(self, positions: torch.Tensor, **_: object) -> torch.Tensor:
-            end_s = time.monotonic() + (STEP_TOKENS + len(positions)) / tokens_per_s
+            step_s = (STEP_TOKENS + len(positions)) / tokens_per_s + checks.take_s()
+            end_s = time.monotonic() + step_s
             batch, chunks = self.input_batch, {}
             lengths = np.diff(self.query_start_loc.np)
             for row, request in enumerate(batch.req_ids):
                 start = int(batch.num_computed_tokens_cpu[row])
                 tokens = batch.token_ids_cpu[row, : start + lengths[row]]
                 chunks[request] = Chunk(tokens, start, self.requests[request].block_ids[0])
-            counts[:] += self._marked.step(chunks)
+            counts[:] += self._marked.step(chunks)._replace(busy_us=round(1e6 * step_s))
             width = self.model_config.get_hidden_size()
             hidden = torch.zeros(len(positions), width, dtype=self.dtype)
             time.sleep(max(end_s - time.monotonic(), 0))

@@ -20,7 +20,13 @@ from bench.serving.paced.network import NetworkMeter
 from bench.serving.report import Row
 from kvorum.cli.engine.process import EngineError
 
-COLUMNS: Final = ("hit_ratio", *report.FIGURES, "wrong", "network_bytes_per_computed")
+COLUMNS: Final = (
+    "hit_ratio",
+    *report.FIGURES,
+    "busiest_gpu",
+    "wrong",
+    "network_bytes_per_computed",
+)
 FIGURES: Final = (*COLUMNS, "plan_hit_ratio", "checked_pages", "computed_tokens", "network_bytes")
 _QUIET_S: Final = 0.5
 _QUIET_BYTES: Final = 4 << 20
@@ -145,16 +151,19 @@ def figures_of(
     """Return a workload's figures.
 
     A token is a hit if no GPU computed it. vLLM's `cached_tokens` would also count failed loads.
+    `busiest_gpu` is the share of the run in which that GPU computed.
     """
     computed = totals["computed_tokens"]
     cached = max(sum(map(workloads.kv_tokens, run.answered)) - computed, 0)
     reusable = workloads.reusable_tokens(requests)
     computed_bytes = computed * models.PACED_TOKEN_BYTES
+    gpus_s = [seconds for name, seconds in totals.items() if name.startswith("gpu-")]
     return {
         "hit_ratio": round(cached / sum(len(turn.prompt) for turn in run.answered), 4),
         "delivered": round(cached / reusable, 4) if reusable else None,
         **run.figures(),
         **{name: round(totals[name] / len(run.answered), 4) for name in report.CPU_FIGURES},
+        "busiest_gpu": round(max(gpus_s, default=0.0) / run.seconds, 4),
         "wrong": totals["wrong_pages"],
         "network_bytes_per_computed": round(totals["network_bytes"] / computed_bytes, 4),
         **{name: totals[name] for name in ("checked_pages", "computed_tokens", "network_bytes")},

@@ -1,0 +1,37 @@
+"""Runs this benchmark on the host nodes and the connector of another checkout.
+
+The traffic, the simulated GPU and vLLM are this checkout's, so only Kvorum differs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from bench.serving.report import Row
+
+SYSTEM: Final = "baseline"
+
+
+def problem(checkout: Path) -> str:
+    """Return why a checkout cannot be measured; empty if it can."""
+    if not any(checkout.glob("native/kvorum/native/_native*.so")):
+        return f"{checkout} has no compiled module; use an absolute path, and run make there"
+    return ""
+
+
+def rows(checkout: Path, names: Sequence[str], count: int, tokens_per_s: int) -> list[Row]:
+    """Return a row for each workload."""
+    roots = sorted(str(package.parent.resolve()) for package in checkout.glob("*/kvorum"))
+    command = [
+        *(sys.executable, "-m", "bench.serving", "--paced", "--json", "--systems=kvorum_hosts"),
+        *(f"--conversations={count}", f"--tokens-per-s={tokens_per_s}", "--workloads", *names),
+    ]
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(roots)}
+    measured = json.loads(subprocess.check_output(command, env=variables))
+    return [row | {"system": SYSTEM} for row in measured["rounds"]]
