@@ -118,6 +118,7 @@ async def every(period_s: float, callback: Callable[[], object]) -> NoReturn:
     This is cheaper than a loop around `tick`, because no task is resumed.
     """
     failure: asyncio.Future[NoReturn] = asyncio.get_running_loop().create_future()
+    job: Job
 
     def run() -> None:
         nonlocal job
