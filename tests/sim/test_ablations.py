@@ -46,7 +46,7 @@ FAILING = {
     "no-checksum": (378, "applied-again"),
     "any-incarnation": (128, "divergence"),
     "joining-votes": (8, "no-progress"),
-    "readmitted-unheard": (508, "stuck"),
+    "readmitted-unheard": (2248, "stuck"),
 }
 """For each fix, a seed that fails without it, and the violation's kind or a part of its text."""
 VOTERS = {"readmitted-unheard": 5}

@@ -11,6 +11,7 @@ from kvorum.cli import LocalCluster
 from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import DeadlineError
+from kvorum.node.member.health.peers import ShardPeers
 from kvorum.node.member.replication import refill
 from kvorum.node.member.server import Node
 from kvorum.node.runtime import arena
@@ -98,3 +99,17 @@ async def test_a_node_is_live_and_serves_while_its_memory_is_allocated(monkeypat
         finally:
             allocated.set()
         await eventually_async(lambda: not node.health.checks().not_ready)
+
+
+async def test_heartbeats_report_the_health_of_peers_without_any_poll(monkeypatch):
+    async def no_poll(_peers, _name):
+        pass
+
+    monkeypatch.setattr(ShardPeers, "_poll", no_poll)
+    file = local_file(zones=3)
+    names = [member.name for member in file.map.members]
+    async with running(file, names) as [first, second, _]:
+        await eventually_async(lambda: not first.health.checks().not_safe_to_stop)
+        await second.drain(0.1)
+        reason = f"{names[1]} is not ready: the node is draining"
+        await eventually_async(lambda: reason in first.health.checks().not_safe_to_stop)
