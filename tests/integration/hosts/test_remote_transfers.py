@@ -2,12 +2,23 @@
 
 import importlib.util
 import itertools
+import time
+from contextlib import ExitStack
 from dataclasses import replace
 
 import psutil
 import pytest
 
+from kvorum.client.transport.bulk.call import Call
+from kvorum.client.transport.bulk.connection import Connection
+from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.transport.rpc import request_context
+from kvorum.core.errors import ProtocolVersionError, TooLargeError, UnauthenticatedError
+from kvorum.node.ipc.calls import HOST_CALLS_MAX, HOST_MESSAGE_BYTES_MAX
 from kvorum.node.ipc.messages import PULL_FLOWS_MAX
+from kvorum.v1 import host_pb2
+from kvorum.v1.bulk import Opcode
+from kvorum.v1.bulk.calls import Method, pack_call
 from tests.integration.hosts.fleet import (
     BLOCK_BYTES,
     MIB,
@@ -104,3 +115,44 @@ def test_nixl_carries_remote_hits_and_a_host_gets_no_access_to_a_member(tmp_path
             lambda: writer.lookup(prompt_of(1).tokens) is None or home_of(writer) == "host-0"
         )
         eventually(is_one_sided, "a remote hit from the restarted holder uses nixl")
+
+
+def test_a_hosts_bulk_calls_are_authorized_and_limited(tmp_path):
+    prompt = prompt_of(4, 1)
+    with new_fleet(tmp_path, zones=1, hosts=2) as fleet, fleet.engines(0, 1) as (writer, reader):
+        store(writer, prompt)
+        wait_found(reader, prompt)
+        operations = reader.core.operations
+        pool, token = operations.bulk.pool(operations.meta.home), operations.bulk.metadata
+
+        def timeouts():
+            return Timeouts(time.monotonic() + TIMEOUT_S, TIMEOUT_S)
+
+        def connect(stack):
+            conn = Connection.connect(pool.endpoints[0], pool.node, pool.token, b"", timeouts())
+            stack.callback(conn.close)
+            return conn
+
+        def call(method, message, metadata):
+            with ExitStack() as stack:
+                running = Call(connect(stack), method, metadata, timeouts())
+                running.send([memoryview(message)], last=True)
+                running.wait()
+
+        context = request_context(operations.meta.map_digest)
+        request = host_pb2.LookupRemoteRequest(context=context).SerializeToString()
+        with pytest.raises(UnauthenticatedError):
+            call(Method.LOOKUP_REMOTE, request, ())
+        with pytest.raises(ProtocolVersionError):
+            call(Method.PUT, request, token)
+        with pytest.raises(TooLargeError):
+            call(Method.TOUCH, bytes(HOST_MESSAGE_BYTES_MAX + 1), token)
+
+        # A call occupies its place while the node waits for its message.
+        with ExitStack() as stack:
+            for _ in range(HOST_CALLS_MAX):
+                conn, opening = connect(stack), pack_call(Method.TOUCH, "")
+                frame = conn.frame(Opcode.CALL, 0, 0, 1, opening, timeouts().deadline, 10)
+                conn.stream.send((frame,), timeouts())
+            eventually(lambda: fleet.counter(1, "bulk_calls") == HOST_CALLS_MAX)
+            assert is_restored(reader, prompt)  # over gRPC

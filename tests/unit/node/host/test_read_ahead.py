@@ -205,3 +205,17 @@ async def test_blocks_of_a_forgotten_lookup_are_copied_as_requested(monkeypatch)
         await home.fetch(1, 0, 2)
         await home.fetch(2, 0, 2)
         assert home.started == [(1, 0, 2), (2, 0, 16)]
+
+
+def test_engines_with_recent_remote_hits_divide_the_share_for_prefetches():
+    ahead = Home(64 * GIB, 128).ahead
+    with mock.patch.object(read_ahead.time, "monotonic", return_value=0.0) as now:
+        assert [ahead.prefetch_share(engine) for engine in (1, 2, 1)] == [
+            16 * GIB,
+            8 * GIB,
+            8 * GIB,
+        ]
+        now.return_value = 50.0
+        assert ahead.prefetch_share(1) == 8 * GIB
+        now.return_value = 70.0
+        assert ahead.prefetch_share(1) == 16 * GIB
