@@ -108,6 +108,7 @@ class _DirectEngine:
         hosts = {(0, rank): "here" if rank < ranks else "absent" for rank in range(shape.ranks)}
         session = messages.Session(fingerprint, secrets.token_hex(8), shape.replicas, hosts)
         self._client = settings.open_client(fingerprint)
+        self._client.core.operations.locates_parts = True
         self._save_ids = itertools.count()
         self._workers = []
         for rank in range(ranks):
@@ -160,7 +161,7 @@ class _DirectEngine:
     def _look_up(self, prompt: Prompt) -> Hit:
         """Return a hit as it arrives in another process."""
         hit = self._client.lookup(prompt, extras=KeyExtras(), budget_s=_LOOKUP_S)
-        return replace(hit, located=None, billed=None)
+        return replace(hit, billed=None)
 
 
 class _TierEngine:

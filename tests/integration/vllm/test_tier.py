@@ -6,6 +6,7 @@ The engine checks every page that a request loads. Rows have 16 tokens, packs 12
 import socket
 import threading
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,7 +17,9 @@ from kvorum.client.engines.vllm import planner
 from kvorum.client.engines.vllm.tier import audit
 from kvorum.client.engines.vllm.tier.rows import Row
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
+from kvorum.client.engines.vllm.waiting import idle
 from kvorum.core.status.supply import Source
+from tests.integration.support.settling import eventually
 from tests.integration.vllm.fakes import lora
 from tests.integration.vllm.tier_engine import FULL, WINDOW, engines, tokens
 
@@ -353,3 +356,37 @@ class TestShares:
         assert not engine.stored(PROMPT).tokens  # the workers get their orders with the next step
         engine.reset_host_cache()
         assert engine.generate(PROMPT) == HIT
+
+
+def test_a_remote_hit_is_copied_while_its_request_queues(start):
+    writer, reader = start(), start("host-1")
+    writer.generate(PROMPT)
+
+    def holders():
+        return {block.nodes[0] for block in reader.stored(PROMPT).blocks_until(HIT)}
+
+    eventually(lambda: reader.stored(PROMPT).restorable(HIT) == HIT)
+    assert holders() == {"host-0"}
+    request = reader.submit(PROMPT)
+    eventually(lambda: holders() == {"host-1"})
+    reader.settle()
+    assert reader.cached[request.request_id] == HIT
+
+
+def test_an_engine_sleeps_until_its_load_ends(start, block, monkeypatch):
+    start().generate(PROMPT)
+    engine, wake_ups = start(), []
+    gate, poll = block(engine, "get"), engine.scheduler.idle._poll
+    monkeypatch.setattr(idle, "_POLL_S", 30.0)
+
+    def sleep(timeout_ms):
+        if not engine.scheduler._moves or poll.poll(0):
+            return poll.poll(timeout_ms)
+        gate.set()
+        wake_ups.append(poll.poll(timeout_ms))
+        return wake_ups[-1]
+
+    engine.scheduler.idle._poll = SimpleNamespace(poll=sleep)
+    assert engine.generate(PROMPT) == HIT
+    assert wake_ups
+    assert all(wake_ups)

@@ -65,7 +65,7 @@ _FRESH_WAIT_S: Final = 0.005
 """Time that a step waits for a new lookup. Otherwise the request loses a step, 15 ms or more."""
 _REFRESH_S: Final = limits.LEASE_S_DEFAULT / 2
 """Age at which the lookup of a waiting request is repeated, which renews its lease."""
-_RETRY_STEPS: Final = 2
+RETRY_STEPS: Final = 2
 """The step that is being planned, and the one in which vLLM asks again."""
 _LOAD_BASE_S: Final = 1.0
 SAVE_QUEUE_S_MAX: Final = 60.0
@@ -193,13 +193,13 @@ class Planner(ABC, Generic[Found]):
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace `client` while no transfer runs; raises `KvorumError` and then keeps it."""
 
-    def _blocks_to_load(self, _found: Found, _usable_tokens: int) -> Sequence[LocatedBlock]:
-        """Return the blocks that a load of a hit would fetch, in order. Runs in a thread."""
-        return ()
+    @abstractmethod
+    def _blocks_to_load(self, found: Found, usable_tokens: int) -> Sequence[LocatedBlock]:
+        """Return the blocks that a load of a hit would fetch here, in order. Runs in a thread."""
 
-    def _awaits_transfers(self) -> bool:
-        """Return whether transfers run that wake `idle` when they end, and none needs a step."""
-        return False
+    @abstractmethod
+    def _has_transfers(self) -> bool:
+        """Return whether any transfer is running."""
 
     def arrived(self, request: Request) -> None:
         """Start the lookup of a new request."""
@@ -335,7 +335,7 @@ class Planner(ABC, Generic[Found]):
         self.idle.close()
 
     def _awaits_cache(self) -> bool:
-        if self._prefetcher.is_awaited or self._awaits_transfers():
+        if self._prefetcher.is_awaited or self._has_transfers():
             return True
         return any(state.pending and not state.pending.done() for state in self._states.values())
 
@@ -429,7 +429,7 @@ class Planner(ABC, Generic[Found]):
         if not self.provenance.assign(state):
             return state
         # With other hashes, vLLM's own hit is no longer `local_tokens`.
-        self.idle.stay_awake(_RETRY_STEPS)
+        self.idle.stay_awake(RETRY_STEPS)
         return None
 
     def _allocated(self, request: Request, external_tokens: int) -> RequestState[Found]:
@@ -460,7 +460,7 @@ class Planner(ABC, Generic[Found]):
                 return False
         state.load = LoadPhase.AUDITED
         self.provenance.isolate(state)
-        self.idle.stay_awake(_RETRY_STEPS)
+        self.idle.stay_awake(RETRY_STEPS)
         return True
 
     def _waits_for_audit(self, state: RequestState[Found]) -> bool:

@@ -186,7 +186,9 @@ class Scheduler(Planner[Hit]):
         late = self._load_queue.step(time.monotonic(), output.total_num_scheduled_tokens)
         given_up = [*self._aborted_loads, *map(str, late)]
         self._aborted_loads = []
-        if loads or confirmed or dropped or given_up:
+        if self._unsent:
+            self.idle.stay_awake()
+        elif loads or confirmed or dropped or given_up:
             self.idle.stay_awake(0)  # a worker may end them within the step, without a wake-up
         return Transfers(self._session, loads, confirmed, dropped, given_up)
 
@@ -316,8 +318,8 @@ class Scheduler(Planner[Hit]):
             return found
         return replace(found, blocks=state.prefetch.as_copied(found.blocks, meta.home.name))
 
-    def _awaits_transfers(self) -> bool:
-        return not self._unsent and (self.is_saving or self.is_loading)
+    def _has_transfers(self) -> bool:
+        return self.is_saving or self.is_loading
 
     def _whole_blocks(self, tokens: int) -> int:
         return tokens - tokens % self._block_tokens

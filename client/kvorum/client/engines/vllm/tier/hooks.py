@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.planner import RETRY_STEPS
 from kvorum.client.engines.vllm.tier.checked_copies import PendingCopies
 from kvorum.client.engines.vllm.tier.host_keys import PrimaryTier
 from kvorum.client.engines.vllm.tier.scheduler import Match, TierScheduler
@@ -91,6 +92,8 @@ class SchedulerHooks:
         self._scheduler.end_step(output)
         self._pending.plan(copies.store_jobs)
         self._copying.update(dict.fromkeys([*copies.store_jobs, *copies.load_jobs], self._workers))
+        if self._copying:  # only a step shows that one of vLLM's copies has ended
+            self._scheduler.idle.stay_awake(RETRY_STEPS)
         return copies
 
     def after_step(self, pass_on_reports: Callable[[], None], *, follows_failure: bool) -> None:

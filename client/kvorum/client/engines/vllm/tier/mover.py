@@ -5,6 +5,7 @@ That is the scheduler's process, or one worker for each share; see `shares`.
 
 from __future__ import annotations
 
+import functools
 import logging
 import time
 from collections import Counter
@@ -81,6 +82,9 @@ class MoveResult(NamedTuple):
 class Movers(Protocol):
     """All movers of an engine. Every move gets one result."""
 
+    def watch(self, on_end: Callable[[object], None]) -> bool:
+        """Call `on_end` in any thread when a move may have ended; False if they run elsewhere."""
+
     def start(self, move: Move) -> None:
         """Queue a move."""
 
@@ -155,6 +159,12 @@ class Mover:
         self._loader = futures.ThreadPoolExecutor(threads, "kvorum-load")
         self._saver = futures.ThreadPoolExecutor(threads, "kvorum-save")
         self._running: dict[int, _Running] = {}
+        self._on_end: Callable[[object], None] = lambda _: None
+
+    def watch(self, on_end: Callable[[object], None]) -> bool:
+        """See `Movers`."""
+        self._on_end = on_end
+        return True
 
     def start(self, move: Move) -> None:
         """Queue a move. The windows of a load run in parallel."""
@@ -163,9 +173,15 @@ class Mover:
         if move.kind is not MoveKind.LOAD:
             operation = self._store if move.kind is MoveKind.SAVE else self._compare
             running.tasks.append(self._saver.submit(_run, operation, running, rows))
-            return
-        for window in self._windows(rows):
-            running.tasks.append(self._loader.submit(_run, self._fetch, running, window))
+        else:
+            for window in self._windows(rows):
+                running.tasks.append(self._loader.submit(_run, self._fetch, running, window))
+        for task in running.tasks:
+            task.add_done_callback(functools.partial(self._task_done, running))
+
+    def _task_done(self, running: _Running, task: futures.Future[list[Row]]) -> None:
+        if all(one.done() for one in running.tasks):
+            self._on_end(task)
 
     def cancel(self, move_id: int) -> None:
         """Give a move up, unless it has started."""

@@ -187,6 +187,16 @@ class StoredRows:
             if at is not None:
                 yield Row(start.group, start.first + at // pieces * start.size)
 
+    def blocks_until(self, end: int) -> list[LocatedBlock]:
+        """Return the blocks that a hit of `end` tokens needs, those of its window last."""
+        blocks: list[LocatedBlock] = []
+        for (group, first, size), pieces, chain in self.chains:
+            rows = min(self.leading[group], -(-end // self.groups[group].tokens))
+            blocks += chain[: len(range(first, rows, size)) * pieces]
+        for row in self.windows.get(end, ()):
+            blocks += self.sparse_blocks.get(row, ())
+        return blocks
+
     def placed(self) -> Placed:
         """Return the blocks of all rows."""
         blocks: list[LocatedBlock] = []

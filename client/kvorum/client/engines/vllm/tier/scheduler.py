@@ -18,7 +18,7 @@ import functools
 import itertools
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
@@ -31,7 +31,7 @@ from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX, Checks, Planner
+from kvorum.client.engines.vllm.planner import RETRY_STEPS, SAVE_QUEUE_S_MAX, Checks, Planner
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
@@ -49,6 +49,7 @@ from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Mo
 from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
 from kvorum.client.metrics import Unloaded
+from kvorum.client.results import LocatedBlock
 from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
@@ -133,6 +134,8 @@ class TierScheduler(Planner[StoredRows]):
         self._host_keys = HostKeys(primary, rows)
         self._audit = TierAudit(checks.auditor, rows, self._host_keys, audited_groups)
         self._movers = movers
+        self._moves_here = movers.watch(self.idle.wake)
+        self.idle.must_poll = not self._moves_here
         self._move_ids = itertools.count()
         self._moves: dict[int, _Job] = {}
         self._jobs: list[_Job] = []
@@ -305,6 +308,8 @@ class TierScheduler(Planner[StoredRows]):
             self.load(job)
         self._give_up_loads(output.total_num_scheduled_tokens)
         self._host.end_step()
+        if any(not running.unfinished for running in self._jobs):
+            self.idle.stay_awake()  # vLLM has yet to take their results
         if self._host.wanted_rows or self.is_paused():
             self._drop_saves()
 
@@ -344,7 +349,8 @@ class TierScheduler(Planner[StoredRows]):
             return
         found = state.lookup.found
         known = [row for row in rows if row in found]  # a later lookup may lack some
-        sources = sources_of(self.client, map(found.first_block, known))
+        blocks = state.prefetch.as_found([*map(found.first_block, known)])
+        sources = sources_of(self.client, blocks)
         running.sources = dict(zip(known, sources, strict=True))
         timeout_s = self._start_load(state, job.job_id, len(rows) * self._rows.row_bytes)
         running.move_id = self._move(running, MoveKind.LOAD, rows, state.lookup, timeout_s)
@@ -470,6 +476,14 @@ class TierScheduler(Planner[StoredRows]):
 
     def _extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
         return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
+
+    def _blocks_to_load(self, found: StoredRows, usable_tokens: int) -> Sequence[LocatedBlock]:
+        if not self._moves_here:  # each host's mover needs only its own part
+            return ()
+        return found.blocks_until(found.restorable(min(usable_tokens, self.capacity_tokens)))
+
+    def _has_transfers(self) -> bool:
+        return bool(self._moves)
 
     def _at_home(self, found: StoredRows) -> int:
         meta = self.client.core.operations.meta
@@ -642,6 +656,8 @@ class TierScheduler(Planner[StoredRows]):
                 keeps_packs=self.auditor.marks_replacements(lookup),
             )
         self._movers.start(move)
+        if not self._moves_here:
+            self.idle.stay_awake()  # a step takes it to the workers
         return move_id
 
     def _writer(self, selection: Selection, lookup: Lookup[StoredRows]) -> str | None:
@@ -657,6 +673,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def _end_moves(self) -> None:
         for result in self._movers.take_results():
+            self.idle.stay_awake(RETRY_STEPS)
             self._end_move(result)
 
     def _end_move(self, result: MoveResult) -> None:

@@ -124,6 +124,10 @@ class WorkerMovers:
         except InvalidArgumentError as error:
             _LOG.warning("Kvorum can neither load nor save: %s", error)
 
+    def watch(self, _on_end: Callable[[object], None]) -> bool:
+        """Results arrive only with steps."""
+        return False
+
     def start(self, move: Move) -> None:
         """Queue a move for the next step."""
         names = Names() if move.prompt else self._rows.needed_names(move.names, move.slots)
