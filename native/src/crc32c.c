@@ -147,7 +147,7 @@ static uint32_t sum(uint32_t crc, const uint8_t *data, size_t size, const uint8_
 #define FOLD_BYTES 256
 #define FOLD_BYTES_MIN 1024
 
-/* A smaller copy is likely to be read from the cache. */
+/* A smaller buffer is likely to be read from the cache. */
 #define STREAM_BYTES_MIN (2 << 20)
 
 static int can_fold, can_stream;
@@ -193,30 +193,43 @@ copy_folded(uint32_t crc, uint8_t *target, const uint8_t *data, size_t size) {
     return fold(crc, target, data, size);
 }
 
-/* `copy_folded` for CPUs without AVX-512, such as Zen 3. Its non-temporal stores do not read the
- * target first, which doubles the rate there. `target` starts a cache line. */
-STREAM_TARGET static uint32_t copy_streamed(uint32_t crc, uint8_t *target, const uint8_t *data,
-                                            size_t size) {
+/* `fold` for large buffers on CPUs without AVX-512, such as Zen 3. Unlike `sum_mixed`, it reads
+ * memory in order. Its non-temporal stores do not read the target first, which doubles the rate of
+ * a copy there. `target` is NULL or starts a cache line. */
+STREAM_TARGET static inline __attribute__((always_inline)) uint32_t
+stream(uint32_t crc, uint8_t *target, const uint8_t *data, size_t size) {
     const __m256i factor = _mm256_broadcastsi128_si256(_mm_set_epi64x(fold_high, fold_low));
     __m256i sums[FOLD_BYTES / 32];
     for (size_t i = 0; i < FOLD_BYTES / 32; i++) {
         sums[i] = _mm256_loadu_si256((const __m256i *)data + i);
-        _mm256_stream_si256((__m256i *)target + i, sums[i]);
+        if (target)
+            _mm256_stream_si256((__m256i *)target + i, sums[i]);
     }
     sums[0] ^= _mm256_set_epi64x(0, 0, 0, crc);
     for (size_t at = FOLD_BYTES; at < size; at += FOLD_BYTES) {
 #pragma GCC unroll 8
         for (size_t i = 0; i < FOLD_BYTES / 32; i++) {
             __m256i next = _mm256_loadu_si256((const __m256i *)(data + at) + i);
-            _mm256_stream_si256((__m256i *)(target + at) + i, next);
+            if (target)
+                _mm256_stream_si256((__m256i *)(target + at) + i, next);
             sums[i] = _mm256_clmulepi64_epi128(sums[i], factor, 0x00) ^
                       _mm256_clmulepi64_epi128(sums[i], factor, 0x11) ^ next;
         }
     }
-    _mm_sfence(); /* before another thread or a device reads the target */
+    if (target)
+        _mm_sfence(); /* before another thread or a device reads it */
     uint8_t folded[FOLD_BYTES];
     memcpy(folded, sums, FOLD_BYTES);
     return sum_lanes(0, folded, FOLD_BYTES);
+}
+
+STREAM_TARGET static uint32_t sum_streamed(uint32_t crc, const uint8_t *data, size_t size) {
+    return stream(crc, NULL, data, size);
+}
+
+STREAM_TARGET __attribute__((nonnull)) static uint32_t
+copy_streamed(uint32_t crc, uint8_t *target, const uint8_t *data, size_t size) {
+    return stream(crc, target, data, size);
 }
 
 static size_t foldable(size_t size) {
@@ -228,8 +241,12 @@ uint32_t crc32c(uint32_t crc, const void *data, size_t size) {
     size_t done = 0;
     crc = ~crc;
 #ifdef FOLD_BYTES
-    if ((done = foldable(size)))
+    if ((done = foldable(size))) {
         crc = sum_folded(crc, data, done);
+    } else if (can_stream && size >= STREAM_BYTES_MIN) {
+        done = size - size % FOLD_BYTES;
+        crc = sum_streamed(crc, data, done);
+    }
 #endif
     return ~sum(crc, (const uint8_t *)data + done, size - done, NULL);
 }

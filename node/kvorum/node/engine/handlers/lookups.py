@@ -92,6 +92,7 @@ class LookupHandler:
         self._rows = state.rows
         self._parts = state.parts
         self._store = state.store
+        self._unread = state.unread
         self._retention = state.retention
         self._access_buffer = state.access_buffer
         self._history = state.history
@@ -190,6 +191,8 @@ class LookupHandler:
         is_plain = (table.all_state[runs] != OFFLOADED) & (table.all_codec[runs] == 0)
         if table.crcs and not table.crcs.keys().isdisjoint(runs.ravel().tolist()):
             is_plain[:] = False  # they have several frames
+        if self._unread.rows:  # they are held for a read that the node can see
+            is_plain[np.isin(present, list(self._unread.rows))] = False
         offsets = table.all_start[runs].astype(np.uint64) * GRANULE_BYTES
         sizes = table.all_length[runs] * is_plain
         return LocatedParts(offsets * is_plain, sizes, table.all_crc[runs], event.until_ms)

@@ -35,6 +35,8 @@ _READ_BYTES: Final = 2 << 20
 _READ_BLOCKS: Final = 32
 _RETRY_S: Final = 0.004
 """Interval between attempts while no memory is available."""
+_LOOKUP_RETRY_S: Final = 0.032
+"""The same for a stream that no client reads yet. It may wait for seconds, in an engine's queue."""
 _STREAM_S: Final = 10.0
 """How long a stream lasts without a request for one of its blocks."""
 _QUEUED_MAX: Final = 65_536
@@ -87,6 +89,8 @@ class Promoter:
         self._prioritize(namespace, keys, purpose)
         new = [key for key in dict.fromkeys(keys) if (namespace, key) not in self._queued]
         if not new or len(self._queued) >= _QUEUED_MAX:
+            if purpose is not Purpose.LOOKUP:
+                self._continue()  # a stream that is read now may use more memory
             return
         stream = _Stream(namespace, deque(new), purpose, loop.time() + _STREAM_S)
         self._queued.update({(namespace, key): stream for key in new})
@@ -157,7 +161,8 @@ class Promoter:
             if not stream.keys or now_s >= stream.until_s:
                 self._end(stream)
             elif not self._start_read(stream.namespace, stream.keys, stream.purpose, is_ahead=True):
-                self._continue_after(_RETRY_S)
+                is_read = stream.purpose is not Purpose.LOOKUP
+                self._continue_after(_RETRY_S if is_read else _LOOKUP_RETRY_S)
                 return
 
     def _next_stream(self, now_s: float) -> _Stream | None:

@@ -21,6 +21,7 @@ from kvorum.node.engine.events import (
     Snapshot,
     Tick,
 )
+from kvorum.node.engine.events.blocks import LocateParts
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.tiers.read_buffers import UNREAD_MS
 from tests.integration.support.settling import eventually_async
@@ -140,6 +141,16 @@ async def test_lookup_with_a_lease_reads_ahead_up_to_a_quarter_of_the_arena(tier
         await eventually_async(lambda at=number: tiered.ask(at) == payload(at, SIZE))
     assert tiered.count("promotion_read_ahead_blocks") == 30
     assert isinstance(tiered.ask(30), Cold)
+
+
+async def test_unread_block_is_not_located_because_only_a_request_releases_it(tiered):
+    def located_size():
+        return tiered.driver.apply(LocateParts(SPACE, [key(0)], until_ms=1)).sizes[0, 0]
+
+    await tiered.tiers.promote(SPACE, [key(0)])
+    assert located_size() == 0
+    assert await tiered.get(0) == payload(0, SIZE)
+    assert located_size() == SIZE
 
 
 async def test_unread_blocks_become_evictable(tiered):
