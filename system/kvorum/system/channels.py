@@ -23,6 +23,15 @@ from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 Options = Sequence[tuple[str, Any]]
 
+FIXED_WINDOW_OPTIONS: Final = (
+    # BDP probing would grow each stream's window, and its buffers, to the network's capacity, and
+    # answer occasional messages with a ping each. A window that grows with the message being read
+    # is just as fast.
+    ("grpc.http2.bdp_probe", 0),
+    # Bytes a peer may send before the message length has been read. With HTTP/2's 64 KiB, it would
+    # stall for a window update on every message.
+    ("grpc.http2.lookahead_bytes", 256 << 10),
+)
 RESOLVE_S: Final = 2.0
 """Seconds between fresh resolutions of a name while its channel cannot connect."""
 _SERVER_NAME: Final = "grpc.ssl_target_name_override"

@@ -85,7 +85,12 @@ def call_at_tick(period_s: float, callback: Callable[[], object]) -> Job:
 
 async def tick(period_s: float) -> None:
     """Sleep until the next tick of `period_s`."""
-    await wait(asyncio.Event(), period_s)
+    reached = asyncio.get_running_loop().create_future()
+    job = call_at_tick(period_s, lambda: reached.done() or reached.set_result(None))
+    try:
+        await reached
+    finally:
+        job.cancel()
 
 
 async def wait(event: asyncio.Event, period_s: float) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
+from functools import lru_cache
 from typing import Any, Final
 
 
@@ -47,6 +48,7 @@ _COUNTERS: Final = {
 }
 
 
+@lru_cache(maxsize=1_024)  # a host node filters all its counters for each report
 def is_disk_counter(name: str) -> bool:
     """Return whether the functions of this module read a counter of the cold tier."""
     others = ("cold_drive:", "cold_erase_lag_s", "cold_over_budget", "cold_restoring")

@@ -24,7 +24,7 @@ from kvorum.core.status.host_status import (
 from kvorum.node.control.reporting.catalog import SHARED_METRICS, Snapshot
 from kvorum.node.control.reporting.scrape import block_tokens_of, cold_disk_bytes, scrape
 from kvorum.node.control.reporting.status import namespace_status
-from kvorum.node.engine.status import ListUsage, NamespaceUsage
+from kvorum.node.engine.status import EngineStatus, ListUsage, NamespaceUsage
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.http import Request, Response
 from kvorum.node.ipc.messages import GetTimings
@@ -109,16 +109,18 @@ class HostStatus(BaseStatus):
         return report
 
     async def _update_report(self) -> None:
-        status = await self._status()
+        totals = await self._driver.totals()
+        status = self._status_with(totals)
+        counts = dict(status.counters)  # faster to iterate than a protobuf map
         self._report_namespaces(await self._driver.apply(ListUsage(_NAMESPACES_MAX)))
-        await self._report_load(status.counters)
+        await self._report_load(totals, counts)
         self._report.version = status.version
         self._report.http_url = status.http_url
         counters = self._report.counters
         counters.clear()
         counters.update({name: getattr(status, name) for name in SIZES})
-        counters.update(slow_holder_counters(slow_holders(status.counters)))
-        for name, count in status.counters.items():
+        counters.update(slow_holder_counters(slow_holders(counts)))
+        for name, count in counts.items():
             if name in _REPORTED or is_disk_counter(name):
                 counters[name] = count
 
@@ -126,8 +128,8 @@ class HostStatus(BaseStatus):
         """Return the load in the latest report."""
         return self._report.load
 
-    async def _report_load(self, counters: Mapping[str, int]) -> None:
-        load = await self._meter.report(own_calls=0)
+    async def _report_load(self, totals: EngineStatus, counters: Mapping[str, int]) -> None:
+        load = await self._meter.report_with(totals, own_calls=0)
         load.counters.sent_bytes += counters.get("sent_bytes", 0)  # to other nodes
         load.cold_bytes = counters.get("cold_capacity_bytes", 0)
         self._report.load.CopyFrom(load)

@@ -19,6 +19,7 @@ from kvorum.node.control.reporting.load import LoadMeter
 from kvorum.node.control.reporting.scrape import scrape
 from kvorum.node.control.reporting.status import resident_bytes
 from kvorum.node.control.rpc.interceptor import Context
+from kvorum.node.engine.status import EngineStatus
 from kvorum.node.http import Request, Response
 from kvorum.node.nonvoting.follower import NonVotingContext
 from kvorum.system.exposition import Metric, families
@@ -136,7 +137,10 @@ class BaseStatus(abc.ABC):
         return await self._status()
 
     async def _status(self) -> cluster_pb2.GetNodeStatusResponse:
-        lifecycle, engine, checks = self._node.lifecycle, await self._driver.totals(), self.checks()
+        return self._status_with(await self._driver.totals())
+
+    def _status_with(self, engine: EngineStatus) -> cluster_pb2.GetNodeStatusResponse:
+        lifecycle, checks = self._node.lifecycle, self.checks()
         status = cluster_pb2.GetNodeStatusResponse(
             answerer=lifecycle.answerer(),
             state=cluster_pb2.MEMBER_STATE_UP,

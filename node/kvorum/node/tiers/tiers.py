@@ -12,7 +12,6 @@ import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import asdict
 from itertools import compress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -49,6 +48,7 @@ from kvorum.node.tiers.cold.erasure import ErasureLag
 from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.cold.warming import Warmer
 from kvorum.node.tiers.cold.working_set import WorkingSet
+from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings, TieringSettings
@@ -257,13 +257,9 @@ class Tiers:
             "unwritten_blocks": self._driver.engine.unwritten_blocks,
             "over_budget": int(self.demoter.is_over_budget),
             "warmed_blocks": self._warmer.warmed_blocks + self._working_set.loaded_blocks,
-            **{f"promotion_{name}": n for name, n in asdict(self.promoter.counters).items()},
-            **{f"demotion_{name}": n for name, n in asdict(self.demoter.counters).items()},
-            **(
-                {}
-                if self._remote is None
-                else {f"remote_{n}": c for n, c in asdict(self._remote.counters).items()}
-            ),
+            **counts_by_name(self.promoter.counters, "promotion_"),
+            **counts_by_name(self.demoter.counters, "demotion_"),
+            **({} if self._remote is None else counts_by_name(self._remote.counters, "remote_")),
         }
 
     async def close(self) -> None:

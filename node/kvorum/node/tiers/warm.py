@@ -15,7 +15,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.core.config.codec_policy import CodecPolicy
@@ -42,6 +42,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
+from kvorum.node.tiers.counts import counts_by_name
 from kvorum.system import periodic
 
 if TYPE_CHECKING:
@@ -200,7 +201,7 @@ class WarmTier:
 
     def status(self) -> dict[str, int]:
         """Return the counters by name."""
-        counts, offloader = asdict(self.counters), self._driver.offloader
+        counts, offloader = counts_by_name(self.counters), self._driver.offloader
         if self._encoder is not None:  # the names that 0.1.0 had for the fallback counters
             found = {} if offloader is None else offloader.counts()
             counts |= {f"offload_{name}": found.get(name, 0) for name in _FALLBACKS}

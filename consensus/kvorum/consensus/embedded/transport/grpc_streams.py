@@ -35,6 +35,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
+from kvorum.system.channels import FIXED_WINDOW_OPTIONS
 from kvorum.system.proxy import proxy_option
 from kvorum.v1 import raft_pb2, raft_pb2_grpc
 from kvorum.v1.status import abort
@@ -53,6 +54,7 @@ OPTIONS: Final = (
     # Heartbeats must not queue behind the payload of another channel.
     ("grpc.use_local_subchannel_pool", 1),
     proxy_option(),
+    *FIXED_WINDOW_OPTIONS,
     # The minimum backoff is also the connect timeout, so it must cover a handshake under load.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 1_000),

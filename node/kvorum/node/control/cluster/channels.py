@@ -19,7 +19,13 @@ from kvorum.node.control.cluster.compression import Compressor
 from kvorum.node.control.cluster.peer import Peer
 from kvorum.node.control.cluster.peer_calls import BULK, GRPC, PeerBulk
 from kvorum.placement import Member
-from kvorum.system.channels import ReopeningChannel, channel_credentials, open_channel
+from kvorum.system.channels import (
+    FIXED_WINDOW_OPTIONS,
+    Options,
+    ReopeningChannel,
+    channel_credentials,
+    open_channel,
+)
 from kvorum.system.proxy import proxy_option
 from kvorum.system.tls_files import TlsFiles
 from kvorum.v1 import common_pb2
@@ -47,6 +53,7 @@ _OPTIONS: Final = (
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.ping_timeout_ms", 3_000),
 )
+_SMALL_CALL_OPTIONS: Final = (*_OPTIONS, *FIXED_WINDOW_OPTIONS)
 
 
 class PeerChannels:
@@ -91,7 +98,8 @@ class PeerChannels:
     def peer(self, member: Member) -> Peer:
         """Return `member` on the one connection that all its calls without payload share."""
         if member not in self._peers:
-            self._peers[member] = Peer(member.name, self.open(member), self.metadata)
+            channel = self._open_with(member, _SMALL_CALL_OPTIONS)
+            self._peers[member] = Peer(member.name, channel, self.metadata)
         return self._peers[member]
 
     def open(self, member: Member) -> grpc.aio.Channel:
@@ -99,9 +107,11 @@ class PeerChannels:
 
         It connects on first use.
         """
-        channel = ReopeningChannel(
-            self.addresses.get(member.name, member.address), self.tls, _OPTIONS
-        )
+        return self._open_with(member, _OPTIONS)
+
+    def _open_with(self, member: Member, options: Options) -> grpc.aio.Channel:
+        address = self.addresses.get(member.name, member.address)
+        channel = ReopeningChannel(address, self.tls, options)
         self._open[member.name].append(channel)
         return cast("grpc.aio.Channel", channel)  # stubs use only the four call factories
 
@@ -117,7 +127,8 @@ class PeerChannels:
         Calls of the same tick share a message, and no request delays them.
         """
         if member.name not in self._heartbeats:
-            self._heartbeats[member.name] = BatchChannel(self.open(member))
+            channel = self._open_with(member, _SMALL_CALL_OPTIONS)
+            self._heartbeats[member.name] = BatchChannel(channel)
         return Peer(member.name, self._heartbeats[member.name].channel, self.metadata)
 
     def bulk(self, member: Member) -> PeerBulk | None:

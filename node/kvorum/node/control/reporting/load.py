@@ -9,6 +9,7 @@ from kvorum.core.status.histogram import Histogram
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.control.rpc.interceptor import Admission
 from kvorum.node.engine.events import GetReuse, Miss
+from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.v1 import load_pb2
@@ -25,14 +26,17 @@ class LoadMeter:
         self._started_s = time.monotonic()
         self._startup_cpu_s = time.process_time()
 
-    async def report(self, own_calls: int = 1) -> load_pb2.GetLoadResponse:
-        """Return a report without readiness, replication and fills.
+    async def report(self) -> load_pb2.GetLoadResponse:
+        """Answer a call with a report without readiness, replication and fills."""
+        return await self.report_with(await self._driver.totals(), own_calls=1)
+
+    async def report_with(self, status: EngineStatus, own_calls: int) -> load_pb2.GetLoadResponse:
+        """Return that report, given the data process's current totals.
 
         `own_calls` of the calls in progress are for this report, and are not counted.
         """
         driver, admission, calls = self._driver, self._admission, self._admission.stats
-        status, reuse = await driver.totals(), await driver.apply(GetReuse())
-        timings = await driver.apply(GetTimings())
+        reuse, timings = await driver.apply(GetReuse()), await driver.apply(GetTimings())
         requests, resp = calls.requests(), calls.resp
 
         def total(*names: str) -> int:

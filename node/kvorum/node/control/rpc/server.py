@@ -12,17 +12,13 @@ from kvorum.core.errors import UnavailableError
 from kvorum.node.control.certificates import NodeCertificates
 from kvorum.node.control.cluster.channels import MESSAGE_OPTIONS
 from kvorum.node.control.rpc.interceptor import CallInterceptor
+from kvorum.system.channels import FIXED_WINDOW_OPTIONS
 from kvorum.system.grpc_poller import make_poller_nonblocking
 
 _OPTIONS: Final = (
     *MESSAGE_OPTIONS,
     ("grpc.so_reuseport", 0),
-    # BDP probing would grow each stream's window, and its buffers, to the network's capacity. A
-    # window that grows with the message being read is just as fast.
-    ("grpc.http2.bdp_probe", 0),
-    # Bytes a caller may send before the node has read the message length. With HTTP/2's 64 KiB, the
-    # caller would stall for a window update on every message.
-    ("grpc.http2.lookahead_bytes", 256 << 10),
+    *FIXED_WINDOW_OPTIONS,
     ("grpc.max_concurrent_streams", 1_024),
     ("grpc.server_handshake_timeout_ms", 15_000),
     ("grpc.keepalive_time_ms", 30_000),

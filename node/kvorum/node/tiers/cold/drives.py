@@ -11,7 +11,6 @@ import contextlib
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -28,6 +27,7 @@ from kvorum.node.tiers.cold.drive import SEQUENCE_BITS, SEQUENCE_MASK, Drive
 from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.cold.startup import check_share, open_drives
 from kvorum.node.tiers.cold.store import Offer
+from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.errors import AbandonedError, ColdDiskError, DriveUnavailableError
 from kvorum.node.tiers.settings import SegmentSettings
 from kvorum.system import periodic
@@ -242,7 +242,7 @@ class Drives:
         """Return the gauges of the working drives and the counters of all."""
         totals = Counter[str]()
         for drive in self.all:
-            totals.update(asdict(drive.store.counters))
+            totals.update(counts_by_name(drive.store.counters))
             for condition in drive.conditions():
                 totals[drive_counter(condition, str(drive.directory))] = 1
         for drive in self.working:
