@@ -18,6 +18,7 @@ from bench.host.cluster import HOME, REMOTE, Hosts, HostSettings
 from bench.host.engines import Engine, Prompt
 from bench.host.results import DISK_LOAD, LOCAL_LOAD, REMOTE_LOAD, STORE, Row
 from bench.host.shapes import SHAPES
+from kvorum.client.ops import tallies
 from kvorum.core import limits
 
 _MIB: Final = 1 << 20
@@ -30,6 +31,8 @@ _VOCABULARY: Final = 100_000
 _RETRIES: Final = 8
 _ANNOUNCE_S: Final = 2.0
 """The time in which the member learns of a host's new blocks."""
+_TALLY_S: Final = tallies.HOME_DELAY_S + 0.3
+"""The time in which clients report the reads for which they have sent no request."""
 
 _SHARES: Final = {
     STORE: {"shared_memory": (0.95, math.inf), "evicted": (0.5, math.inf), "written": (0.9, 1.5)},
@@ -234,6 +237,8 @@ class _Run(contextlib.ExitStack):
         if operation in (STORE, REMOTE_LOAD):
             self._hosts.wait_until_written(involved[-1:])
         used = threads.since(cpu_before, threads.cpu_seconds(pids))
+        if operation != STORE:
+            time.sleep(_TALLY_S)
         row = self._row(operation, prompts, moved, before)
         return row | results.costs(used, row["gb"])
 
@@ -263,8 +268,9 @@ class _Run(contextlib.ExitStack):
 def _shares(operation: str, changes: list[Counter[str]], size_bytes: int) -> dict[str, float]:
     """Return the share of an operation that the nodes counted on each path."""
     own = changes[REMOTE if operation == REMOTE_LOAD else HOME]
+    read_bytes = own["bulk_shared_bytes_out"] + own["located_bytes"]
     counted = {
-        "shared_memory": own[f"bulk_shared_bytes_{'in' if operation == STORE else 'out'}"],
+        "shared_memory": own["bulk_shared_bytes_in"] if operation == STORE else read_bytes,
         "written": own["cold_written_bytes"],
         "read": changes[HOME]["cold_read_bytes"],
         "network": changes[HOME]["bulk_bytes_out"],

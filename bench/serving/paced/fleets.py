@@ -286,6 +286,7 @@ class KvorumHosts(_KvorumFleet):
         """Require that shared memory carried the engines' payload, and sockets that of peers."""
         for name, counters in self._counters(self._cluster.hosts).items():
             shared = counters["bulk_shared_bytes_in"] + counters["bulk_shared_bytes_out"]
+            shared += counters["located_bytes"]
             to_peers = counters["bulk_call_bytes_out"]
             unshared = counters["bulk_bytes_in"] + counters["bulk_bytes_out"] - to_peers
             if unshared >= _SOCKET_SHARE_MAX * (shared + unshared):

@@ -14,6 +14,7 @@ from kvorum.cli.plan.model.checkpoint import Checkpoint
 from kvorum.cli.plan.model.config import Config
 from kvorum.cli.plan.model.context import context_tokens
 from kvorum.cli.plan.model.sizes import Model, describe
+from kvorum.cli.plan.on_hosts import fewest_cpus
 from kvorum.cli.plan.rates import Route, RouteCosts, costs_of, host_rates
 from kvorum.cli.plan.reuse import Traffic, traffic_of_log, traffic_of_rates
 from kvorum.cli.plan.workload import ZONES, Workload, in_whole_blocks
@@ -28,6 +29,9 @@ _UTILIZATION: Final = 0.5
 _EXPERTS_UTILIZATION: Final = 0.3
 """Each expert multiplies small matrices, and tokens move between the GPUs."""
 _HOST_BYTES_PER_GPU: Final = 64 << 30
+_CHART_HOST_CPUS: Final = 4.0
+_HOST_CPUS_PER_GPU_MAX: Final = 4
+"""GPU hosts have 12 or more CPUs for each GPU, and the engines need most of them."""
 _REQUESTS_PER_S: Final = 10.0
 _SAME_ZONE: Final = 0.9
 _GIB: Final = 1 << 30
@@ -248,6 +252,23 @@ def _node_rates(costs: RouteCosts, flags: dict[str, Any]) -> None:
 
 
 def _site(workload: Workload, flags: dict[str, Any]) -> Site:
+    if flags["host_cpus"] is None:
+        # A given rate does not depend on the CPUs, so more of them would gain nothing.
+        has_rate = any(flags[name] for name in ("local_rate", "remote_rate", "node_rate"))
+        flags["host_cpus"] = _CHART_HOST_CPUS if has_rate else _host_cpus(workload, flags)
+    return _site_with_cpus(workload, flags)
+
+
+def _host_cpus(workload: Workload, flags: dict[str, Any]) -> float:
+    most = max(_HOST_CPUS_PER_GPU_MAX * flags["host_gpus"], _CHART_HOST_CPUS)
+
+    def site_with(cpus: float) -> Site:
+        return _site_with_cpus(workload, flags | {"host_cpus": cpus})
+
+    return fewest_cpus(workload, site_with, most)
+
+
+def _site_with_cpus(workload: Workload, flags: dict[str, Any]) -> Site:
     _default(flags, host_memory=flags["host_gpus"] * _HOST_BYTES_PER_GPU)
     _default(flags, node_price=flags["node_cpus"] * flags["cpu_price"])
     costs = costs_of(workload.route)

@@ -19,13 +19,13 @@ _GAIN_SHARE_MIN: Final = 0.02
 _SHARES: Final = ("sticky", "reuse")
 _VARIED: Final = (
     *_SHARES,
-    *("reuse_after", "prefill_rate", "link_rate", "host_memory", "host_cpus"),
+    *("reuse_after", "prefill_rate", "link_rate", "host_memory"),
     *("gpu_price", "cpu_price", "memory_price"),
 )
 """Those that users know least come first, and are named if several reverse the verdict."""
 _OF_DISKS: Final = ("disk_rate", "disk_price", "disk_writes_per_day")
-_IF_GIVEN: Final = ("node_rate", "local_rate", "remote_rate", "node_price")
-"""Otherwise they follow from the CPUs."""
+_IF_GIVEN: Final = ("host_cpus", "node_rate", "local_rate", "remote_rate", "node_price")
+"""Otherwise they follow from the traffic and the CPUs."""
 
 
 class Comparison(NamedTuple):

@@ -114,6 +114,7 @@ class Option:
     Attributes:
         placement: `OFFLOAD`, `GPU_HOSTS`, or one of `PLACEMENTS`.
         pod_memory_bytes: the memory limit of one pod.
+        pod_cpus: its CPUs.
         pinned_tokens: what the members of host nodes can pin; 0 for other choices.
         load: traffic over the nodes' rate.
         disk_load: reads over the rate that the disks have left beside the writes.
@@ -130,6 +131,7 @@ class Option:
     placement: str
     shards: int = 0
     pod_memory_bytes: int = 0
+    pod_cpus: float = 0.0
     arena_bytes: int
     disk_bytes: int = 0
     pinned_tokens: int = 0
@@ -253,6 +255,7 @@ class _Cluster:
             placement=self._placement,
             shards=shards,
             pod_memory_bytes=self._pods.memory_bytes,
+            pod_cpus=self._pods.cpus,
             arena_bytes=nodes * self._arena_bytes,
             disk_bytes=nodes * self._pods.disk_bytes,
             load=load,

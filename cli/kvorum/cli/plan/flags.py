@@ -197,7 +197,9 @@ _HOSTS: Final = {
         _SIZE, None, 0, 1 << 50, "Spare memory of a GPU host; by default 64 GiB per GPU."
     ),
     "host_disk": _Flag(_DISKS, "0", 0, 1 << 50, "Spare disk space of a GPU host."),
-    "host_cpus": _Flag(_COUNT, "4", 0.1, 1_024, "CPUs of a host node."),
+    "host_cpus": _Flag(
+        _COUNT, None, 0.1, 1_024, "CPUs of a host node; by default as many as its traffic needs."
+    ),
     "local_rate": _Flag(
         _LINK_RATE,
         None,

@@ -6,13 +6,16 @@ Both get the same sticky router, and the same disks at the same price and endura
 from __future__ import annotations
 
 import bisect
+import copy
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvorum.cli.plan.estimate import (
     GPU_HOSTS,
     HOURS_PER_MONTH,
+    LOAD_MAX,
     OFFLOAD,
     Option,
     Site,
@@ -36,6 +39,9 @@ _GIB: Final = 1 << 30
 _OFFLOAD_BYTES_PER_S_PER_GPU: Final = 25e9
 _TRANSFER_THREADS: Final = ConnectorSettings().transfer_threads
 
+_HOST_CPUS_MIN: Final = 2
+"""One for each of a node's processes."""
+_SAME_LOAD: Final = 1.01
 _MEMBER_CPUS: Final = 1
 _MEMBER_BYTES: Final = 2_560 * _MIB
 """Besides the arena, its index and the directory; `node.reservedMemory` in the chart."""
@@ -118,6 +124,25 @@ def host_nodes(workload: Workload, site: Site) -> Option | None:
     return best([nodes.option(size) for size in disk_sizes(site.host_pods.disk_bytes)])
 
 
+def fewest_cpus(workload: Workload, site_with: Callable[[float], Site], most: float) -> float:
+    """Return the whole CPUs with which host nodes carry the traffic that they carry with `most`.
+
+    If no number is enough, more than the result would not lower their load.
+    """
+    site = site_with(most)
+    if (ample := host_nodes(workload, site)) is None:
+        return float(_HOST_CPUS_MIN)
+    load_max = max(LOAD_MAX, ample.load * _SAME_LOAD)
+    nodes = _HostNodes(workload, site)  # its curves do not depend on the CPUs
+
+    def is_enough(cpus: int) -> bool:
+        option = nodes.at(site_with(cpus)).option(ample.disk_bytes // site.hosts)
+        return option.load <= load_max and option.skips_fetches <= ample.skips_fetches
+
+    counts = range(_HOST_CPUS_MIN, int(most))
+    return float(_HOST_CPUS_MIN + bisect.bisect_left(counts, True, key=is_enough))
+
+
 class _HostCache:
     """What both caches share. Every host writes to its disks what it does not have yet."""
 
@@ -186,6 +211,12 @@ class _HostNodes(_HostCache):
         self._in_one_zone = replace(workload, same_zone=1.0)
         self._costs = costs_of(workload.route)
 
+    def at(self, site: Site) -> _HostNodes:
+        """Return the same hosts with other CPUs."""
+        other = copy.copy(self)
+        other._site = site  # noqa: SLF001  # the same class
+        return other
+
     def option(self, disk_bytes: int) -> Option:
         """Return the estimate with this much disk on each host."""
         workload, site = self._workload, self._site
@@ -224,6 +255,7 @@ class _HostNodes(_HostCache):
             shards=members.shards,
             pinned_tokens=members.pinned_tokens,
             pod_memory_bytes=memory_bytes,
+            pod_cpus=site.host_pods.cpus,
             arena_bytes=arena_bytes,
             disk_bytes=site.hosts * disk_bytes,
             load=load,

@@ -37,6 +37,7 @@ _Rows: TypeAlias = Mapping[str, tuple[str, Callable[[Any], str]]]
 _MONEY: Final = "{:,.0f}".format
 _SIZE_ROWS: Final[_Rows] = {
     "shards": ("shards", str),
+    "pod_cpus": ("CPUs of a node", "{:g}".format),
     "arena_bytes": ("memory for KV", format_size),
     "disk_bytes": ("disks", format_size),
     "pinned_tokens": ("pinned tokens on members", "{:,}".format),

@@ -558,3 +558,29 @@ def test_plot_flag_writes_an_svg(plan, tmp_path):
     drawn = (tmp_path / "plan.svg").read_text()
     assert "local placement" in drawn
     assert "offload, without Kvorum" in drawn
+
+
+def test_a_host_node_gets_the_fewest_cpus_that_carry_its_traffic(plan):
+    busy = ("--requests-per-s", "20", "--engines", "8", "--host-gpus", "16")
+    found = plan(*busy)
+    hosts = choice(found, "gpu_hosts")
+    cpus = hosts["pod_cpus"]
+    assert cpus == found["assumptions"]["host_cpus"] > 2
+    assert not hosts["overloaded"]
+    assert hosts["helm_values"]["host"]["resources"]["requests"]["cpu"] == cpus
+    assert choice(plan(*busy, "--host-cpus", str(cpus)), "gpu_hosts") == hosts
+    assert choice(plan(*busy, "--host-cpus", str(cpus - 1)), "gpu_hosts")["overloaded"]
+
+
+def test_a_quiet_host_node_gets_two_cpus_and_one_with_a_measured_rate_four(plan):
+    quiet = ("--requests-per-s", "0.1")
+    assert plan(*quiet)["assumptions"]["host_cpus"] == 2
+    assert plan(*quiet, "--local-rate", "5GB/s")["assumptions"]["host_cpus"] == 4
+
+
+def test_a_host_node_gets_no_cpus_that_its_event_loop_cannot_use(plan):
+    busy = ("--requests-per-s", "100", "--engines", "8")
+    found, many = plan(*busy), plan(*busy, "--host-cpus", "64")
+    assert found["assumptions"]["host_cpus"] < 32
+    assert choice(found, "gpu_hosts")["load"] <= 1.01 * choice(many, "gpu_hosts")["load"]
+    assert "event loop" in found["obstacles"][0]
