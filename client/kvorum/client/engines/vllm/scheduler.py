@@ -337,7 +337,8 @@ class Scheduler(Planner[Hit]):
         if missing := state.prefetch.missing(local_tokens // self._block_tokens):
             tokens = len(missing) * self._block_tokens
             size_bytes = sum(block.size_bytes for block in missing)
-            if self._prefetcher.must_wait(state.prefetch, tokens, size_bytes, time.monotonic()):
+            now_s, requests = time.monotonic(), len(self._timings)
+            if self._prefetcher.must_wait(state.prefetch, tokens, size_bytes, now_s, requests):
                 return None
             if state.prefetch.is_given_up:
                 end = min(end, missing[0].index * self._block_tokens)

@@ -34,6 +34,8 @@ _LOG: Final = logging.getLogger("vllm.kvorum")
 _RUNNING_MAX: Final = 2
 """The host node spreads one copy over many connections. The second hides the round trips."""
 _WINDOW_S: Final = 30.0
+_DELAYED_REQUESTS_MAX: Final = 4
+"""Counting all requests of a busy engine would leave a wait almost unlimited."""
 
 
 @dataclass(slots=True, eq=False)
@@ -117,11 +119,17 @@ class Prefetcher:
                 )
                 self._start_next()
 
-    def must_wait(self, prefetch: Prefetch, tokens: int, size_bytes: int, now_s: float) -> bool:
-        """Return whether a request waits for `tokens` that its copy has yet to deliver."""
+    def must_wait(
+        self, prefetch: Prefetch, tokens: int, size_bytes: int, now_s: float, requests: int = 1
+    ) -> bool:
+        """Return whether a request waits for `tokens` that its copy has yet to deliver.
+
+        The wait delays only that request, but computing would delay all of the engine's `requests`.
+        """
         if prefetch.has_ended:
             return False
         if prefetch not in self._awaited:
+            tokens *= min(max(requests, 1), _DELAYED_REQUESTS_MAX)
             if self.waits.is_too_slow_for(tokens):
                 self._give_up(prefetch)
                 return False

@@ -94,14 +94,16 @@ def test_a_lookup_that_ends_after_its_request_takes_no_share():
     assert held(engine.add("efgh")) == "efgh"
 
 
-@pytest.mark.parametrize(("step_tokens", "limit_s"), [(0, 3), (100, 8)])
-def test_a_wait_is_limited_by_the_time_to_compute_the_tokens(step_tokens, limit_s):
+@pytest.mark.parametrize(
+    ("step_tokens", "requests", "limit_s"), [(0, 1, 3), (100, 1, 8), (0, 3, 7), (100, 64, 32)]
+)
+def test_a_wait_is_limited_by_the_time_to_compute_the_tokens(step_tokens, requests, limit_s):
     """The tokens take 2 s. A busy engine could not compute them at once, and waits longer."""
     engine = Engine(100)
     prefetcher, prefetch = engine.prefetcher, engine.add("abcd")
     prefetcher.waits.observe_compute(1_000, 1.0)
     now_s = 0.0
-    while prefetcher.must_wait(prefetch, 2_000, 4 * BLOCK_BYTES, now_s):
+    while prefetcher.must_wait(prefetch, 2_000, 4 * BLOCK_BYTES, now_s, requests):
         now_s += 0.1
         prefetcher.step(now_s, step_tokens)
     assert limit_s <= now_s < limit_s + 1
