@@ -92,5 +92,5 @@ def _cell(result: dict[str, Any], name: str) -> str:
         return "no room"
     if choice["overloaded"]:
         return "overloaded"
-    share = f"{100 * choice['net'] / result['fleet_cost']:+.0f} %"
+    share = f"{100 * choice['net'] / result['fleet_cost']:+z.0f} %"
     return f"**{share}**" if name == result["recommended"] else share

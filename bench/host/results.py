@@ -79,4 +79,5 @@ def _operation_costs(rows: Iterable[Row], operation: str) -> Row | None:
     if not (real and serial):
         return None
     sources = {"engine_ms_per_gb": real, "node_ms_per_gb": real, "loop_ms_per_gb": serial}
-    return {key: max(row[key] for row in source) for key, source in sources.items()}
+    # The plan divides by the costs, and that of a load without a request may round to 0.
+    return {key: max(0.1, *(row[key] for row in source)) for key, source in sources.items()}

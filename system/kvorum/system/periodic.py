@@ -86,7 +86,12 @@ def call_at_tick(period_s: float, callback: Callable[[], object]) -> Job:
 async def tick(period_s: float) -> None:
     """Sleep until the next tick of `period_s`."""
     reached = asyncio.get_running_loop().create_future()
-    job = call_at_tick(period_s, lambda: reached.done() or reached.set_result(None))
+
+    def on_tick() -> None:
+        if not reached.done():  # a cancelled task has not resumed yet
+            reached.set_result(None)
+
+    job = call_at_tick(period_s, on_tick)
     try:
         await reached
     finally:

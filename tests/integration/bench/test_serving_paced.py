@@ -15,7 +15,7 @@ import pytest
 from bench.serving import models, traffic
 from bench.serving.paced import measurement, workloads
 from bench.serving.paced.fleets import FLEETS
-from bench.serving.paced.gpu import PAGE_TOKENS, Chunk, Counts, MarkedKv
+from bench.serving.paced.gpu import PAGE_TOKENS, Chunk, Counts, MarkedKv, PacedChecks
 from bench.serving.paced.network import NetworkMeter
 from bench.serving.report import summarize
 from kvorum.cli.engine.process import EngineError
@@ -50,6 +50,14 @@ def test_pages_are_finite_and_independent_of_chunking():
     assert np.array_equal(pages, compute())
     assert np.isfinite((pages.view(np.uint16).astype(np.uint32) << 16).view(np.float32)).all()
     assert wrong_after_restoring(pages) == 0
+
+
+def test_the_check_for_non_finite_kv_lengthens_one_step():
+    checks = PacedChecks(tokens_per_s=1_280)
+    assert checks.launch(range(3)).first_non_finite() is None
+    checks.launch(range(7))
+    assert checks.take_s() == pytest.approx(0.001)  # a thousandth of 1,280 tokens' time
+    assert checks.take_s() == 0
 
 
 def test_swapped_pages_and_layers_are_wrong():

@@ -561,11 +561,11 @@ def test_plot_flag_writes_an_svg(plan, tmp_path):
 
 
 def test_a_host_node_gets_the_fewest_cpus_that_carry_its_traffic(plan):
-    busy = ("--requests-per-s", "20", "--engines", "8", "--host-gpus", "16")
+    busy = ("--requests-per-s", "15", "--sticky", "20%", "--engines", "24")
     found = plan(*busy)
     hosts = choice(found, "gpu_hosts")
     cpus = hosts["pod_cpus"]
-    assert cpus == found["assumptions"]["host_cpus"] > 2
+    assert cpus == found["assumptions"]["host_cpus"] > 4
     assert not hosts["overloaded"]
     assert hosts["helm_values"]["host"]["resources"]["requests"]["cpu"] == cpus
     assert choice(plan(*busy, "--host-cpus", str(cpus)), "gpu_hosts") == hosts

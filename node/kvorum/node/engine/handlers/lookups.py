@@ -183,9 +183,9 @@ class LookupHandler:
         namespace, table = self._namespaces.get(event.namespace), self._parts.runs
         keys = event.keys[: max(_LOCATED_PARTS_MAX // namespace.parts, 1)]
         rows = list(map(namespace.rows.get, keys))
-        present = rows[: rows.index(None)] if None in rows else rows
+        present = np.array(rows[: rows.index(None)] if None in rows else rows, np.int64)
         runs = np.empty((len(present), namespace.parts), np.int32)
-        runs[:, 0] = self._rows.all_run[np.array(present, np.int64)]
+        runs[:, 0] = self._rows.all_run[present]
         for part in range(1, namespace.parts):
             runs[:, part] = table.all_older[runs[:, part - 1]]  # the column of `next`
         is_plain = (table.all_state[runs] != OFFLOADED) & (table.all_codec[runs] == 0)
