@@ -35,8 +35,11 @@ from kvorum.v1.frames import Frame, replicate_frames
 
 _LOG: Final = logging.getLogger(__name__)
 
-KEEPALIVE_S: Final = 3.0
-"""Keepalive interval. The peer answers each one, so `PEER_TIMEOUT_S` detects a stall."""
+KEEPALIVE_S: Final = 1.0
+"""Keepalive interval. The peer answers each one, so `PEER_TIMEOUT_S` detects a stall.
+
+An idle stream notices a stopped peer only then, and until then no other member logs its overwrites.
+"""
 
 PEER_TIMEOUT_S: Final = 10.0
 """Timeout for the peer to respond or to accept a write."""
