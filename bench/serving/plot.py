@@ -40,10 +40,12 @@ def main(path: Path) -> None:
         if row["requests_per_s"]:
             rates[row["workload"], row["system"]].append(row["requests_per_s"])
     highest = max(map(max, rates.values()))
-    with open_figure(path, (10.5, 3.1)) as figure:
+    measured = {system for _, system in rates}
+    systems = {system: style for system, style in _SYSTEMS.items() if system in measured}
+    with open_figure(path, (10.5, 1.3 + 0.3 * len(systems))) as figure:
         panels = figure.subplots(1, len(_WORKLOADS), sharex=True, sharey=True)
         for axes, (workload, title) in zip(panels, _WORKLOADS.items(), strict=True):
-            for system, (label, color) in _SYSTEMS.items():
+            for system, (label, color) in systems.items():
                 values = rates.get((workload, system), [0.0])
                 median = statistics.median(values)
                 axes.barh(label, median, color=color)
