@@ -3,6 +3,7 @@
 import collections
 import functools
 import itertools
+import queue
 import time
 from concurrent import futures
 from typing import NamedTuple
@@ -57,7 +58,7 @@ class Executor:
 class Engine:
     """Lives in its own process on the first host."""
 
-    input_queue = None  # by which the connector recognizes such an engine core
+    input_queue = queue.Queue()  # by which the connector recognizes such an engine core
 
     def __init__(self, deployment, config, directory, hosts):
         processes.create_hosts(directory, hosts)
