@@ -44,6 +44,9 @@ class NumpyBuffer:
         self._memory = np.zeros((blocks, block_pages * kv.page_bytes), np.uint8)
         self.blocks = [block.data for block in self._memory]
 
+    def allocate(self):
+        pass
+
     def defer(self, pages, after):
         by_block = np.reshape(pages, (-1, self._block_pages))
 

@@ -11,6 +11,7 @@ import threading
 from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -37,6 +38,7 @@ from tests.integration.vllm.direct_engine import (
     tokens,
 )
 from tests.integration.vllm.fakes import PAGE_TOKENS, Status, lora
+from tests.integration.vllm.numpy_kv import NumpyBuffer
 
 BLOCK_PAGES = BLOCK // PAGE_TOKENS
 PROMPT = tokens(5 * BLOCK + 20, "prompt")
@@ -103,9 +105,9 @@ def fetches(monkeypatch):
     """The position of each block that is fetched, and whether it went to a shared window."""
     fetched, fetch = [], worker.Worker._fetch
 
-    def record(self, running, hit, area):
+    def record(self, running, hit, buffer, area):
         fetched.extend((block.index, area is not None) for block in hit.blocks)
-        return fetch(self, running, hit, area)
+        return fetch(self, running, hit, buffer, area)
 
     monkeypatch.setattr(worker.Worker, "_fetch", record)
     return fetched
@@ -293,10 +295,10 @@ class TestFailedLoads:
         start(ranks=2).serve(PROMPT)
         reader, fetch = start(ranks=2), worker.Worker._fetch
 
-        def fail_in_last_window(self, running, hit, area):
+        def fail_in_last_window(self, running, hit, buffer, area):
             if self is reader.ranks[1].worker and hit.blocks[0].index == 4:
                 raise OSError("a failed fetch")
-            return fetch(self, running, hit, area)
+            return fetch(self, running, hit, buffer, area)
 
         monkeypatch.setattr(worker.Worker, "_fetch", fail_in_last_window)
         assert reader.serve(PROMPT) == 4 * BLOCK
@@ -546,6 +548,29 @@ class TestCosts:
             cache_pb2.TouchRequest,
             host_pb2.LookupRemoteRequest,
         }
+
+    def test_the_buffers_of_loads_exist_before_the_first_hit(self, start, monkeypatch):
+        start().serve(PROMPT)
+        allocated, used = [], []
+        scatter = NumpyBuffer.scatter
+
+        def record(buffer, *arguments):
+            used.append(buffer)
+            scatter(buffer, *arguments)
+
+        monkeypatch.setattr(NumpyBuffer, "allocate", lambda buffer: allocated.append(buffer))  # noqa: PLW0108  # a method
+        monkeypatch.setattr(NumpyBuffer, "scatter", record)
+        reader = start(transfer_threads=3)
+        reader.serve(tokens(BLOCK + 1, "a miss"))
+        eventually(lambda: len(allocated) == 3)
+        assert reader.serve(PROMPT) == STORED
+        assert used
+        assert set(used) <= set(allocated)
+
+    def test_a_load_follows_a_failed_allocation(self, start, monkeypatch):
+        start().serve(PROMPT)
+        monkeypatch.setattr(NumpyBuffer, "allocate", mock.Mock(side_effect=MemoryError))
+        assert start().serve(PROMPT) == STORED
 
     def test_a_host_without_bulk_calls_is_called_over_grpc(self, start):
         reader = stored_elsewhere(start, PROMPT)

@@ -190,6 +190,10 @@ class StagingBuffer:
     def _host(self) -> torch.Tensor:
         return self._allocate(self._shape, torch.uint8)
 
+    def allocate(self) -> None:
+        """Allocate the memory now, and fault its pages in."""
+        self._host.numpy().fill(0)
+
     def defer(self, pages: Sequence[int], after: Any) -> DeferredBlocks:
         """Return the pages of whole blocks for a store, which copies them once it has a target."""
         size = self._block_pages

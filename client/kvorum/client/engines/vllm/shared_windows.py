@@ -58,6 +58,11 @@ class SharedWindows:
         paths = [directory / str(at) for at in range(slots)]
         self._slots = [_Slot(path, rank, ranks, window_bytes) for path in paths]
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether other ranks need the same windows, which then rarely use the caller's buffer."""
+        return self._files is not None
+
     @contextlib.contextmanager
     def load(self, number: int, tag: int, fetch: Fetch) -> Iterator[Window]:
         """Yield a window, which stays valid until the exit. `tag` identifies its blocks."""

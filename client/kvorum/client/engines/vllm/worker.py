@@ -3,13 +3,14 @@
 In each step, vLLM's calls lead to `start_load`, and to `start_save` for the pages of earlier steps.
 After the forward pass they lead to `give_up_loads`, `drop_saves` and `take_results`.
 
-A transfer is split into windows that fit a staging buffer. Each thread has one buffer, which bounds
-the memory. The windows of a load are fetched in parallel, and those of a save are stored in order.
-A save to a node on this host bypasses the buffer: its pages go to the connection's staging area.
+A transfer is split into windows that fit a staging buffer. There is one for each thread, which
+bounds the memory. The windows of a load are fetched in parallel, and those of a save are stored in
+order. A save to a node on this host bypasses the buffer and writes the connection's staging area.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
@@ -17,10 +18,11 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from queue import LifoQueue
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client import Client, Fingerprint, Hit
@@ -129,6 +131,9 @@ class Worker:
         )
         self._window_numbers = itertools.count()
         self._loader = ThreadPoolExecutor(self._threads, "kvorum-load")
+        self._load_buffers = _LoadBuffers(
+            self._new_buffer, self._loader, self._threads, preallocates=not self._shared.is_shared
+        )
         self._saver = ThreadPoolExecutor(self._threads, "kvorum-save")
         self._checks = _SaveChecks(kv, finite, self._block_pages)
         settings = replace(settings, host=session.home or settings.host)
@@ -218,9 +223,12 @@ class Worker:
         _close(self._client)
         self._kv.close()
 
-    def _buffer(self) -> StagingBuffer:
+    def _new_buffer(self) -> StagingBuffer:
+        return self._kv.staging_buffer(self._window, self._block_pages)
+
+    def _save_buffer(self) -> StagingBuffer:
         if not hasattr(self._local, "buffer"):
-            self._local.buffer = self._kv.staging_buffer(self._window, self._block_pages)
+            self._local.buffer = self._new_buffer()
         buffer: StagingBuffer = self._local.buffer
         return buffer
 
@@ -245,7 +253,8 @@ class Worker:
         filled = 0
         try:
             if begin < running.valid:
-                filled = self._fill(running, first, number, load.pages[begin:end])
+                with self._load_buffers.take() as buffer:
+                    filled = self._fill(running, buffer, first, number, load.pages[begin:end])
             else:  # an earlier window has failed, or vLLM uses the pages of a load that it gave up
                 self._shared.skip(number)
         except Exception:  # noqa: BLE001  # an unreported load would leave its request waiting forever
@@ -260,23 +269,33 @@ class Worker:
                 self._loaded.append((result, load.pages[running.valid :]))
                 self._waker.wake()
 
-    def _fill(self, running: _RunningLoad, first: int, number: int, pages: list[int]) -> int:
+    def _fill(
+        self,
+        running: _RunningLoad,
+        buffer: StagingBuffer,
+        first: int,
+        number: int,
+        pages: list[int],
+    ) -> int:
         """Load the window from block `first`; return how many of its pages are filled."""
         hit = part_of(running.load.hit, first, first + self._window)
         # A key covers all earlier blocks, and the length says where the window starts.
         tag = int.from_bytes(hit.blocks[-1].key[:8], "little") ^ len(hit.blocks)
         skipped = 0 if first else running.load.skipped
-        with self._shared.load(number, tag, functools.partial(self._fetch, running, hit)) as window:
+        fetch = functools.partial(self._fetch, running, hit, buffer)
+        with self._shared.load(number, tag, fetch) as window:
             intact = window.size // self._kv.page_bytes - skipped
             if pages := pages[: max(0, intact)]:
-                self._buffer().scatter(pages, skipped, running.after, window.area)
+                buffer.scatter(pages, skipped, running.after, window.area)
         return len(pages)
 
-    def _fetch(self, running: _RunningLoad, hit: Hit, area: StagingArea | None) -> int:
+    def _fetch(
+        self, running: _RunningLoad, hit: Hit, buffer: StagingBuffer, area: StagingArea | None
+    ) -> int:
         """Fetch into an area, or else the buffer; return the bytes of the leading intact blocks."""
         size: int = self._block_bytes
         if area is None:
-            blocks = self._buffer().blocks
+            blocks = buffer.blocks
         else:
             blocks = [area.array[at * size : (at + 1) * size].data for at in range(self._window)]
         deadline_s = _remaining_s(running.queued_s + running.load.timeout_s)
@@ -327,7 +346,7 @@ class Worker:
         self, pages: list[int], stored: Hit, after: Any, deadline: float
     ) -> Iterator[list[float]]:
         """Yield each layer's distance for each stored block, until one cannot be fetched."""
-        buffer = self._buffer()
+        buffer = self._save_buffer()
         for first in range(0, len(stored.blocks), self._window):
             hit = part_of(stored, first, first + self._window)
             memory = buffer.blocks[: len(hit.blocks)]
@@ -357,7 +376,7 @@ class Worker:
                 return False
             window = blocks[: self._staged_window if self._is_staged else self._window]
             pages = save.pages[window.start * self._block_pages : window.stop * self._block_pages]
-            source = self._buffer().defer(pages, after)
+            source = self._save_buffer().defer(pages, after)
             try:
                 result = self._client.result().store(
                     save.tokens[: (save.first_block + window.stop) * self._block_tokens],
@@ -374,6 +393,48 @@ class Worker:
                 return False
             blocks = blocks[len(window) :]
         return True
+
+
+class _LoadBuffers:
+    """A buffer for each of the `threads` of `loader`.
+
+    Allocating one takes longer than filling it. So with `preallocates`, the threads do that before
+    any request waits for it.
+    """
+
+    def __init__(
+        self,
+        create: Callable[[], StagingBuffer],
+        loader: ThreadPoolExecutor,
+        threads: int,
+        *,
+        preallocates: bool,
+    ) -> None:
+        self._create = create
+        self._free: LifoQueue[StagingBuffer | None] = LifoQueue()
+        for _ in range(threads):
+            if preallocates:
+                loader.submit(self._preallocate)
+            else:
+                self._free.put(None)
+
+    @contextlib.contextmanager
+    def take(self) -> Iterator[StagingBuffer]:
+        """Yield a buffer that no other thread uses until the exit."""
+        buffer = self._free.get()
+        try:
+            buffer = buffer or self._create()
+            yield buffer
+        finally:
+            self._free.put(buffer)
+
+    def _preallocate(self) -> None:
+        buffer = None
+        try:
+            buffer = self._create()
+            buffer.allocate()
+        finally:  # after an error, a load tries again and logs it
+            self._free.put(buffer)
 
 
 class _SaveChecks:
