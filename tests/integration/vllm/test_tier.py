@@ -11,17 +11,19 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.client import Client
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.connector import keyed
+from kvorum.client.engines.connector.keyed import KeyedStore, Value
 from kvorum.client.engines.connector.settings import process_metrics
 from kvorum.client.engines.vllm import planner
-from kvorum.client.engines.vllm.tier import audit
+from kvorum.client.engines.vllm.tier import audit, mover
 from kvorum.client.engines.vllm.tier.rows import Row
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
 from kvorum.client.engines.vllm.waiting import idle
+from kvorum.client.transport.bulk.get import BulkGet
 from kvorum.core.status.supply import Source
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.fakes import lora
-from tests.integration.vllm.tier_engine import FULL, WINDOW, engines, tokens
+from tests.integration.vllm.tier_engine import FULL, WINDOW, WINDOW_ROWS, engines, tokens
 
 PROMPT = tokens(700)
 HIT = 688
@@ -181,6 +183,40 @@ class TestPacks:
         reader = start("host-1")
         reader.swap_adapter("second")
         assert reader.generate(prompt[:241], lora_request=lora()) == 240
+
+
+class TestOffsets:
+    @pytest.fixture
+    def reads(self, monkeypatch):
+        """The number of items in each read request."""
+        return record_calls(monkeypatch, BulkGet, "run", lambda get: len(get._request.items))
+
+    @pytest.mark.parametrize("piece_bytes", [keyed.PIECE_BYTES, 1_500])
+    def test_full_attention_is_loaded_without_a_request(self, start, reads, monkeypatch, piece_bytes):
+        monkeypatch.setattr(keyed, "PIECE_BYTES", piece_bytes)
+        monkeypatch.setattr(mover, "_WINDOW_BYTES", 1)
+        start().generate(PROMPT)
+        assert start().generate(PROMPT) == HIT
+        assert sum(reads) == WINDOW_ROWS
+
+    @pytest.mark.parametrize("change", ["overwrite", "delete"])
+    def test_a_change_ends_the_offsets(self, start, reads, change):
+        store, found = start().rows.store, memoryview(bytearray(3))
+
+        def look_up():
+            assert store.put([Value(b"key", [memoryview(b"old")])], after=()) == [True]
+            assert store.prefix([b"key"], 3, 16) == 1
+
+        look_up()
+        assert store.get([Value(b"key", [found])]) == [True]
+        assert (found, reads) == (b"old", [])
+        look_up()
+        if change == "overwrite":
+            store.put([Value(b"key", [memoryview(b"new")])], after=())
+            assert (store.get([Value(b"key", [found])]), found) == ([True], b"new")
+        else:
+            assert store.delete([b"key"])
+            assert store.get([Value(b"key", [found])]) == [False]
 
 
 class TestWrongKv:

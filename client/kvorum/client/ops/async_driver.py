@@ -85,7 +85,7 @@ class AsyncDriver:
     """Owns the components of one client and runs its operations on the event loop.
 
     Attributes:
-        locates_parts: set by a caller whose hits other processes fetch, such as an engine's ranks.
+        locates_parts: set by a caller that fetches a hit in windows, possibly in other processes.
     """
 
     def __init__(

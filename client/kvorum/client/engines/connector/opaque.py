@@ -1,18 +1,22 @@
 """Looks up, fetches, stores and deletes blocks that are named by `OpaqueKeys`.
 
 These calls run on the same drivers as those for prompts, but a missing block does not end a batch,
-and a fetch needs no lookup: it reads whichever group each block's nearest replica has.
+and a fetch needs no lookup: it reads whichever group each block's nearest replica has. If a lookup
+has returned the blocks' offsets in shared memory, their fetch needs no request either.
 """
 
 from __future__ import annotations
 
 import math
+import threading
 import time
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.destinations import ScatterDestination
+from kvorum.client.buffers.shm import PartLocations
 from kvorum.client.buffers.sources import BufferSource
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.blocking.fetch import BlockingFetches
@@ -29,6 +33,8 @@ _ANY_GROUP: Final = 0
 _PIPELINED_BYTES_MAX: Final = 16 << 20
 """A larger fetch is faster in parallel transfer threads."""
 _PIPELINED_NODES_MAX: Final = 16
+_LOCATIONS_MAX: Final = 16_384
+"""Blocks whose offsets are kept for a fetch: about two million tokens."""
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 
 
@@ -57,6 +63,7 @@ class OpaqueOps:
         self._client = client
         self._driver = client.core.operations
         self._fetches = BlockingFetches(self._driver)
+        self._locations = _RecentLocations()
 
     def lookup(
         self, names: Sequence[bytes], tokens: int, lease_s: float
@@ -84,7 +91,10 @@ class OpaqueOps:
         call = LookupCall(
             keys, len(names), budget_s, limits.LEASE_S_DEFAULT, budget_is_default=True
         )
-        return self._client.run_lookup(call).blocks
+        hit = self._client.run_lookup(call)
+        if isinstance(hit.located, PartLocations):
+            self._locations.add(names[: len(hit.blocks)], hit.located)
+        return hit.blocks
 
     def store(
         self, blocks: Sequence[OpaqueBlock], tokens: int, after: Sequence[bytes] | None = None
@@ -134,11 +144,71 @@ class OpaqueOps:
         deadline = time.monotonic() + client.core.preparation.fetch_deadline_s(sum(sizes))
         deadline = min(deadline, until_s)
         call = FetchCall(hit, ScatterDestination(runs, sizes), None, deadline, independent=True)
+        if outcome := self._copy_located(call, blocks):
+            return self._driver.record_fetch(call, outcome).positions
         if is_small and len(by_node) <= _PIPELINED_NODES_MAX:
             call.partial = _PipelinedFetch(self._fetches, call, blocks, by_node.values()).run()
             if call.partial.reason is None:
                 return self._driver.record_fetch(call, call.partial).positions
         return client.run(client.core.finish_fetch(call)).positions
+
+    def _copy_located(self, call: FetchCall, blocks: Sequence[OpaqueBlock]) -> FetchOutcome | None:
+        """Copy all blocks from the offsets of their lookups; None if a request is needed."""
+        if not (locations := self._locations.take([block.name for block in blocks])):
+            return None
+        by_size = defaultdict[int, list[int]](list)  # one copy takes blocks of one size
+        for at, block in enumerate(blocks):
+            by_size[block.size].append(at)
+        outcomes = []
+        for positions in by_size.values():
+            located = PartLocations.join([locations[at] for at in positions])
+            outcome = self._fetches.copy_located(_part_of(call, blocks, positions, located))
+            if outcome is None:
+                return None
+            outcomes.append(outcome)
+        size = sum(block.size for block in blocks)
+        return replace(
+            outcomes[0],
+            blocks=len(blocks),
+            received=frozenset(range(len(blocks))),
+            bytes_by_zone=dict.fromkeys(outcomes[0].bytes_by_zone, size),
+            bytes_by_transport=dict.fromkeys(outcomes[0].bytes_by_transport, size),
+        )
+
+
+class _RecentLocations:
+    """The offsets of the blocks that were last looked up, by name. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._by_name = OrderedDict[bytes, PartLocations]()
+
+    def add(self, names: Sequence[bytes], located: PartLocations) -> None:
+        """Keep the offsets of the leading `names`."""
+        with self._lock:
+            for at, name in enumerate(names[: located.blocks]):
+                self._by_name[name] = located.of_blocks(at, at + 1)
+                self._by_name.move_to_end(name)
+            while len(self._by_name) > _LOCATIONS_MAX:
+                self._by_name.popitem(last=False)
+
+    def take(self, names: Sequence[bytes]) -> list[PartLocations]:
+        """Remove the offsets of some blocks, and return them if all are known."""
+        with self._lock:
+            found = [located for name in names if (located := self._by_name.pop(name, None))]
+        return found if len(found) == len(names) else []
+
+
+def _part_of(
+    call: FetchCall,
+    blocks: Sequence[OpaqueBlock],
+    positions: Sequence[int],
+    located: PartLocations | None = None,
+) -> FetchCall:
+    """Return a call for some of the `blocks` of another."""
+    _, runs, sizes = zip(*[blocks[at] for at in positions], strict=True)
+    hit = Hit(0, tuple([call.hit.blocks[at] for at in positions]), located=located)
+    return FetchCall(hit, ScatterDestination(runs, sizes), None, call.deadline)
 
 
 def _locate(
@@ -196,10 +266,8 @@ class _PipelinedFetch:
         """Read from the remaining nodes; each read calls this again once its request is sent."""
         call = self._call
         for positions in self._unsent:
-            _, runs, sizes = zip(*[self._blocks[at] for at in positions], strict=True)
-            hit = Hit(0, tuple([call.hit.blocks[at] for at in positions]))
-            destination = ScatterDestination(runs, sizes)
-            part = FetchCall(hit, destination, None, call.deadline, after_send=self._read_rest)
+            part = _part_of(call, self._blocks, positions)
+            part.after_send = self._read_rest
             part.failures = call.failed_attempts()
             if outcome := self._driver.fetch(part) or part.partial:
                 self._received += [positions[at] for at in outcome.received]

@@ -6,7 +6,7 @@ import time
 from operator import attrgetter, countOf
 from typing import Final
 
-from kvorum.client.buffers.shm import PartLocations, ShmLocations
+from kvorum.client.buffers.shm import PartLocations
 from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import FetchCall
@@ -42,11 +42,7 @@ class BlockingFetches:
 
     def fetch(self, call: FetchCall) -> FetchOutcome | None:
         """Fetch blocks; None to continue on the event loop."""
-        located = call.hit.located
-        if isinstance(located, PartLocations):
-            located = located.of_part(self._bulk.memory_of(located.node), self._driver.part)
-        outcome = None if located is None else self._copy_from_shm(call, located)
-        return outcome or self._fetch_from_node(call)
+        return self.copy_located(call) or self._fetch_from_node(call)
 
     def _fetch_from_node(self, call: FetchCall) -> FetchOutcome | None:
         meta, blocks = self._driver.meta, call.hit.blocks
@@ -88,8 +84,13 @@ class BlockingFetches:
             call.failed_attempts().stalled.append(pool.node)
         return conn
 
-    def _copy_from_shm(self, call: FetchCall, located: ShmLocations) -> FetchOutcome | None:
+    def copy_located(self, call: FetchCall) -> FetchOutcome | None:
         """Copy from the locations that the lookup returned; None if a request is needed."""
+        located = call.hit.located
+        if isinstance(located, PartLocations):
+            located = located.of_part(self._bulk.memory_of(located.node), self._driver.part)
+        if located is None:
+            return None
         meta = self._driver.meta
         member = None if meta is None else self._holder(meta, call.hit)
         if meta is None or member is None or call.layers or len(located) != len(call.hit.blocks):

@@ -136,6 +136,7 @@ class TierScheduler(Planner[StoredRows]):
         self._movers = movers
         self._moves_here = movers.watch(self.idle.wake)
         self.idle.must_poll = not self._moves_here
+        self.client.core.operations.locates_parts = self._moves_here
         self._move_ids = itertools.count()
         self._moves: dict[int, _Job] = {}
         self._jobs: list[_Job] = []
@@ -439,6 +440,7 @@ class TierScheduler(Planner[StoredRows]):
         """Replace the client."""
         self._rows.store = KeyedStore(self._settings, fingerprint, self._rows.store.tokens_per_key)
         self.client = self._rows.store.client
+        self.client.core.operations.locates_parts = self._moves_here
         self._movers.use(self._rows)
 
     def close(self) -> None:
