@@ -244,6 +244,16 @@ class ReplicationQueue:
             self._waiting_bytes += entry.size_bytes
         self._sent_bytes = 0
 
+    def overwrites(self) -> list[DropOverwritten]:
+        """Return an invalidation for each overwrite that the peer has not acknowledged."""
+        found = [invalidation for _, _, (invalidation, _) in self._invalidations.items()]
+        for entry in (*self._sent.values(), *self._waiting.values()):
+            if isinstance(entry.effect, DropOverwritten):
+                found.append(entry.effect)
+            elif isinstance(entry.effect, Replicate) and entry.effect.overwrite:
+                found.append(DropOverwritten.of(entry.effect))
+        return found
+
     def lag(self, now_ms: int) -> QueueLag:
         """Return what the peer has not acknowledged."""
         oldest = next(iter(self._sent.values()), None) or next(iter(self._waiting.values()), None)

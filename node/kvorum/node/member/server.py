@@ -269,6 +269,7 @@ class Node:
             self._membership,
         )
         self._heartbeats.on_health = self.health.peers.record_heartbeat
+        self._heartbeats.on_failure = self._replicator.probe
         self._lifecycle.on_rejection = self._on_rejection
         housekeeper.on_stale = partial(self._lifecycle.record_rejection, "the control group")
         workers: dict[str, Worker] = {

@@ -134,6 +134,7 @@ class Heartbeats:
     Attributes:
         on_health: called with the health in a response from a member of this shard, or with the
             error of a heartbeat.
+        on_failure: called with a member whose heartbeat has failed, or that has restarted.
     """
 
     def __init__(
@@ -147,6 +148,7 @@ class Heartbeats:
     ) -> None:
         self.round_trips: defaultdict[str, LatencyWindow] = defaultdict(LatencyWindow)
         self.on_health: OnHealth = lambda _name, _outcome: None
+        self.on_failure: Callable[[str], None] = lambda _: None
         self._map_store = map_store
         self._channels = channels
         self._lifecycle = lifecycle
@@ -192,6 +194,7 @@ class Heartbeats:
                     self.round_trips[member.name].record(loop.time(), HEARTBEAT_DEADLINE_S)
                 self._log_change(member, error)
                 self.on_health(member.name, error)
+                self.on_failure(member.name)
                 if latest := later_incarnation(error):
                     was_accepted = member.name in self._incarnations
                     self._lifecycle.record_rejection(member.name, latest, was_accepted=was_accepted)
@@ -217,6 +220,7 @@ class Heartbeats:
         if self._incarnations.setdefault(member.name, answerer.incarnation) != answerer.incarnation:
             self._incarnations[member.name] = answerer.incarnation
             self._channels.reopen(member.name)
+            self.on_failure(member.name)
         self._membership.record_response(
             member.name, answerer.incarnation, draining=response.draining
         )

@@ -14,6 +14,7 @@ import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from kvorum.core.errors import KvorumError
@@ -248,6 +249,8 @@ class Replicator:
             for peer in cluster_map.shard_members(own.shard)
             if peer != own
         }
+        for stream in self.streams.values():
+            stream.on_disconnect = partial(self._share_overwrites, stream)
         peers = [stream.peer for stream in self.streams.values()]
         self.delete_gate = DeleteGate(self.streams.values())
         self.absences = AbsenceTracker(peers, membership, config.heal_after_s)
@@ -304,6 +307,18 @@ class Replicator:
         for name, stream in self.streams.items():
             if stream.connected and name not in holders:
                 stream.offer(DropOverwritten.of(effect))
+
+    def _share_overwrites(self, broken: ReplicationStream) -> None:
+        """Have the others log the overwrites that were queued before a member was known as away."""
+        others = [stream for stream in self.streams.values() if stream.connected]
+        for invalidation in broken.queue.overwrites():
+            for stream in others:
+                stream.offer(invalidation)
+
+    def probe(self, peer: str) -> None:
+        """Test the stream to a member of any shard whose heartbeat has failed."""
+        if stream := self.streams.get(peer):
+            stream.probe()
 
     def _holders(self, effect: Replicate) -> tuple[Member, ...]:
         """Return the members that should receive a block stored here.

@@ -35,10 +35,10 @@ from kvorum.v1.frames import Frame, replicate_frames
 
 _LOG: Final = logging.getLogger(__name__)
 
-KEEPALIVE_S: Final = 1.0
+KEEPALIVE_S: Final = 4.0
 """Keepalive interval. The peer answers each one, so `PEER_TIMEOUT_S` detects a stall.
 
-An idle stream notices a stopped peer only then, and until then no other member logs its overwrites.
+It can be long, because a failed heartbeat leads to `probe`.
 """
 
 PEER_TIMEOUT_S: Final = 10.0
@@ -68,6 +68,7 @@ class ReplicationStream:
         queue: entries that the peer has not acknowledged.
         connected: whether the peer has responded on the current connection.
         follows: whether this node receives all deletes of a slot that the peer does.
+        on_disconnect: called when `connected` has become false.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class ReplicationStream:
         self._metadata = channels.metadata
         own = lifecycle.identity.member
         self.follows: Callable[[int], bool] = lambda _: peer.shard == own.shard
+        self.on_disconnect: Callable[[], None] = lambda: None
         self._compressor = (
             channels.compressor if channels.compressor.applies_to(own, peer) else None
         )
@@ -103,6 +105,7 @@ class ReplicationStream:
         self._lifecycle = lifecycle
         self._membership = membership
         self._wake = asyncio.Event()
+        self._needs_probe = False
         self._batch_ready = asyncio.Event()
         self._reconnect = asyncio.Event()
         self._in_flight: deque[tuple[int, bool]] = deque()
@@ -153,6 +156,7 @@ class ReplicationStream:
         while True:
             if self.is_up:
                 if await self._run_connection():
+                    self.on_disconnect()
                     backoff.reset()
                 delay_s = backoff.next_s()
             self._reconnect.clear()
@@ -161,6 +165,11 @@ class ReplicationStream:
     def reconnect_now(self) -> None:
         """End the backoff, because the peer is known to be back."""
         self._reconnect.set()
+
+    def probe(self) -> None:
+        """Send a keepalive now. An idle stream notices a broken connection only when it writes."""
+        self._needs_probe = True
+        self._wake.set()
 
     async def _run_connection(self) -> bool:
         """Replicate until the connection breaks; return whether the peer ever responded."""
@@ -272,10 +281,12 @@ class ReplicationStream:
         self.queue.overflowed += 1
 
     async def _wait_idle(self, call: PeerCall) -> None:
-        """Wait for new entries, or send a keepalive at the next tick of `KEEPALIVE_S`."""
+        """Wait for new entries, or send a keepalive for `probe` or at a tick of `KEEPALIVE_S`."""
         self._wake.clear()
         await _wait_acknowledged(call)
-        if not await periodic.wait(self._wake, KEEPALIVE_S):
+        is_woken = self._needs_probe or await periodic.wait(self._wake, KEEPALIVE_S)
+        if self._needs_probe or not is_woken:
+            self._needs_probe = False
             await _write(call, Frame(replication_pb2.ReplicateRequest()))
 
     async def _receive(self, call: PeerCall) -> None:

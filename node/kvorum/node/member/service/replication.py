@@ -47,7 +47,7 @@ Resend: TypeAlias = "Callable[[str, NamespaceId, Mapping[bytes, int]], Awaitable
 """Queues blocks (key to slot) for a peer and returns the keys that this node has."""
 
 SILENCE_S_MAX: Final = 15.0
-"""Read and write timeout of a stream. A live peer sends a message every second."""
+"""Read and write timeout of a stream. A live peer sends a message every few seconds."""
 SYNC_TIMEOUT_S: Final = 2.0
 """How long a new stream waits for this node's first sync with the control group."""
 

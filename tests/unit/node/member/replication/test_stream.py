@@ -151,3 +151,16 @@ async def test_a_delete_after_a_pull_does_not_wait_for_a_full_batch(stream, monk
     await eventually_async(lambda: writer.send.await_count == 2, "the delete")
     sending.cancel()
     await asyncio.wait([sending])
+
+
+async def test_an_idle_stream_writes_as_soon_as_it_is_probed(stream, monkeypatch):
+    monkeypatch.setattr(module, "KEEPALIVE_S", 3_600.0)
+    call = AsyncMock()
+    waiting = asyncio.ensure_future(stream._wait_idle(call))
+    await eventually_async(lambda: call.wait_acknowledged.called)
+    assert not call.write.called
+    stream.probe()
+    await waiting
+    stream.probe()  # while it is not waiting
+    await stream._wait_idle(call)
+    assert call.write.call_count == 2
