@@ -231,9 +231,7 @@ class NonVotingNode(abc.ABC):
             self._node.lifecycle.http_url = self._http.url
             async with asyncio.TaskGroup() as group:
                 renewing = group.create_task(self._stay_registered())
-                tasks = [
-                    group.create_task(run()) for run in (self._driver.clock.run, *self._workers)
-                ]
+                tasks = [group.create_task(run()) for run in self._workers]
                 await self._wait_ready(status, ready)
                 await self._stopping.wait()
                 self._node.lifecycle.draining = True

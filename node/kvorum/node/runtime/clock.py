@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import time
-from collections.abc import Callable
-from typing import Final, NoReturn
+from collections.abc import Callable, Iterator
+from typing import Final
 
 from kvorum.system import periodic
 
@@ -36,6 +38,8 @@ class Clock:
         self._last_ms = 0
         self._tick_ms: int | None = None
         self._stalled_ms = 0
+        self._measurers = 0
+        self._is_ticking = False
 
     def now_ms(self) -> int:
         """Return the current time, never less than the previous result."""
@@ -50,7 +54,7 @@ class Clock:
         return now_ms - self._stalled_until(now_ms)
 
     def stalled_ms(self) -> int:
-        """Return the total time for which the event loop has stalled since the first tick."""
+        """Return the total time for which the event loop has stalled while that was measured."""
         return self._stalled_until(self.now_ms())
 
     def _stalled_until(self, now_ms: int) -> int:
@@ -65,12 +69,28 @@ class Clock:
         self._stalled_ms = self._stalled_until(now_ms)
         self._tick_ms = now_ms
 
-    async def run(self) -> NoReturn:
+    async def run(self) -> None:
         """Measure the stalls of the event loop until cancelled."""
+        with self.measuring_stalls():
+            await asyncio.Event().wait()
+
+    @contextlib.contextmanager
+    def measuring_stalls(self) -> Iterator[None]:
+        """Measure stalls until the exit. A process that needs them only in calls can then sleep."""
+        self._measurers += 1
+        if not self._is_ticking:
+            self._on_tick()
         try:
-            self.tick()
-            await periodic.every(_TICK_S, self.tick)
+            yield
         finally:
+            self._measurers -= 1
+
+    def _on_tick(self) -> None:
+        self.tick()
+        self._is_ticking = self._measurers > 0
+        if self._is_ticking:
+            periodic.call_at_tick(_TICK_S, self._on_tick)
+        else:
             self._tick_ms = None
 
     def unix_ms(self) -> int:

@@ -147,7 +147,8 @@ async def test_a_silent_edge_outlasts_one_stall_but_not_many():
 @pytest.mark.parametrize(("stall_s", "avoided"), [(0, {"host"}), (5, set())])
 @timed
 async def test_a_host_avoids_a_peer_only_for_a_timeout_during_which_it_ran(stall_s, avoided):
-    peers = HostPeers(await FakeShard().start(), mock.Mock())
+    peers = HostPeers(FakeShard(), mock.Mock())  # as on a host node, its clock has no task
+    await asyncio.sleep(5)
 
     def call():
         with peers.use(report("host").host):
@@ -157,6 +158,19 @@ async def test_a_host_avoids_a_peer_only_for_a_timeout_during_which_it_ran(stall
     with mock.patch("kvorum.node.control.holders.peers.Filler"), pytest.raises(DeadlineError):
         call()
     assert peers.unreachable() == avoided
+
+
+@timed
+async def test_a_sleep_between_measurements_is_no_stall():
+    clock = FakeShard().clock
+    for measured in (1, 2):
+        with clock.measuring_stalls():
+            await asyncio.sleep(1)
+            stall(5)
+            await asyncio.sleep(1)
+        await asyncio.sleep(1)
+        stall(60)
+        assert clock.stalled_ms() == pytest.approx(measured * 5_000, abs=measured * 400)
 
 
 @timed

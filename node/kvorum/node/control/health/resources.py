@@ -25,7 +25,9 @@ _LOG: Final = logging.getLogger(__name__)
 
 DISK_FREE_BYTES_MIN: Final = 64 << 20
 _DESCRIPTORS_FREE_MIN: Final = 16
-_POLL_S: Final = 0.25
+_POLL_S: Final = 1.0
+_FAST_POLL_S: Final = 0.25
+"""While a condition holds, or half of the connections that may stay are in use."""
 _REPORT_S: Final = 30.0
 """How long closing a connection is reported."""
 
@@ -79,7 +81,8 @@ class Resources:
                 "descriptors_low": descriptor_limit() - used < _DESCRIPTORS_FREE_MIN,
                 "connections_full": time.monotonic() < self._full_until_s,
             }
-            await periodic.tick(_POLL_S)
+            is_strained = 2 * used > keep or any(self.conditions.values())
+            await periodic.tick(_FAST_POLL_S if is_strained else _POLL_S)
 
     async def _close_idle(self, keep: int) -> None:
         protected = tuple(self._admission.protected)

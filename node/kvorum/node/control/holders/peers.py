@@ -79,7 +79,8 @@ class HostPeers:
         clock = self._node.driver.clock
         stalled_ms = clock.stalled_ms()
         try:
-            yield self._peer(host)
+            with clock.measuring_stalls():
+                yield self._peer(host)
         except KvorumError as error:
             _LOG.debug("call to a host failed: host=%s: %s", host.name, error)
             is_silent = isinstance(error, DeadlineError) and clock.stalled_ms() == stalled_ms

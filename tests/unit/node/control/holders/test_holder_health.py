@@ -116,7 +116,7 @@ def test_recent_copies_expire():
     ],
 )
 def test_only_the_holders_faults_count(copy, error, elapsed_s, stalled_ms, is_avoided):
-    node = mock.Mock()
+    node = mock.MagicMock()
     peers, stalls = HostPeers(node, mock.Mock()), node.driver.clock.stalled_ms
     with (
         mock.patch("kvorum.node.control.holders.peers.time") as clock,
