@@ -192,7 +192,9 @@ class TestOffsets:
         return record_calls(monkeypatch, BulkGet, "run", lambda get: len(get._request.items))
 
     @pytest.mark.parametrize("piece_bytes", [keyed.PIECE_BYTES, 1_500])
-    def test_full_attention_is_loaded_without_a_request(self, start, reads, monkeypatch, piece_bytes):
+    def test_full_attention_is_loaded_without_a_request(
+        self, start, reads, monkeypatch, piece_bytes
+    ):
         monkeypatch.setattr(keyed, "PIECE_BYTES", piece_bytes)
         monkeypatch.setattr(mover, "_WINDOW_BYTES", 1)
         start().generate(PROMPT)

@@ -222,7 +222,7 @@ class ConnectionPool:
             conn.discard()
 
     def acquire(
-        self, deadline: float, stall_s: float, *, is_stripe: bool = False
+        self, deadline: float, stall_s: float, *, is_stripe: bool = False, is_store: bool = False
     ) -> Connection | None:
         """Return a connection for exclusive use; `release` must follow.
 
@@ -235,7 +235,7 @@ class ConnectionPool:
             with self._lock:
                 if not self._idle:
                     break
-                conn = self._idle.pop()
+                conn = self._pop_idle(is_store=is_store)
                 self._used.add(conn)
             if conn.stream.idle() or conn.drain_late_responses():
                 return conn
@@ -263,6 +263,18 @@ class ConnectionPool:
             else:
                 self.forget()
         return opened
+
+    def _pop_idle(self, *, is_store: bool) -> Connection:
+        """Take the most recently used connection that suits a request.
+
+        A staging area is large, and slow to allocate and to pin. So stores get the connections that
+        have one, or in time every connection would.
+        """
+        for conn in reversed(self._idle):
+            if (conn.stage is not None) is is_store:
+                self._idle.remove(conn)
+                return conn
+        return self._idle.pop()
 
     def release(self, conn: Connection) -> None:
         """Return a connection to the pool, or discard it if it failed or must be replaced."""

@@ -110,10 +110,12 @@ class BulkTransport:
         pool = self._pools.get((member.name, member.address))
         return pool if pool is not None and pool.ready else None
 
-    def acquire(self, member: Member, deadline: float) -> Connection | None:
+    def acquire(
+        self, member: Member, deadline: float, *, is_store: bool = False
+    ) -> Connection | None:
         """Return a connection, which `release` takes back; None to fall back to gRPC."""
         pool = self.pool(member)
-        return pool.acquire(deadline, self.stall_s) if pool is not None else None
+        return None if pool is None else pool.acquire(deadline, self.stall_s, is_store=is_store)
 
     def release(self, member: Member, conn: Connection) -> None:
         """Return a connection to its pool."""

@@ -70,7 +70,9 @@ class BulkPut:
 
     def run(self, chain: Chain, source: Source, indices: Sequence[int]) -> list[PutResult] | None:
         """Store blocks and return one result each; None to fall back to gRPC."""
-        conn = self._conn = self._bulk.acquire(self._member, self._connect_deadline())
+        conn = self._conn = self._bulk.acquire(
+            self._member, self._connect_deadline(), is_store=True
+        )
         if conn is None:
             return None
 

@@ -385,15 +385,25 @@ class ServerConnection:
                 self._drop("authentication timeout")
         elif now_ms >= session.expires_ms:
             self._fail(UnauthenticatedError("session expired", field="session"))
-        elif self._is_stalled(self._running_s(now_s), settings.stall_s):
+        elif not self._is_idle():
+            self._check_transfers(now_s, now_ms)
+
+    def _is_idle(self) -> bool:
+        """Return whether nothing can time out. A host has hundreds of such connections."""
+        is_moving = self.channel.is_within_frame or self.channel.is_sending
+        is_holding = self._handler.views or self._deliveries.undelivered or self._deliveries.pinned
+        return not (is_moving or is_holding or self._requests)
+
+    def _check_transfers(self, now_s: float, now_ms: int) -> None:
+        if self._is_stalled(self._running_s(now_s), self._context.settings.stall_s):
             self._drop("stalled")
-        else:
-            if self._handler.views is not None:
-                self._handler.views.expire(now_ms)
-            self._deliveries.expire()
-            self._deliveries.release_delivered()
-            for request in [one for one in self._requests if now_s >= one.deadline_s]:
-                self._abort(request, _deadline_error())
+            return
+        if self._handler.views is not None:
+            self._handler.views.expire(now_ms)
+        self._deliveries.expire()
+        self._deliveries.release_delivered()
+        for request in [one for one in self._requests if now_s >= one.deadline_s]:
+            self._abort(request, _deadline_error())
 
     def _running_s(self, now_s: float) -> float:
         """Leave out this process's stalls, during which no peer can make progress."""

@@ -122,8 +122,11 @@ class Deliveries:
         Incoming frames do not count as progress, or a client could hold memory indefinitely.
         """
         is_sending = self._channel.is_sending
+        if not (is_sending or self.undelivered):
+            self._progress = None  # the next call may be much later
+            return False
         progress = is_sending, self._channel.sent_bytes if is_sending else self._delivered_bytes
-        if progress != self._progress or not (is_sending or self.undelivered):
+        if progress != self._progress:
             self._progress, self._progress_s = progress, now_s
         return now_s - self._progress_s > stall_s or self._is_slow(now_s, stall_s)
 

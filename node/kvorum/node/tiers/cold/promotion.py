@@ -33,6 +33,8 @@ from kvorum.node.tiers.settings import TieringSettings
 # A thread's share of small blocks, which saves handoffs.
 _READ_BYTES: Final = 2 << 20
 _READ_BLOCKS: Final = 32
+_LOOKUP_READ_BYTES: Final = 8 << 20
+"""The same while no client waits for the first of them."""
 _RETRY_S: Final = 0.004
 """Interval between attempts while no memory is available."""
 _LOOKUP_RETRY_S: Final = 0.032
@@ -203,7 +205,8 @@ class Promoter:
         size, has_memory = 0, True
         drive = self._drive_of(namespace, keys[0]) if keys else None
         is_readable = drive is not None and drive.health.is_responsive
-        while keys and size < _READ_BYTES and len(grants) < _READ_BLOCKS:
+        size_max = _LOOKUP_READ_BYTES if purpose is Purpose.LOOKUP else _READ_BYTES
+        while keys and size < size_max and len(grants) < _READ_BLOCKS:
             if self._drive_of(namespace, keys[0]) is not drive:
                 break
             name, grant = (namespace, keys[0]), None

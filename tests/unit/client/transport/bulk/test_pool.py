@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -114,6 +115,21 @@ def test_released_connection_is_reused(pool: ConnectionPool, server: FakeAuthSer
     assert must_acquire(pool) is first
     assert len(server.peers) == 1
     pool.release(first)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_stores_get_the_connection_with_a_staging_area(pool, order):
+    staged, plain = must_acquire(pool), must_acquire(pool)
+    staged.stage = mock.Mock()
+    for conn in (staged, plain)[::order]:
+        pool.release(conn)
+    for is_store in (True, False, False, True):
+        conn = pool.acquire(time.monotonic() + 5.0, 5.0, is_store=is_store)
+        pool.release(conn)
+        assert conn is (staged if is_store else plain)
+    assert (must_acquire(pool), must_acquire(pool)) == (plain, staged)
+    pool.release(plain)
+    pool.release(staged)
 
 
 def test_connection_count_is_bounded(pool: ConnectionPool) -> None:
