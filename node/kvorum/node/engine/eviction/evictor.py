@@ -24,6 +24,10 @@ from kvorum.node.engine.index.table import (
     TRACKED,
 )
 
+NEW_MS: Final = 2_000
+"""An older block without a copy shows that the drives cannot keep up, so it gets no more time."""
+_ROWS_PER_MS: Final = 65_536
+"""Optional scans are a millisecond apart per this many rows, so they take little of the time."""
 _SPILL_BLOCKS_MAX: Final = 1_024
 _TRACKED_BLOCK: Final = LIVE | TRACKED | REACHABLE
 _IGNORED: Final = CANDIDATE | OVERWRITE | LOCATED | LINKED | DISPLACED
@@ -37,7 +41,9 @@ class Evictor:
         self._rows = context.rows
         self._parts = context.parts
         self._counters = context.counters
+        self._clock = context.clock
         self._store = store
+        self._scan_at_ms = 0
 
     def recycle(self, victim: int, size: int, count_max: int) -> list[int]:
         """Evict up to `count_max` blocks of `size` granules; return their runs, still allocated.
@@ -78,6 +84,20 @@ class Evictor:
                 break
             chain.append(row := parent)
         return chain
+
+    def spill_instead_of(self, victim: int, size_bytes: int) -> bool:
+        """`spill` if `victim` is new and has no copy yet; return whether that has freed memory.
+
+        In an arena that a few long prompts fill, their newest blocks are the only candidates, and
+        the last to be written. Dropping one loses a hit, whereas its prefix can be read back.
+        """
+        rows, now_ms = self._rows, self._clock.now_ms
+        is_unwritten = rows.flags[victim] & (HAS_COPY | REACHABLE) == REACHABLE
+        is_new = now_ms - rows.stored_ms[victim] < NEW_MS
+        if not (is_unwritten and is_new and now_ms >= self._scan_at_ms):
+            return False
+        self._scan_at_ms = now_ms + len(rows.flags) // _ROWS_PER_MS
+        return self.spill(size_bytes)
 
     def spill(self, size_bytes: int, namespaces: Collection[Namespace] = ()) -> bool:
         """Offload about `size_bytes` of blocks that have a copy but are no eviction candidates.

@@ -254,10 +254,12 @@ class Reservations:
 
     def _evict_step(self, enough_bytes: int, is_ready: Callable[[], bool]) -> int:
         """Evict a few blocks, and return their bytes."""
-        freed = 0
+        freed, victims = self._spill_for_new(enough_bytes)
+        if freed:
+            return freed
         # The write itself reports the error.
         with suppress(OverloadedError):
-            for victim in islice(self._victims(None), _STEP_BLOCKS):
+            for victim in islice(victims, _STEP_BLOCKS):
                 freed += self._store.arena_bytes(victim)
                 self._evict(victim)
                 if freed >= enough_bytes or is_ready():
@@ -387,8 +389,11 @@ class Reservations:
         If that would copy too much, more is evicted: holes merge, and the copy limit rises.
         """
         allocator = self._allocator
-        freed = retry_at = 0
-        for victim in self._victims(None):
+        retry_at = 0
+        freed, victims = self._spill_for_new(need * count_max)
+        if freed and allocator.fits(need):
+            return allocator.allocate_many([need // GRANULE_BYTES])
+        for victim in victims:
             if recycled := self._recycle(victim, need // GRANULE_BYTES, count_max):
                 return recycled
             freed += self._store.arena_bytes(victim)
@@ -420,6 +425,16 @@ class Reservations:
         if len(self._store.copies):
             return copied_first(self._retention, self._store.rows, namespace)
         return self._retention.victims(namespace)
+
+    def _spill_for_new(self, size_bytes: int) -> tuple[int, Iterator[int]]:
+        """Try `Evictor.spill_instead_of` the next victim; return the bytes freed, and victims."""
+        victims = self._victims(None)
+        if not len(self._store.copies) or (first := next(victims, None)) is None:
+            return 0, victims
+        free_bytes = self._allocator.free_bytes
+        if self._evictor.spill_instead_of(first, size_bytes):
+            return self._allocator.free_bytes - free_bytes, self._victims(None)
+        return 0, chain((first,), victims)
 
     def _recycle(self, victim: int, size: int, count_max: int) -> list[int]:
         """See `Evictor.recycle`."""

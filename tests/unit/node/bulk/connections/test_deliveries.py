@@ -112,6 +112,14 @@ def test_slow_reader_that_completes_frames_is_not_stuck():
         sender.deliver_all()
 
 
+def test_a_response_after_unchecked_idle_time_is_not_a_stall():
+    sender = Sender()
+    assert not sender.deliveries.is_stuck(0.0, 10.0)
+    sender.respond(1, 10)
+    sender.sent_bytes = sender.queued
+    assert not sender.deliveries.is_stuck(1_000.0, 10.0)
+
+
 def test_a_response_in_flight_at_the_first_check_is_not_a_stall():
     sender = Sender()
     sender.respond(1, 10)

@@ -23,6 +23,7 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.engine.events.blocks import LocateParts
 from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.engine.eviction.evictor import NEW_MS
 from kvorum.node.engine.tiers.read_buffers import UNREAD_MS
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.invariants import check_invariants
@@ -141,6 +142,29 @@ async def test_lookup_with_a_lease_reads_ahead_up_to_a_quarter_of_the_arena(tier
         await eventually_async(lambda at=number: tiered.ask(at) == payload(at, SIZE))
     assert tiered.count("promotion_read_ahead_blocks") == 30
     assert isinstance(tiered.ask(30), Cold)
+
+
+@pytest.mark.parametrize("arrival", ["store", "read"])
+@pytest.mark.parametrize(("age_ms", "is_kept"), [(0, True), (NEW_MS, False)])
+async def test_written_prefix_leaves_before_the_new_end_of_its_prompt(
+    tiered, monkeypatch, arrival, age_ms, is_kept
+):
+    """Method: five prompts fill the arena, and the last block of each has no copy."""
+    ends = [200 + 10 * prompt + 7 for prompt in range(5)]
+    for end in ends:
+        for index in range(7):
+            tiered.put(end - 7 + index, index=index)
+        await tiered.copied()
+    monkeypatch.setattr(tiered.tiers.demoter, "_start_writers", lambda: None)
+    for end in ends:
+        tiered.put(end, index=7)
+    tiered.time.pass_ms(age_ms)
+    for number in range(4):
+        if arrival == "store":
+            tiered.put(300 + number)
+        else:
+            await tiered.tiers.promote(SPACE, [key(number)])
+    assert all(tiered.look_up(range(end - 7, end + 1)) == 8 for end in ends) is is_kept
 
 
 async def test_unread_block_is_not_located_because_only_a_request_releases_it(tiered):

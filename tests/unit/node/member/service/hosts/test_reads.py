@@ -36,7 +36,7 @@ async def test_a_host_gets_only_the_token_that_it_has_presented(is_registered):
     named = {"name": "gpu", "zone": "a", "incarnation": 1, "address": address}
     registered = named if is_registered else named | {"address": "127.0.0.1:1"}
 
-    node, directory = mock.Mock(), mock.Mock(ranked=list)
+    node, directory = mock.MagicMock(), mock.Mock(ranked=list)
     node.lifecycle.identity.map_digest = b""
     node.map_store.map = ClusterMap("c", 1, (Member("m", "a", 0, "127.0.0.1:2"),), SlotMap.even(1))
     node.control.hosts = HostRegistry(1 << 16, Clock())
