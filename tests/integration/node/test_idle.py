@@ -22,7 +22,7 @@ SAMPLES_MAX = 4
 PER_S_MAX = {
     "member's control process": {"timer": 20, "job": 48},
     "member's data process": {"timer": 5, "job": 11},
-    "host's control process": {"timer": 5, "job": 16},
+    "host's control process": {"timer": 2, "job": 8},
     "host's data process": {"timer": 6, "job": 16},
 }
 """About a quarter above the usual rates. Before you raise one, try to wait for an event instead."""

@@ -51,6 +51,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 STOP_GRACE_S: Final = 0.5
 _CHECK_S: Final = 0.1
+_RESOURCES_S: Final = 1.0
+"""The members learn the result no more often."""
 _REBUILT: Final = "the cluster was rebuilt"
 
 Services: TypeAlias = "dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]"
@@ -141,7 +143,7 @@ class NonVotingNode(abc.ABC):
         self._resources = Resources(config, self._address, self._node.admission, self._certificates)
         self._workers: list[Callable[[], Coroutine[Any, Any, None]]] = [
             self._http.run,
-            self._resources.run,
+            partial(self._resources.run, _RESOURCES_S),
             partial(self._join_successor, read_token or (lambda: token), read_seeds),
         ]
         if self._certificates is not None:

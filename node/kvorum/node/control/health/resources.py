@@ -25,9 +25,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 DISK_FREE_BYTES_MIN: Final = 64 << 20
 _DESCRIPTORS_FREE_MIN: Final = 16
-_POLL_S: Final = 1.0
-_FAST_POLL_S: Final = 0.25
-"""While a condition holds, or half of the connections that may stay are in use."""
+_POLL_S: Final = 0.25
 _REPORT_S: Final = 30.0
 """How long closing a connection is reported."""
 
@@ -67,8 +65,8 @@ class Resources:
         active = (name for name, holds in self.conditions.items() if holds)
         return tuple(CONDITIONS[name] for name in active if name != "connections_full")
 
-    async def run(self) -> NoReturn:
-        """Poll until cancelled."""
+    async def run(self, idle_poll_s: float = _POLL_S) -> NoReturn:
+        """Poll until cancelled; at `idle_poll_s` while all is well and connections are few."""
         keep = int(connections.connections_max(self._config) * connections.KEPT_SHARE)
         while True:
             used = _open_descriptors()
@@ -82,7 +80,7 @@ class Resources:
                 "connections_full": time.monotonic() < self._full_until_s,
             }
             is_strained = 2 * used > keep or any(self.conditions.values())
-            await periodic.tick(_FAST_POLL_S if is_strained else _POLL_S)
+            await periodic.tick(_POLL_S if is_strained else idle_poll_s)
 
     async def _close_idle(self, keep: int) -> None:
         protected = tuple(self._admission.protected)
