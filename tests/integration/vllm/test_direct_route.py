@@ -572,6 +572,14 @@ class TestCosts:
         monkeypatch.setattr(NumpyBuffer, "allocate", mock.Mock(side_effect=MemoryError))
         assert start().serve(PROMPT) == STORED
 
+    def test_a_hit_that_is_faster_to_compute_is_not_copied(self, start, monkeypatch):
+        reader, copy = stored_elsewhere(start, PROMPT), mock.AsyncMock()
+        monkeypatch.setattr(RemoteHits, "copy", copy)
+        reader.side._uses_break_even = True
+        reader.side.break_even.is_slower = lambda *_: True
+        assert reader.serve(PROMPT) == 0
+        assert not copy.called
+
     def test_a_host_without_bulk_calls_is_called_over_grpc(self, start):
         reader = stored_elsewhere(start, PROMPT)
         (pool,) = reader.side.client.core.operations.bulk._pools.values()

@@ -378,7 +378,7 @@ class TestUnrelatedRemoval:
         eventually(lambda: len(stored(other, SYSTEM).keys) == 4)
         ledger = fleet.remove_unrelated(count=3)  # that names a faulty writer
         other.side._uses_break_even = True
-        other.side.break_even.should_fetch = lambda *_: False
+        other.side.break_even.is_slower = lambda *_: True
         assert other.serve(CHATS[0]) == 0
         blocks = stored(other, CHATS[0])
         assert set(blocks.writers.tolist()) == {other.side.auditor.engine}

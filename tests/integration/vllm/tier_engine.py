@@ -166,7 +166,7 @@ class TierEngine:
             movers=self.movers,
             audited_groups=AuditedGroups(set(spans)),
         )
-        self.scheduler.break_even.should_fetch = lambda *_: True  # stamps take no time to compute
+        self.scheduler.break_even.is_slower = lambda *_: False  # stamps take no time to compute
         self._closing.callback(self.scheduler.close)
         self.hooks = SchedulerHooks(
             self.scheduler, self.offloading, self.host_cache, workers=len(self.workers)

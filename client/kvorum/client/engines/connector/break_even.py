@@ -56,12 +56,18 @@ class BreakEven:
 
         A fetch delays only its own request. A prefill also delays the engine's `other_requests`.
         """
+        if not self.is_slower(tokens, other_requests):
+            return True
+        size = _size_class(tokens)
+        with self._lock:
+            self._slow_fetches[size] += 1
+            return self._slow_fetches[size] % PROBE_EVERY == 0
+
+    def is_slower(self, tokens: int, other_requests: int = 0) -> bool:
+        """Internal: the comparison of `should_fetch`, which does not count towards its probes."""
         size, prefill_s = _size_class(tokens), self.prefill_s(tokens)
         with self._lock:
             fetches = self._fetches[size]
             if prefill_s is None or len(fetches) < _FETCHES_MIN:
-                return True
-            if tokens * min(fetches) <= prefill_s * (1 + other_requests):
-                return True
-            self._slow_fetches[size] += 1
-            return self._slow_fetches[size] % PROBE_EVERY == 0
+                return False
+            return tokens * min(fetches) > prefill_s * (1 + other_requests)

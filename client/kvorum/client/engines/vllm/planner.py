@@ -590,7 +590,7 @@ class Planner(ABC, Generic[Found]):
             found = self._find(tokens, extras, budget_s)
             self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
             lookup = self._screen(request, found, extras, started_s)
-            if self.may_load and not (lookup.suspects or releases.skips_loads(request)):
+            if self._expects_load(state, lookup):
                 blocks = self._blocks_to_load(lookup.found, state.usable_tokens)
                 self._prefetcher.start(state.prefetch, client, blocks)
         except (KvorumError, OSError) as error:
@@ -601,6 +601,15 @@ class Planner(ABC, Generic[Found]):
         else:
             return lookup
         return None
+
+    def _expects_load(self, state: RequestState[Found], lookup: Lookup[Found]) -> bool:
+        """Run in a thread. A copy of a hit that is then computed would only load the network."""
+        if not self.may_load or lookup.suspects or releases.skips_loads(state.request):
+            return False
+        tokens = self._extent(lookup.found, state.usable_tokens)[1] - state.local_tokens
+        if tokens <= 0 or not self._uses_break_even:
+            return True
+        return not self.break_even.is_slower(tokens, max(len(self._timings) - 1, 0))
 
     def _screen(
         self, request: Request, found: Found, extras: KeyExtras, started_s: float
