@@ -53,6 +53,15 @@ def samples_of(folder: Path) -> dict[str, Any]:
     return found
 
 
+def model_samples(evaluator: QualityEvaluator | None = None) -> dict[str, Any]:
+    """Compute such samples with the model."""
+    if evaluator is None:
+        from bench.codec_damage import QualityEvaluator  # noqa: PLC0415  # torch is heavy, and optional
+
+        evaluator = QualityEvaluator()
+    return {name: to_bfloat16(evaluator.kv(name)[:, :, :, :128]) for name in ("en", "code", "zh")}
+
+
 def measure(name: str, kv: Any, precise: Sequence[Sequence[int]], rounds: int) -> dict[str, float]:
     """Return ratio and speeds of a codec on bf16 KV [layers, 2, heads, tokens, head_size]."""
     codec = _CODECS[name]
@@ -132,8 +141,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if given.samples is not None:
         samples = samples_of(given.samples)
     elif evaluator is not None:
-        names = ("en", "code", "zh")
-        samples = {name: to_bfloat16(evaluator.kv(name)[:, :, :, :128]) for name in names}
+        samples = model_samples(evaluator)
     else:
         parser.error("--no-model needs --samples")
     found = rows(samples, evaluator, given.rounds)

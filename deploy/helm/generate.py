@@ -24,7 +24,11 @@ from kvorum.core import limits
 from kvorum.core.config.settings import declaration, dotted_fields
 from kvorum.node import config
 from kvorum.node.control import memory_budget
-from kvorum.node.engine.settings import COLD_BYTES_PER_INDEX_BYTE, READ_BUFFER_BYTES_MAX
+from kvorum.node.engine.settings import (
+    COLD_BYTES_PER_INDEX_BYTE,
+    DECODE_BUFFER_BYTES_MAX,
+    READ_BUFFER_BYTES_MAX,
+)
 
 Schema = dict[str, Any]
 
@@ -342,6 +346,7 @@ def render() -> dict[Path, str]:
     }
     memory["cold_bytes_per_index_byte"] = COLD_BYTES_PER_INDEX_BYTE
     memory["read_buffer_bytes_max"] = READ_BUFFER_BYTES_MAX
+    memory["decode_buffer_bytes_max"] = DECODE_BUFFER_BYTES_MAX
     documents = {
         CHART / "values.schema.json": schema(),
         CHART / "files/settings.json": {**settings(), "orders": _ORDERS, "memory": memory},

@@ -32,6 +32,12 @@ DTYPE_BYTES: Final[Mapping[str, int]] = {
 }
 """Bytes of one element of every `kv_dtype`."""
 
+ELEMENT_TYPES: Final = ("", "bfloat16", "float16", "float32", "uint8")
+"""Internal: what a client may say its opaque blocks hold, by its number in the bulk protocol.
+
+"uint8" stands for all types of up to 8 bits.
+"""
+
 LAYOUTS: Final = ("LKHTD", "opaque")
 """`LKHTD`: [layer, K or V, head, token, head element], C order. `opaque`: bytes of any size."""
 

@@ -47,6 +47,7 @@ from kvorum.node.engine.settings import (
     EVICTIONS,
     PAGE_BYTES,
     default_cold_index_bytes,
+    default_decode_buffer_bytes,
     default_index_bytes,
     default_read_buffer_bytes,
 )
@@ -135,7 +136,7 @@ class NodeConfig:
         pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena.
         eviction: name of the eviction policy.
         compact_raw: whether the autoscaler's level 1 may compress idle blocks of namespaces whose
-            codec is `raw`, the default. Turn it off to keep every view zero-copy.
+            codec is `raw`, the default. Turn it off so that no hit waits for decoding.
         bulk: whether to serve the bulk plane, which is faster than gRPC.
         bulk_port: port of the bulk plane on the host of `listen`; 0 picks a free port.
         unix_dir: directory of the bulk plane's Unix socket for local clients; empty for a private
@@ -313,6 +314,11 @@ class NodeConfig:
     def read_buffer_bytes(self) -> int:
         """Size of the cold tier's read buffers, which follow the arena in its memory file."""
         return default_read_buffer_bytes(self.capacity_bytes) if self.cold_dir else 0
+
+    @property
+    def decode_buffer_bytes(self) -> int:
+        """Internal: size of the buffers that replace those, and are allocated on first use."""
+        return 0 if self.cold_dir else default_decode_buffer_bytes(self.capacity_bytes)
 
     @property
     def index_bytes_max(self) -> int:

@@ -91,7 +91,7 @@ SCOPES: Final[Mapping[str, Mapping[str, Scope]]] = {
             connect_wait_s stall_s attempts_max hedge_max_s retry_budget retry_burst
             breaker_failures breaker_timeouts breaker_open_s breaker_open_max_s probe_timeout_s
             backoff_min_s backoff_max_s channels_per_node transport bulk_channels_per_node poll_s
-            put_batch_bytes codec_threads offload calibration history report_usage""",
+            put_batch_bytes codec_threads offload calibration history report_usage element_type""",
         ),
         (
             Scope(localities=_ON_MEMBERS),

@@ -98,7 +98,8 @@ The bytes of three arenas, as JSON; see "Size" in docs/guides/kubernetes.md. Als
 The other buffers, the clients and the strong tier's state. They are allocated only under load, so
 they take at most a quarter of the arena, and nothing that its settings require.
 */ -}}
-{{- $bulk := min (add $memory.buffer_bytes $memory.resident_bytes (div $arena 64)) (div $arena 4) -}}
+{{- $decode := ternary 0 $memory.decode_buffer_bytes_max (gt (include "kvorum.coldBytes" . | int64) 0) -}}
+{{- $bulk := min (add $memory.buffer_bytes $decode $memory.resident_bytes (div $arena 64)) (div $arena 4) -}}
 {{- $left := sub $arena $bulk -}}
 {{- with $values.reservedMemory -}}
 {{- $free := sub $limit (add (include "kvorum.bytes" .) (include "kvorum.bytes" ($settings.directory_max | default 0))) -}}

@@ -1,4 +1,4 @@
-"""What the bulk plane needs of the cold tier."""
+"""What the bulk plane needs of the cold and warm tiers."""
 
 from __future__ import annotations
 
@@ -13,18 +13,22 @@ Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
 """Reads cold blocks back into the arena, skipping any that are corrupt or do not fit."""
 
 
-class ColdTier(Protocol):
-    """Implemented by `kvorum.node.tiers.tiers.Tiers`."""
+class Promoter(Protocol):
+    """Makes cold and compressed blocks readable; see `kvorum.node.tiers.cold.promotion`."""
 
     async def promote(
         self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose, /
     ) -> None:
-        """Make cold blocks readable, except those that are corrupt or take too long."""
+        """Make blocks readable, except those that are corrupt or take too long."""
 
     def read_ahead(
         self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose, /
     ) -> None:
-        """Start to read those of the blocks that are cold."""
+        """Start to read those of the blocks that need it."""
+
+
+class ColdTier(Promoter, Protocol):
+    """Implemented by `kvorum.node.tiers.tiers.Tiers`."""
 
     def next_round(self) -> asyncio.Future[bool] | None:
         """Return a future that tells whether more blocks got a copy; None if none will."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from kvorum.core.pacing.busy_poll import PollBudget
 from kvorum.core.status.histogram import Histogram
-from kvorum.node.bulk.cold_tier import ColdTier
+from kvorum.node.bulk.cold_tier import ColdTier, Promoter
 from kvorum.node.bulk.connections.deliveries import PINNED_BYTES_MAX, SendfilePins
 from kvorum.node.bulk.connections.reactor import Reactor
 from kvorum.node.bulk.copy_threads import CopyThreads
@@ -74,6 +74,8 @@ class ServerContext:
         board: generation counters in shared memory; None without a Unix socket and
             without one-sided reads.
         cold_tier: None if there is no cold tier.
+        promoter: None if every block is always readable.
+        on_element_type: receives the namespace, digest and element type of an OPEN that has one.
         granted: arena bytes held by reads, writes and views.
         staged: bytes of staging buffers.
         durations: time from a data request's header to its last response frame, by opcode.
@@ -91,6 +93,8 @@ class ServerContext:
     board: LeaseBoard | None
     copy_threads: CopyThreads
     cold_tier: ColdTier | None
+    promoter: Promoter | None
+    on_element_type: Callable[[NamespaceId, bytes, str], None]
     granted: GrantLimit
     staged: ByteLimit
     counters: Counters = field(default_factory=Counters)

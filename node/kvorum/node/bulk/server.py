@@ -14,13 +14,14 @@ import struct
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.core.status.histogram import Histogram
-from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote
+from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote, Promoter
 from kvorum.node.bulk.connections.connection import ServerConnection
 from kvorum.node.bulk.connections.listeners import limit_unsent_bytes, listen
 from kvorum.node.bulk.connections.reactor import Reactor
@@ -33,7 +34,7 @@ from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
-from kvorum.node.engine.events.base import Records, cached_by_records
+from kvorum.node.engine.events.base import NamespaceId, Records, cached_by_records
 from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.driver import Driver
@@ -151,6 +152,8 @@ class BulkServer:
 
     Attributes:
         cold_tier: replaces `promote`, if set before `start`.
+        promoter: reads in place of `cold_tier`, if set before `start`.
+        on_element_type: see `ServerContext`; set it before `start`.
         forwarder: forwards strong-tier writes, if set before `start`.
         relay: serves CALL, if set before `start`.
         tls: the node's certificates, after `start`.
@@ -172,6 +175,8 @@ class BulkServer:
         self._settings = settings
         self.tenants = settings.tenants
         self.cold_tier: ColdTier | None = None if promote is None else OnDemandTier(promote)
+        self.promoter: Promoter | None = None
+        self.on_element_type: Callable[[NamespaceId, bytes, str], None] = lambda *_: None
         self.forwarder: StrongPutForwarder | None = None
         self.relay: CallRelay | None = None
         self._context: ServerContext | None = None
@@ -206,6 +211,8 @@ class BulkServer:
             board=self._board() if settings.unix or settings.one_sided_transport else None,
             copy_threads=CopyThreads(loop, cpus or 1),
             cold_tier=self.cold_tier,
+            promoter=self.promoter or self.cold_tier,
+            on_element_type=self.on_element_type,
             granted=GrantLimit(settings.grant_limit(self._driver.engine.settings.capacity_bytes)),
             staged=ByteLimit("staging_bytes_max", settings.staging_bytes_max),
         )

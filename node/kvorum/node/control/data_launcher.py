@@ -149,6 +149,7 @@ def data_settings(
         cold_dirs=config.cold_dirs,
         cold_daily_bytes=config.cold_daily_max,
         read_buffer_bytes=config.read_buffer_bytes,
+        decode_buffer_bytes=config.decode_buffer_bytes,
         cold_bytes_max=config.cold_max,
         cold_store=config.cold_store,
         offload=config.offload,

@@ -16,6 +16,7 @@ from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.settings import (
     CAPACITY_BYTES_MAX,
+    DECODE_BUFFER_BYTES_MAX,
     READ_BUFFER_BYTES_MAX,
     default_cold_index_bytes,
 )
@@ -75,7 +76,11 @@ def _fixed_bytes(config: NodeConfig) -> int:
 
 
 def _buffer_bytes(config: NodeConfig) -> int:
-    return BUFFER_BYTES + CALL_BYTES * (config.concurrent_gets_max + config.concurrent_puts_max)
+    return BUFFER_BYTES + _call_bytes(config) + config.decode_buffer_bytes
+
+
+def _call_bytes(config: NodeConfig) -> int:
+    return CALL_BYTES * (config.concurrent_gets_max + config.concurrent_puts_max)
 
 
 def bound_bytes(config: NodeConfig, clients: int = 0, strong_state_bytes: int = 0) -> int:
@@ -111,10 +116,11 @@ def chart_arena_bytes(limit_bytes: int, cold_bytes: int = 0) -> int:
         limit_bytes: the pod's memory limit.
         cold_bytes: the total size of its cold volumes; 0 without a cold tier.
     """
-    calls = _buffer_bytes(NodeConfig(name="default")) - BUFFER_BYTES
+    calls = _call_bytes(NodeConfig(name="default"))
     usable = limit_bytes - PROCESSES_BYTES - COMMAND_BYTES - calls
     arena = min((usable - 48 * _MIB) * 256 // 257, usable * 256 // 273) // _MIB * _MIB
-    left = arena - min(BUFFER_BYTES + RESIDENT_BYTES + arena // 64, arena // 4)
+    buffers = BUFFER_BYTES + (0 if cold_bytes else DECODE_BUFFER_BYTES_MAX)
+    left = arena - min(buffers + RESIDENT_BYTES + arena // 64, arena // 4)
     if cold_bytes:
         left -= default_cold_index_bytes(chart_cold_max(cold_bytes), limit_bytes - COMMAND_BYTES)
         left -= min(READ_BUFFER_BYTES_MAX, left // 3)

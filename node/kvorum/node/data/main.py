@@ -58,7 +58,8 @@ def main(arguments: Sequence[str]) -> int:
     boot = (NUMBERS[Boot], identity)
     clock = Clock(time.time_ns, time.monotonic_ns)
     try:
-        arena = Arena.attach(file, settings.capacity_bytes + settings.read_buffer_bytes)
+        resident_bytes = settings.capacity_bytes + settings.read_buffer_bytes
+        arena = Arena(resident_bytes, file, lazy_bytes=settings.decode_buffer_bytes)
         process = DataProcess(settings, arena, clock, socket.socket(fileno=fd_socket))
         freeze_gc()
         arena.prefault()

@@ -106,6 +106,8 @@ from kvorum.node.runtime.driver import Driver, ReplyT, start_offloader, with_off
 from kvorum.node.runtime.request_counts import DataTimings
 from kvorum.node.runtime.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.tiers.cold.drive_list import DriveList
+from kvorum.node.tiers.cold.promotion import Promoter
+from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.tiers import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.warm import WarmTier
@@ -116,6 +118,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 TICK_S: Final = 0.25
 _SWITCH_TICK_S: Final = 0.002
+_REPLICATION_S: Final = 0.5
+"""Time within which the other zones have usually copied a new block."""
 
 SYNC_TIMEOUT_S: Final = 2.0
 """Timeout for making a delete durable."""
@@ -160,6 +164,11 @@ class DataProcess:
             state_dir=Path(settings.state_dir),
             settings=TieringSettings(daily_bytes_max=settings.cold_daily_bytes),
         )
+        self._promoter = (
+            Promoter(self._driver, None, TieringSettings())
+            if self._tiers is None
+            else self._tiers.promoter
+        )
         self._deletes = TombstoneLog(Path(settings.state_dir))
         self._changes = ChangeHistory(
             self._driver, Path(settings.state_dir), self._deletes, self._invalidations, self._tiers
@@ -170,8 +179,7 @@ class DataProcess:
         self._host_outbox = HostOutbox()
         self._watermarks_restored = False
         self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
-        self._warm_tier = WarmTier(self._driver)
-        self._warm_tier.compacts_raw = settings.compact_raw
+        self._warm_tier = self._build_warm_tier()
         self._tuning = Tuning()
         self._scrubber = Scrubber(self._driver, self._tiers, settings.scrub_bytes_per_s)
         if settings.is_edge or settings.is_host:  # they serve no strong tier
@@ -248,6 +256,8 @@ class DataProcess:
         await self._changes.close()
         if self._tiers is not None:
             await self._tiers.close()
+        else:
+            await self._promoter.close()
         self._deletes.close()
         self._host_feed.close()
         if self._driver.offloader is not None:
@@ -391,23 +401,22 @@ class DataProcess:
         return self._driver.apply(replace(request, disk_state=disk_state))
 
     async def _fetch_cold(self, request: PromoteCold) -> None:
-        if self._tiers is not None:
-            await self._tiers.promote(request.namespace, request.keys)
+        await self._promoter.promote(request.namespace, request.keys)
 
     async def _flush_cold(self, request: FlushCold) -> None:
         if self._tiers is not None:
             await self._tiers.demoter.flush(request.timeout_s)
 
     def _snapshot(self, request: TakeSnapshot) -> Snapshot | Miss | Awaitable[Snapshot | Miss]:
-        """Open a snapshot for replication, reading the block first if it is cold."""
+        """Open a snapshot for replication, reading the block first if it is cold or compressed."""
         found = self._driver.snapshot(request.namespace, request.key)
-        if found is not Miss.OFFLOADED or self._tiers is None or not request.promote:
+        if found is not Miss.OFFLOADED or not request.promote:
             return found
-        return self._snapshot_of_cold(self._tiers, request)
+        return self._snapshot_of_cold(request)
 
-    async def _snapshot_of_cold(self, tiers: Tiers, request: TakeSnapshot) -> Snapshot | Miss:
+    async def _snapshot_of_cold(self, request: TakeSnapshot) -> Snapshot | Miss:
         purpose = Purpose.COPY if request.for_peer else Purpose.READ
-        await tiers.promote(request.namespace, (request.key,), purpose)
+        await self._promoter.promote(request.namespace, (request.key,), purpose)
         return self._driver.snapshot(request.namespace, request.key)
 
     async def _write_payloads(self, request: WritePayloads) -> tuple[bytes, ...] | int:
@@ -487,6 +496,16 @@ class DataProcess:
             return gone
         return _after(self._sync_deletes(), gone)
 
+    def _build_warm_tier(self) -> WarmTier:
+        warm_tier = WarmTier(self._driver)
+        warm_tier.compacts_raw = self._settings.compact_raw
+        if self._settings.has_peers and not self._settings.is_host:
+            warm_tier.replication_s = _REPLICATION_S
+        if self._tiers is not None:
+            warm_tier.on_round = self._tiers.demoter.wake
+            self._tiers.demoter.recoding = warm_tier.lossless
+        return warm_tier
+
     def _build_pin_log(self, tiers: Tiers) -> PinLog:
         promote = partial(tiers.promote, purpose=Purpose.WARM)
         directory = Path(self._settings.state_dir)
@@ -511,6 +530,9 @@ class DataProcess:
         return _after(self._pin_log.sync(SYNC_TIMEOUT_S), saved)
 
     def _apply_effect(self, effect: Effect) -> None:
+        if type(effect) is ReadAhead and self._tiers is None:
+            self._promoter.read_ahead(effect.namespace, effect.keys, Purpose.LOOKUP)
+            return
         is_new_block = type(effect) is Replicate and not effect.overwrite
         if not is_new_block:
             self._invalidations.apply_effect(effect)
@@ -549,6 +571,7 @@ class DataProcess:
             counts |= {f"bulk_{name}": count for name, count in held if isinstance(count, int)}
             counts |= self._bulk.zone_bytes()
         counts |= {f"warm_{name}": count for name, count in self._warm_tier.status().items()}
+        counts |= counts_by_name(self._promoter.decoder.counters, "warm_")
         if self._tiers is not None:
             counts |= {f"cold_{name}": count for name, count in self._tiers.status().items()}
         status = replace(status, counters={**status.counters, **counts})
@@ -561,7 +584,8 @@ class DataProcess:
             _LOG.warning("kernel cannot seal the arena; shared memory is disabled")
         bulk = bulk_settings(self._settings, unix=is_sealed)
         server = BulkServer(self._driver, arena, self._sessions, self._role, bulk)
-        server.cold_tier = self._tiers
+        server.cold_tier, server.promoter = self._tiers, self._promoter
+        server.on_element_type = self._warm_tier.set_element_type
         server.forwarder, server.relay = self._forwarder, self._relay
         return server
 
@@ -587,7 +611,7 @@ def _build_engine(settings: DataSettings) -> Engine:
     return kind(
         EngineSettings(
             capacity_bytes=settings.capacity_bytes,
-            read_buffer_bytes=settings.read_buffer_bytes,
+            read_buffer_bytes=settings.read_buffer_bytes + settings.decode_buffer_bytes,
             index_bytes_max=settings.index_bytes_max,
             pinned_bytes_max=settings.pinned_bytes_max,
             eviction=settings.eviction,

@@ -64,14 +64,16 @@ from kvorum.node.engine.handlers.lookups import FilterBuilder, LookupHandler
 from kvorum.node.engine.handlers.pins import PinHandler
 from kvorum.node.engine.handlers.promotion import PromotionHandler
 from kvorum.node.engine.handlers.reads import ReadHandler
+from kvorum.node.engine.handlers.recoding import RecodeHandler
 from kvorum.node.engine.handlers.replicas import ClockSkewHandler, ReplicaHandler
 from kvorum.node.engine.handlers.restore import ColdRestoreHandler
-from kvorum.node.engine.handlers.tiers import ColdTierHandler, RecodeHandler
+from kvorum.node.engine.handlers.tiers import ColdTierHandler
 from kvorum.node.engine.handlers.tuning import EvictionSwitcher, WarmingHandler
 from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index import tombstones
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.pins import RestorePins, TakePinChanges
+from kvorum.node.engine.index.table import RECODED
 from kvorum.node.engine.memory.allocator import ArenaCopy, GenerationTable
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.state import State
@@ -164,6 +166,22 @@ class Engine:
         row = None if namespace is None else namespace.rows.get(key)
         return 0 if row is None else self._state.store.copies.handle(row)
 
+    def is_recoded(self, name: NamespaceId, key: bytes) -> bool:
+        """Return whether a block is compressed in the arena."""
+        namespace = self._state.namespaces.find(name)
+        row = None if namespace is None else namespace.rows.get(key)
+        return row is not None and bool(self._state.rows.flags[row] & RECODED)
+
+    @property
+    def saved_bytes(self) -> int:
+        """What compression saves in the arena now."""
+        return self._state.parts.runs.saved_bytes
+
+    @property
+    def saved_disk_bytes(self) -> int:
+        """What compression saves in the cold tier now."""
+        return self._state.store.copies.saved_bytes
+
     @property
     def unwritten_share(self) -> float:
         """The share of the arena that has no cold copy, if all blocks had the same size."""
@@ -250,8 +268,8 @@ class Engine:
     def snapshot(self, namespace: NamespaceId, key: bytes, now_ms: int) -> Snapshot | events.Miss:
         """Open a read of a whole block for replication, without counting an access.
 
-        The bytes stay valid until `EndRead`. A block that is not in the arena returns its miss
-        reason, OFFLOADED if it is only in the cold tier.
+        The bytes stay valid until `EndRead`. A block that is not readable returns its miss
+        reason, OFFLOADED if it is cold or recoded.
 
         Raises:
             OverloadedError: too many reads are open.

@@ -26,6 +26,7 @@ COPY_INDEX_BYTES: Final = 360
 COLD_BYTES_PER_INDEX_BYTE: Final = 2_048
 """A block on disk has about 820 bytes of index, so this covers blocks from 1.6 MiB."""
 READ_BUFFER_BYTES_MAX: Final = 256 << 20
+DECODE_BUFFER_BYTES_MAX: Final = 128 << 20
 
 DEFAULT_EVICTION: Final = tuning.DEFAULT_EVICTION
 EVICTIONS: Final = tuning.EVICTIONS
@@ -112,3 +113,8 @@ def default_cold_index_bytes(cold_bytes: int, memory_limit_bytes: int = 0) -> in
 def default_read_buffer_bytes(capacity_bytes: int) -> int:
     """Return the size of the read buffers of a node that has a cold tier and such an arena."""
     return min(READ_BUFFER_BYTES_MAX, capacity_bytes // 2 // PAGE_BYTES * PAGE_BYTES)
+
+
+def default_decode_buffer_bytes(capacity_bytes: int) -> int:
+    """Return the size of the read buffers without a cold tier. Only compressed blocks use them."""
+    return min(DECODE_BUFFER_BYTES_MAX, capacity_bytes // 8 // PAGE_BYTES * PAGE_BYTES)

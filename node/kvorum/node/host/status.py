@@ -12,6 +12,7 @@ from itertools import chain
 from typing import Final
 
 from kvorum.client.transport.bulk.endpoints import boot_id
+from kvorum.core.status.compression import SAVING_COUNTS
 from kvorum.core.status.disk_status import is_disk_counter
 from kvorum.core.status.host_status import (
     COUNTS,
@@ -41,7 +42,7 @@ _NAMESPACES_BYTES_MAX: Final = 8 << 10
 _USAGE_BYTES: Final = 56
 """The most that one namespace adds to a report, besides its name."""
 _NAMESPACES_MAX: Final = _NAMESPACES_BYTES_MAX // _USAGE_BYTES
-_REPORTED: Final = (*COUNTS, "single_pins")
+_REPORTED: Final = (*COUNTS, *SAVING_COUNTS, "single_pins")
 _metric: Final = partial(status_metric, "kvorum_host_")
 
 HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (

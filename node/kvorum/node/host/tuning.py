@@ -1,8 +1,8 @@
 """Applies the autoscaler's tuning to a host node, and suspends compaction while it is busy.
 
-The level follows the members' load, which says nothing about a host's. A compacted block is
-decoded by its reader instead of being read from shared memory, and the encoder shares the data
-process with the engines' requests. So a host is at level 1 only while its own traffic is low too.
+The level follows the members' load, which says nothing about a host's. A hit on a compacted
+block waits for its decoding, and the encoder shares the data process with the engines' requests.
+So a host is at level 1 only while its own traffic is low too.
 """
 
 from __future__ import annotations

@@ -45,6 +45,7 @@ class DataSettings:
         log_level: minimum level that is logged.
         json_logs: whether the log is JSON.
         compact_raw: whether compaction includes `raw` namespaces.
+        decode_buffer_bytes: size of further read buffers, which are allocated on first use.
         is_edge: whether this is an edge node.
         is_host: whether this is a host node.
         one_sided_transport: name of the transport plug-in for one-sided reads; empty for none.
@@ -87,6 +88,7 @@ class DataSettings:
     is_edge: bool = False
     is_host: bool = False
     compact_raw: bool = True
+    decode_buffer_bytes: int = 0
     one_sided_transport: str = ""
 
 

@@ -134,7 +134,9 @@ class Node:
             round(config.down_after_s * 1000),
             HotSlots(enabled=config.spread_max > 0),
         )
-        self._arena = Arena(config.capacity_bytes + config.read_buffer_bytes)
+        self._arena = Arena(
+            config.capacity_bytes + config.read_buffer_bytes, lazy_bytes=config.decode_buffer_bytes
+        )
         self._driver = RemoteDriver(self._arena, clock)
         self._channels = PeerChannels(
             config,

@@ -117,7 +117,9 @@ class NonVotingNode(abc.ABC):
                 "with --join and --host-token-file instead; see `kvorum token rotate --help`",
                 self.kind,
             )
-        self._arena = Arena(config.capacity_bytes + config.read_buffer_bytes)
+        self._arena = Arena(
+            config.capacity_bytes + config.read_buffer_bytes, lazy_bytes=config.decode_buffer_bytes
+        )
         self._driver = driver = RemoteDriver(self._arena, clock)
         self._node = NonVotingContext(
             state.map.cluster,

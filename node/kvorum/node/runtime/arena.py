@@ -38,12 +38,13 @@ class Arena:
         capacity: size in bytes; the kernel rounds it up to whole pages.
         file: memfd of an existing arena of this capacity, or None to create one. The arena takes
             ownership of the descriptor.
+        lazy_bytes: further bytes, which `prefault` leaves to be allocated on first use.
 
     Raises:
         InvalidArgumentError: the machine has too little memory, or `file` has the wrong size.
     """
 
-    def __init__(self, capacity: int, file: int | None = None) -> None:
+    def __init__(self, capacity: int, file: int | None = None, *, lazy_bytes: int = 0) -> None:
         physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         if not 0 < capacity <= physical:
             raise InvalidArgumentError(
@@ -51,10 +52,11 @@ class Arena:
                 field="memory",
                 limit=f"1 to {physical} bytes",
             )
-        self.capacity = capacity
-        file = _memory_file(capacity) if file is None else file
+        self._prefault_end = ARENA_HEAD_BYTES + capacity
+        self.capacity = capacity + lazy_bytes
+        file = _memory_file(self.capacity) if file is None else file
         self._file: int | None = file
-        self._mapping: memoryview | None = _map(capacity, file)
+        self._mapping: memoryview | None = _map(self.capacity, file)
         self._bytes: memoryview | None = self._mapping[ARENA_HEAD_BYTES:]
         self._prefaulters: list[threading.Thread] = []
 
@@ -83,7 +85,7 @@ class Arena:
     def prefault(self) -> None:
         """Start making all pages resident in this process. Their contents do not change."""
         # The threads share this iterator, so each step is taken once.
-        starts = iter(range(0, ARENA_HEAD_BYTES + self.capacity, _PREFAULT_STEP_BYTES))
+        starts = iter(range(0, self._prefault_end, _PREFAULT_STEP_BYTES))
         for _ in range(min(cgroups.spare_cpus() or 1, _PREFAULT_THREADS_MAX)):
             thread = threading.Thread(
                 target=self._prefault_steps, args=(starts,), name="prefault", daemon=True
@@ -102,7 +104,7 @@ class Arena:
             mapping = self._mapping
             if mapping is None:
                 return
-            pages = mapping[start : start + _PREFAULT_STEP_BYTES]
+            pages = mapping[start : min(start + _PREFAULT_STEP_BYTES, self._prefault_end)]
             if failures < _COLLAPSE_FAILURES_MAX:
                 failures = 0 if collapse(pages) else failures + 1
             _populate(pages)

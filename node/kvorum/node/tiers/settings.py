@@ -30,6 +30,18 @@ _BATCH_BYTES_MAX: Final = 288 * _MIB
 _SEGMENTS_USUAL_MAX: Final = 2_048
 SEGMENTS_MIN: Final = 4
 """Segments that the quota must fit: one active, one being compacted and two retained."""
+_CODING_THREADS_MAX: Final = 4
+"""A frame takes the GIL several times, so more threads would delay the event loop."""
+
+
+def encoding_threads(cpus: float) -> int:
+    """Return how many threads of a node compress blocks: they take up to half of its CPUs."""
+    return min(max(int(cpus / 2), 1), _CODING_THREADS_MAX)
+
+
+def decoding_threads(cpus: float) -> int:
+    """Return how many decode blocks. Engines wait for those, so they may take all CPUs."""
+    return min(max(int(cpus), 1), _CODING_THREADS_MAX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

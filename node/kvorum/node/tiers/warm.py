@@ -1,9 +1,13 @@
-"""The warm tier: compresses the next eviction victims in place while the arena is full.
+"""The warm tier: compresses blocks in place, so that the arena holds more of them.
 
-It applies to raw blocks of namespaces whose codec policy is `lossless` or `auto`. Encoding is
-lossless and runs in one thread, mostly without the GIL. It pauses for a namespace whose measured
-savings are too small. *Compaction* starts earlier, takes the colder half of the blocks, and may
-include `raw` namespaces.
+A namespace's codec policy says which blocks:
+
+    lossless   new blocks at once, so that the drives get them compressed too, and idle ones
+    auto       the next eviction victims, while the arena is nearly full
+    raw        none, except in *compaction*, which takes the colder half of all namespaces
+
+Encoding runs in threads, mostly without the GIL. It pauses for a namespace whose measured savings
+are too small. A reader never sees the result, because `Promoter` decodes it first.
 """
 
 from __future__ import annotations
@@ -12,11 +16,13 @@ import asyncio
 import importlib
 import logging
 import math
+import sys
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from types import ModuleType
+from typing import TYPE_CHECKING, Final
 
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.config.settings import (
@@ -43,15 +49,25 @@ from kvorum.node.engine.events import (
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.counts import counts_by_name
-from kvorum.system import periodic
+from kvorum.node.tiers.settings import encoding_threads
+from kvorum.system import cgroups, periodic
 
 if TYPE_CHECKING:
-    from kvorum.core.codecs import FrameShape
-    from kvorum.node.tiers.warm_codec import EncodedBlock
+    from kvorum.node.engine.index.namespaces import Namespace
+    from kvorum.node.tiers.warm_codec import Elements, EncodedPart
 
 _MIB: Final = 1 << 20
 _LOG: Final = logging.getLogger(__name__)
-_POLICIES: Final = {CodecPolicy.LOSSLESS.number, CodecPolicy.AUTO.number}
+_CODING: Final = "kvorum.node.tiers.warm_codec"
+_POLICIES: Final = {
+    0: CodecPolicy.RAW,
+    **{one.number: one for one in (CodecPolicy.RAW, CodecPolicy.LOSSLESS, CodecPolicy.AUTO)},
+}
+_ARENA_SHARES: Final = 8
+"""The blocks of a round cannot be evicted, so they take at most one such share of the arena."""
+_SCAN_REST: Final = 10
+"""Choosing a round's blocks takes at most one such share of the event loop's time."""
+_RETRY_S: Final = 0.05
 _IDLE_S_MAX: Final = 5.0
 _FALLBACKS: Final = ("software", "moved", "refused")
 
@@ -64,14 +80,14 @@ class WarmSettings:
         start_above: arena usage, 0 to 1, above which encoding starts.
         stop_below: arena usage below which it stops.
         compact_above: arena usage above which compaction runs, if it is on.
-        compact_idle_s: time without use after which compaction may take a block.
+        compact_idle_s: time without use after which a block that has had a hit may be taken.
         gain_min: fraction of bytes that encoding must save, per block and per namespace.
         sample_bytes: raw bytes over which a namespace's savings are measured.
         retry_s: pause for a namespace whose savings are too small.
-        round_bytes_max: raw bytes per round.
+        round_bytes_max: raw bytes per round and thread.
         round_blocks_max: blocks per round.
         period_s: interval between checks of arena usage.
-        rest: pause after a round, as a multiple of its duration.
+        rest: pause after a round, as a multiple of its threads' time. `lossless` has none.
     """
 
     start_above: float = 0.90
@@ -81,7 +97,7 @@ class WarmSettings:
     gain_min: float = setting(0.10, NUMBER, 0, below=1)
     sample_bytes: int = setting(16 * _MIB, SIZE, 1)
     retry_s: float = setting(600.0, DURATION, above=0, high=86_400)
-    round_bytes_max: int = setting(4 * _MIB, SIZE, 1)
+    round_bytes_max: int = setting(16 * _MIB, SIZE, 1)
     round_blocks_max: int = setting(64, INTEGER, 1)
     period_s: float = setting(0.5, DURATION, above=0, high=86_400)
     rest: float = setting(1.0, NUMBER, 0, 100)
@@ -149,9 +165,9 @@ class WarmCounters:
 
 @dataclass(slots=True)
 class _NamespaceState:
-    shape: FrameShape
+    elements: Elements
     gain: SavingsTracker
-    is_raw: bool
+    policy: CodecPolicy
 
 
 class WarmTier:
@@ -162,6 +178,8 @@ class WarmTier:
     Attributes:
         compacts: whether compaction is on.
         compacts_raw: whether it includes the namespaces whose codec policy is `raw`.
+        replication_s: how long a new block stays raw, because peers are about to copy it.
+        on_round: called after each round that has had blocks.
     """
 
     def __init__(
@@ -173,15 +191,18 @@ class WarmTier:
         self.counters = WarmCounters()
         self.compacts = False
         self.compacts_raw = True
+        self.replication_s = 0.0
+        self.on_round: Callable[[], None] = lambda: None
         self._driver = driver
         self._settings = settings or WarmSettings()
         self._now_s = now_s
         self._pressure = MemoryPressure(self._settings)
-        self._records: tuple[NamespaceRecord, ...] = ()
+        self._records: tuple[NamespaceRecord, ...] | None = None
         self._includes_raw = False
         self._namespaces: dict[NamespaceId, _NamespaceState] = {}
-        self._encoder: Any = None
-        self._pool: ThreadPoolExecutor | None = None
+        self._element_types: dict[tuple[NamespaceId, bytes], str] = {}
+        self._threads = encoding_threads(cgroups.usable_cpus())
+        self._pool = ThreadPoolExecutor(self._threads, thread_name_prefix="warm")
         self._is_closing = False
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -189,6 +210,7 @@ class WarmTier:
     def start(self) -> None:
         """Start the background task."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="warming")
+        self._driver.engine.watch_keys(self._on_keys)
 
     async def close(self) -> None:
         """Stop after the current round."""
@@ -196,140 +218,191 @@ class WarmTier:
         self._wake.set()
         if self._task is not None:
             await self._task
-        if self._pool is not None:
-            self._pool.shutdown()
+        self._pool.shutdown()
+
+    def set_element_type(self, name: NamespaceId, digest: bytes, element_type: str) -> None:
+        """Record what a client has said about the blocks of an opaque namespace."""
+        record = self._driver.engine.namespace(name)
+        is_known = record is not None and record.fingerprint.digest() == digest
+        if is_known and self._element_types.get((name, digest)) != element_type:
+            self._element_types[name, digest] = element_type
+            self._records = None
+
+    def lossless(self) -> list[NamespaceId]:
+        """Return the namespaces whose new blocks are being compressed."""
+        self._refresh_namespaces(includes_raw=self._includes_raw)
+        return self._enabled(CodecPolicy.LOSSLESS)
 
     def status(self) -> dict[str, int]:
-        """Return the counters by name."""
+        """Return the counters and the current savings by name."""
         counts, offloader = counts_by_name(self.counters), self._driver.offloader
-        if self._encoder is not None:  # the names that 0.1.0 had for the fallback counters
+        counts["arena_saved_bytes"] = self._driver.engine.saved_bytes
+        counts["disk_saved_bytes"] = self._driver.engine.saved_disk_bytes
+        if _CODING in sys.modules:  # the names that 0.1.0 had for the fallback counters
             found = {} if offloader is None else offloader.counts()
             counts |= {f"offload_{name}": found.get(name, 0) for name in _FALLBACKS}
         return counts
 
     async def run_once(self) -> int:
-        """Run one round if the arena is full enough; return the number of blocks encoded."""
-        left = list(self._begin())
-        recoded = 0
-        try:
-            while left:
-                space = left[-1].namespace
-                some = [one for one in left if one.namespace == space]
-                for one, made in zip(some, await self._encode(space, some), strict=True):
-                    left.remove(one)
-                    recoded += self._commit(one, made)
-        finally:
-            for one in left:
-                self._driver.apply(AbortRecode(one.id))
-        return recoded
+        """Run one round; return the number of blocks encoded."""
+        return await self._recode_all(self._begin()[0])
 
-    def _begin(self) -> tuple[Recodable, ...]:
-        """Open the blocks of a round: the next victims if there are any, else idle blocks."""
-        settings = self._settings
-        compacts = self.compacts and self._used_share() > settings.compact_above
+    def _on_keys(
+        self, namespace: Namespace, _: Sequence[bytes], is_present: bool
+    ) -> None:  # a key listener
+        if is_present and namespace.record.policy.codec == CodecPolicy.LOSSLESS.number:
+            self._wake.set()
+
+    def _enabled(self, *policies: CodecPolicy) -> list[NamespaceId]:
+        now_s = self._now_s()
+        return [
+            name
+            for name, state in self._namespaces.items()
+            if state.policy in policies and state.gain.is_enabled(now_s)
+        ]
+
+    def _begin(self) -> tuple[tuple[Recodable, ...], bool]:
+        """Open the blocks of a round; return them, and whether their policy is `lossless`."""
+        settings, apply = self._settings, self._driver.apply
+        capacity_bytes = self._driver.engine.settings.capacity_bytes
+        used_share = 1 - self._driver.engine.free_bytes / capacity_bytes
+        compacts = self.compacts and used_share > settings.compact_above
         self._refresh_namespaces(includes_raw=compacts and self.compacts_raw)
-        now_s, limits = self._now_s(), (settings.round_bytes_max, settings.round_blocks_max)
-        enabled = {
-            name: one for name, one in self._namespaces.items() if one.gain.is_enabled(now_s)
-        }
-        chosen = [name for name, one in enabled.items() if not one.is_raw]
-        blocks: tuple[Recodable, ...] = ()
-        if chosen and self._pressure.update(self._used_share()):
-            blocks = self._driver.apply(BeginRecode(chosen, *limits))
-        if compacts and enabled and not blocks:
-            idle_ms = math.ceil(settings.compact_idle_s * 1000)
-            blocks = self._driver.apply(BeginRecode(list(enabled), *limits, idle_ms))
-        return blocks
+        bytes_max = min(settings.round_bytes_max * self._threads, capacity_bytes // _ARENA_SHARES)
+        limits = bytes_max, settings.round_blocks_max
+        idle_ms = math.ceil(settings.compact_idle_s * 1000)
+        if lossless := self._enabled(CodecPolicy.LOSSLESS):
+            new_ms = math.ceil(self.replication_s * 1000)
+            if blocks := apply(BeginRecode(lossless, *limits, idle_ms, new_ms)):
+                return blocks, True
+        chosen = self._enabled(CodecPolicy.AUTO)
+        is_full = self._pressure.update(used_share)
+        if chosen and is_full and (blocks := apply(BeginRecode(chosen, *limits))):
+            return blocks, False
+        if compacts and (chosen := self._enabled(CodecPolicy.AUTO, CodecPolicy.RAW)):
+            return apply(BeginRecode(chosen, *limits, idle_ms)), False
+        return (), False
 
     def _refresh_namespaces(self, *, includes_raw: bool) -> None:
-        """Update the set of namespaces whose policy and layout allow encoding."""
+        """Update the set of namespaces whose policy and element type allow encoding."""
         records = self._driver.engine.namespaces()
-        if (records, includes_raw) == (self._records, self._includes_raw):
+        if records is self._records and includes_raw == self._includes_raw:
             return
         self._records, self._includes_raw = records, includes_raw
         known, self._namespaces = self._namespaces, {}
+        said, self._element_types = self._element_types, {}
         for record in records:
-            is_raw = includes_raw and record.policy.codec in (0, CodecPolicy.RAW.number)
-            if record.deleted or not (is_raw or record.policy.codec in _POLICIES):
+            if record.deleted:
                 continue
-            if self._encoder is None:
-                # Imported lazily, because the codecs use memory that most nodes do not need.
-                self._encoder = importlib.import_module("kvorum.node.tiers.warm_codec")
-            shape = self._encoder.shape_of(record.fingerprint)
-            if shape is not None:
-                old = known.get(record.id)
-                gain = (
-                    old.gain
-                    if old is not None and old.shape == shape
-                    else SavingsTracker(self._settings)
-                )
-                self._namespaces[record.id] = _NamespaceState(shape, gain, is_raw)
+            identity = record.id, record.fingerprint.digest()
+            if identity in said:
+                self._element_types[identity] = said[identity]
+            policy = _POLICIES.get(record.policy.codec)
+            if policy is None or (policy is CodecPolicy.RAW and not includes_raw):
+                continue
+            elements = _coding().elements_of(record.fingerprint, said.get(identity, ""))
+            if elements is None:
+                continue
+            old = known.get(record.id)
+            is_same = old is not None and old.elements == elements
+            gain = old.gain if old is not None and is_same else SavingsTracker(self._settings)
+            self._namespaces[record.id] = _NamespaceState(elements, gain, policy)
 
-    def _used_share(self) -> float:
-        status = self._driver.engine.totals()
-        return status.used_bytes / status.arena_bytes
-
-    async def _encode(
-        self, space: NamespaceId, blocks: Sequence[Recodable]
-    ) -> list[EncodedBlock | KvorumError]:
-        if self._pool is None:
-            self._pool = ThreadPoolExecutor(1, thread_name_prefix="warm")
-        views = [([self._driver.view(e) for e in one.extents], one.extents) for one in blocks]
-        loop = asyncio.get_running_loop()
-        shape = self._namespaces[space].shape
-        made: list[EncodedBlock | KvorumError] = await loop.run_in_executor(
-            self._pool, self._encoder.encode_blocks, shape, views, self._driver.offloader
-        )
-        return made
-
-    def _commit(self, one: Recodable, made: EncodedBlock | KvorumError) -> int:
-        """Commit an encoded block if it saves enough; return 1 if so, else 0."""
-        counters, gain = self.counters, self._namespaces[one.namespace].gain
-        raw_bytes = sum(extent.size for extent in one.extents)
-        if isinstance(made, KvorumError):
-            self._driver.apply(AbortRecode(one.id, is_futile=True))
-            self._report(one, made)
+    async def _recode_all(self, blocks: Sequence[Recodable]) -> int:
+        """Must not be cancelled: threads use the arena until each block is committed or aborted."""
+        if not blocks:
             return 0
-        gain.record(self._now_s(), raw_bytes, made.size)
-        if not gain.saves(raw_bytes, made.size):
+        jobs = [self._recode(block, self._namespaces[block.namespace]) for block in blocks]
+        recoded = sum(await asyncio.gather(*jobs))
+        self.on_round()
+        return recoded
+
+    async def _recode(self, block: Recodable, state: _NamespaceState) -> bool:
+        """Compress a block, and keep the result if it saves enough."""
+        counters, apply = self.counters, self._driver.apply
+        parts = await self._encode(block, state.elements)
+        if isinstance(parts, KvorumError):
+            apply(AbortRecode(block.id, is_futile=True))
+            self._report(block, parts)
+            return False
+        raw_bytes = sum(extent.size for extent in block.extents)
+        encoded_bytes = sum(part.size for part in parts)
+        state.gain.record(self._now_s(), raw_bytes, encoded_bytes)
+        if not state.gain.saves(raw_bytes, encoded_bytes):
             counters.futile_blocks += 1
-            self._driver.apply(AbortRecode(one.id, is_futile=True))
-            return 0
-        extents = self._driver.apply(StageRecode(one.id, made.parts, self._encoder.CODEC))
+            apply(AbortRecode(block.id, is_futile=True))
+            return False
+        extents = apply(StageRecode(block.id, [one.part for one in parts], _coding().CODEC))
         if extents is None:
             counters.outdated += 1
-            self._driver.apply(AbortRecode(one.id))
-            return 0
-        for extent, frames in zip(extents, made.frames, strict=True):
-            self._driver.view(extent)[:] = b"".join(frames)
-        if not self._driver.apply(CommitRecode(one.id)):
+            apply(AbortRecode(block.id))
+            return False
+        targets = list(map(self._driver.view, extents))
+        await asyncio.get_running_loop().run_in_executor(None, _coding().write, parts, targets)
+        if not apply(CommitRecode(block.id)):
             counters.outdated += 1
-            return 0
+            return False
         counters.recoded_blocks += 1
         counters.recoded_bytes += raw_bytes
-        counters.saved_bytes += raw_bytes - made.size
-        return 1
+        counters.saved_bytes += raw_bytes - encoded_bytes
+        return True
 
-    def _report(self, one: Recodable, error: KvorumError) -> None:
+    async def _encode(
+        self, block: Recodable, elements: Elements
+    ) -> list[EncodedPart] | KvorumError:
+        """Encode the parts in parallel, and wait for all of them even if one fails."""
+        loop, driver = asyncio.get_running_loop(), self._driver
+        jobs = [
+            loop.run_in_executor(
+                self._pool,
+                _coding().encode,
+                elements,
+                driver.view(extent),
+                extent,
+                driver.offloader,
+            )
+            for extent in block.extents
+        ]
+        await asyncio.wait(jobs)
+        for error in [job.exception() for job in jobs]:
+            if isinstance(error, KvorumError):
+                return error
+        return [job.result() for job in jobs]
+
+    def _report(self, block: Recodable, error: KvorumError) -> None:
         if not isinstance(error, ChecksumError):
             self.counters.failed += 1
             return
         self.counters.corrupt += 1
         # Any part will do: the whole block is discarded.
-        offset = one.extents[0].offset
-        self._driver.apply(CorruptPart(one.namespace, one.key, 0, one.group, offset))
+        offset = block.extents[0].offset
+        self._driver.apply(CorruptPart(block.namespace, block.key, 0, block.group, offset))
 
     async def _run(self) -> None:
         idle = Backoff(self._settings.period_s, _IDLE_S_MAX)
         while not self._is_closing:
             began_s = self._now_s()
             try:
-                recoded = await self.run_once()
+                blocks, is_lossless = self._begin()
             except KvorumError as error:
                 _LOG.warning("warm tier encoding failed: %s", error)
-                recoded = 0
-            if recoded:
-                idle.reset()
-                await wait_for_event(self._wake, self._settings.rest * (self._now_s() - began_s))
-            else:
-                await periodic.wait(self._wake, idle.next_s())
+                blocks, is_lossless = (), False
+            scan_s, outdated = self._now_s() - began_s, self.counters.outdated
+            await self._recode_all(blocks)
+            took_s = self._now_s() - began_s
+            await asyncio.sleep(min(_SCAN_REST * scan_s - took_s, self._settings.period_s))
+            if len(blocks) == self.counters.outdated - outdated:  # no block, or no progress
+                if blocks:
+                    await asyncio.sleep(_RETRY_S)
+                if await periodic.wait(self._wake, idle.next_s()):
+                    idle.reset()
+                continue
+            idle.reset()
+            if not is_lossless:
+                self._wake.clear()
+                await wait_for_event(self._wake, self._settings.rest * took_s * self._threads)
+
+
+def _coding() -> ModuleType:
+    """Import the codecs only now, because they use memory that most nodes do not need."""
+    return importlib.import_module(_CODING)

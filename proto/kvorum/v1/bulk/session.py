@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
+from kvorum.core.fingerprint import ELEMENT_TYPES
 from kvorum.core.validation import check_name, check_number
 from kvorum.v1.bulk.header import Header, Octets, check_length
 
@@ -111,10 +112,16 @@ def parse_welcome(body: Octets) -> AuthResult:
     return AuthResult._make((*numbers, check_name(node, "node"), check_name(zone, "zone")))
 
 
-def pack_open(fingerprint_digest: bytes, name: str) -> bytes:
+def pack_open(fingerprint_digest: bytes, name: str, element_type: str = "") -> bytes:
     """Pack an OPEN. Its response has no body; the handle is in the header."""
-    text = name.encode()
-    return b"".join((_OPEN.pack(fingerprint_digest, len(text), 0), text))
+    text, type_number = name.encode(), ELEMENT_TYPES.index(element_type)
+    return b"".join((_OPEN.pack(fingerprint_digest, len(text), type_number), text))
+
+
+def parse_element_type(body: Octets) -> str:
+    """Return the element type of a valid OPEN; "" if it has none, or one of a later release."""
+    _, _, type_number = _OPEN.unpack_from(body)
+    return ELEMENT_TYPES[type_number] if type_number < len(ELEMENT_TYPES) else ""
 
 
 def parse_open(body: Octets) -> OpenArgs:

@@ -34,7 +34,7 @@ def in_pod(limit_mib):
     return NodeConfig(name="n", memory=arena, staging_max=0, memory_limit=limit - COMMAND_BYTES)
 
 
-@pytest.mark.parametrize("limit_mib", [7_400, 8_192, 65_536, 1 << 20])
+@pytest.mark.parametrize("limit_mib", [8_192, 65_536, 1 << 20])
 def test_a_pod_holds_every_consumer_at_its_limit(limit_mib):
     config = in_pod(limit_mib)
     assert 0 <= config.memory_limit - bound_bytes(config, *limits_of(config)) < MIB
@@ -44,7 +44,7 @@ def test_a_disk_adds_its_index_and_its_read_buffers():
     plain = NodeConfig(name="n", memory=8_192 * MIB)
     tiered = replace(plain, cold_dir="disk", cold_max=16 << 40)
     assert tiered.index_bytes_max - plain.index_bytes_max >= 3_000_000 * 820
-    added = tiered.index_bytes_max - plain.index_bytes_max + 257 * MIB
+    added = tiered.index_bytes_max - plain.index_bytes_max + (257 - 128) * MIB
     assert bound_bytes(tiered) - bound_bytes(plain) == added
     limited = replace(tiered, memory_limit=16_384 * MIB)
     assert limited.index_bytes_max == plain.index_bytes_max + 4_096 * MIB
@@ -94,10 +94,10 @@ def test_the_container_memory_limit_is_checked(tmp_path, caplog, line, file):
             check_memory_limit(NodeConfig(name="n", **settings), tmp_path)
 
 
-@pytest.mark.parametrize("limit_mib", [600, 1_400, 2_452])
+@pytest.mark.parametrize("limit_mib", [600, 1_400, 2_516])
 def test_the_warning_names_a_sufficient_limit(tmp_path, caplog, limit_mib):
     check_memory_limit(NodeConfig(name="n", memory_limit=limit_mib * MIB), tmp_path)
-    assert "raise the limit to 2453MiB" in caplog.text
+    assert "raise the limit to 2517MiB" in caplog.text
     caplog.clear()
-    check_memory_limit(NodeConfig(name="n", memory_limit=2_453 * MIB), tmp_path)
+    check_memory_limit(NodeConfig(name="n", memory_limit=2_517 * MIB), tmp_path)
     assert not caplog.text

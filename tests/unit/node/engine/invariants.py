@@ -7,6 +7,7 @@ from collections import Counter
 from kvorum.core import limits
 from kvorum.node.engine import Engine
 from kvorum.node.engine.index.namespaces import BucketSums
+from kvorum.node.engine.index.table import NO_ROW, RECODED
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, LIVE, OFFLOADED
 from tests.unit.node.engine.blocks import Block
 
@@ -107,6 +108,11 @@ def _check_memory(engine: Engine, blocks: list[Block]) -> None:
         assert len(block.runs) == block.namespace.parts
         assert all(runs.owner[run] == block.row for run in block.runs)
         assert all((runs.state[run] == OFFLOADED) == block.cold for run in block.runs)
+        is_recoded = bool(state.rows.flags[block.row] & RECODED)
+        assert all((run in runs.recoded) == is_recoded for run in block.runs)
+    assert runs.recoded.keys() <= set(owned)
+    savings = [runs.length[run] - parts.stored_extent(run).size for run in runs.recoded]
+    assert runs.saved_bytes == sum(savings)
 
 
 def _check_copies(engine: Engine, blocks: list[Block]) -> None:
@@ -122,8 +128,9 @@ def _check_copies(engine: Engine, blocks: list[Block]) -> None:
     for namespace in state.namespaces.live():
         copied = [row for row in namespace.rows.values() if copies.handle(row)]
         assert sorted(namespace.copied_rows) == sorted(copied)
-        sizes = [state.parts.disk_bytes([state.rows.run[row]]) for row in copied]
-        assert namespace.disk_bytes == sum(sizes)
+        assert namespace.disk_bytes == sum(map(copies.disk_bytes, copied))
+    copied = [block.row for block in blocks if copies.handle(block.row)]
+    assert copies.saved_bytes == sum(map(copies.saved_by, copied))
     users = Counter(grant.buffer for grant in engine._promotions._grants.values())
     users.update(entry.buffer for entry in state.unread.rows.values())
     users.update(buffer for grant in engine._reads._grants.values() for buffer in grant.buffers)
@@ -193,6 +200,7 @@ def _check_readers(engine: Engine, blocks: list[Block]) -> None:
     read: Counter[int] = Counter()
     for grant in engine._reads._grants.values():
         read.update(grant.runs)
+    read.update({grant.source for grant in engine._promotions._grants.values()} - {NO_ROW})
     for block in blocks:
         assert state.rows.readers[block.row] == read[state.rows.run[block.row]]
     for run, drain in state.store._drains.items():

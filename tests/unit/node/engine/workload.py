@@ -29,14 +29,16 @@ class Workload:
         reads: the open read grants.
     """
 
-    def __init__(self, seed: int, pages: int, *, is_batched: bool = True) -> None:
+    def __init__(self, seed: int, pages: int, *, is_batched: bool = True, **settings: int) -> None:
         self.random = random.Random(seed)
         self.parts = self.random.choice([1, 1, 2])
         self.is_batched = is_batched
         size = pages * self.parts * PAGE
         eviction = self.random.choice(["prefix-lru", "learned"])
         self.engine = Engine(
-            EngineSettings(capacity_bytes=size, staged_bytes_max=size, eviction=eviction)
+            EngineSettings(
+                capacity_bytes=size, staged_bytes_max=size, eviction=eviction, **settings
+            )
         )
         self.now_ms = 1_000
         self.disk: dict[int, bytes] = {}

@@ -1,4 +1,4 @@
-"""Blocks are encoded in the arena while it is full, and decode to what was stored."""
+"""Which blocks are compressed in the arena, and that readers get what was stored."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvorum.core.checksum import frame_checksums
-from kvorum.core.codecs import Codec, FrameShape, decode_frame
+from kvorum.core.checksum import frame_checksums, frame_views
+from kvorum.core.codecs import Codec, FrameShape, encode_frame
 from kvorum.core.config.codec_policy import CodecPolicy
+from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import slot_of
 from kvorum.core.layout import BlockLayout
 from kvorum.node.control.blocks.get_stream import GetStream
+from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.events import (
     ApplyNamespace,
+    BeginDemote,
     BeginReadBatch,
     BeginWriteBatch,
     CommitWriteBatch,
@@ -28,16 +31,18 @@ from kvorum.node.engine.events import (
     Lookup,
     Miss,
     NamespaceRecord,
-    PartSpan,
     Policy,
     Stat,
     Touch,
     WriteItem,
     WriteSpan,
 )
+from kvorum.node.engine.index.parts import packed
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver
+from kvorum.node.tiers.cold.promotion import Promoter
+from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from kvorum.v1 import cache_pb2
 from tests.unit.node.control.blocks.test_get_stream import Reader
@@ -68,89 +73,115 @@ def key(number: int) -> bytes:
 
 
 def driver_of(
-    policy: CodecPolicy = CodecPolicy.LOSSLESS, memory: int = 4 * MIB, time: Time | None = None
+    policy: CodecPolicy = CodecPolicy.LOSSLESS,
+    memory: int = 4 * MIB,
+    time: Time | None = None,
+    fingerprint: Fingerprint = SHAPED,
 ) -> Driver:
-    engine = Engine(EngineSettings(capacity_bytes=memory))
-    driver = Driver(engine, Arena(memory), Clock(time or Time()))
+    engine = Engine(EngineSettings(capacity_bytes=memory, read_buffer_bytes=MIB))
+    driver = Driver(engine, Arena(memory + MIB), Clock(time or Time()))
     driver.on_effect = lambda _: None
-    record = NamespaceRecord(SPACE, SHAPED, Policy(1, codec=policy.number), 1)
+    record = NamespaceRecord(SPACE, fingerprint, Policy(1, codec=policy.number), 1)
     driver.apply(ApplyNamespace(record))
     return driver
 
 
-def put(driver: Driver, number: int, data: bytes) -> None:
+def put(driver: Driver, number: int, data: bytes, sizes: tuple[int, ...] = SIZES, codec=0) -> None:
     item = WriteItem(
-        key(number), ROOT, 0, slot_of(key(number)), 0, 1, SIZES,
-        frame_checksums(memoryview(data), SIZES),
+        key(number), ROOT, 0, slot_of(key(number)), 0, 1, sizes,
+        frame_checksums(memoryview(data), sizes), codec=codec,
     )  # fmt: skip
-    event = BeginWriteBatch(SPACE, SHAPED.digest(), "w", Condition.IF_ABSENT, [item])
-    grant, [span] = driver.apply(event)
+    digest = driver.namespace(SPACE).fingerprint.digest()
+    grant, [span] = driver.apply(BeginWriteBatch(SPACE, digest, "w", Condition.IF_ABSENT, [item]))
     assert isinstance(span, WriteSpan)
     driver.span(span.offset, span.size)[:] = data
     driver.apply(CommitWriteBatch(grant, [0]))
 
 
-def get(driver: Driver, number: int) -> tuple[int, bytes] | Miss:
-    """Read a block as a client does; return its codec and the decoded bytes."""
-    grant, [answer] = driver.apply(BeginReadBatch(SPACE, SHAPED.digest(), [(key(number), 0, 0)]))
-    if not isinstance(answer, PartSpan):
-        assert isinstance(answer, Miss)
+def put_encoded(driver: Driver, number: int) -> None:
+    """Store a block as a node of 0.6.0 has compressed it."""
+    raw = frame_views(memoryview(tensor(number)), SIZES)
+    frames = [encode_frame(Codec.LOSSLESS, frame, FrameShape.of(LAYOUT)) for frame in raw]
+    put(driver, number, b"".join(frames), tuple(map(len, frames)), Codec.LOSSLESS)
+
+
+async def get(driver: Driver, number: int) -> tuple[bool, bytes] | Miss:
+    """Read a block as the bulk plane does; return whether it was compressed, and its bytes."""
+    is_recoded = driver.engine.is_recoded(SPACE, key(number))
+    promoter = Promoter(driver, None, TieringSettings())
+    await promoter.promote(SPACE, [key(number)])
+    await promoter.close()
+    digest = driver.namespace(SPACE).fingerprint.digest()
+    grant, [answer] = driver.apply(BeginReadBatch(SPACE, digest, [(key(number), 0, 0)]))
+    if isinstance(answer, Miss):
         return answer
-    data, decoded = driver.span(answer.offset, answer.size), bytearray()
-    assert frame_checksums(data, answer.frame_sizes) == tuple(
-        int.from_bytes(answer.frame_crc32c[at : at + 4], "little") for at in range(0, 4 * LAYERS, 4)
-    )
-    at, shape = 0, FrameShape.of(LAYOUT)
-    for size in answer.frame_sizes:
-        into = memoryview(bytearray(LAYOUT.frame_bytes))
-        decode_frame(Codec(answer.codec), data[at : at + size], into, shape)
-        decoded += into
-        at += size
+    data = bytes(driver.span(answer.offset, answer.size))
     driver.apply(EndRead(grant))
-    return answer.codec, bytes(decoded)
+    assert not answer.codec
+    assert packed(frame_checksums(memoryview(data), answer.frame_sizes)) == answer.frame_crc32c
+    return is_recoded, data
 
 
-async def test_blocks_get_smaller_and_decode_to_what_was_stored() -> None:
-    driver = driver_of()
+async def compress(tier: WarmTier) -> int:
+    """Run rounds until none compresses a block, and close the tier; return their blocks."""
+    while await tier.run_once():
+        pass
+    await tier.close()
+    return tier.counters.recoded_blocks
+
+
+@pytest.mark.parametrize("fingerprint", [SHAPED, OPAQUE])
+async def test_new_blocks_get_smaller_and_decode_to_what_was_stored(fingerprint) -> None:
+    driver = driver_of(fingerprint=fingerprint)
     for number in range(8):
         put(driver, number, tensor(number))
     before = driver.engine.status().used_bytes
-    tier = WarmTier(driver, EAGER)
-    while await tier.run_once():
-        pass
-    status = driver.engine.status()
-    assert status.used_bytes < 0.85 * before
+    tier = WarmTier(driver)
+    assert await compress(tier) == 8
+    status, counts = driver.engine.status(), tier.status()
+    assert before / status.used_bytes > 1.45
     assert status.open_reads == status.open_writes == 0
+    assert counts["arena_saved_bytes"] == counts["saved_bytes"] >= before - status.used_bytes
     for number in range(8):
-        assert get(driver, number) == (Codec.LOSSLESS, tensor(number))
-    counts = tier.status()
-    assert counts["recoded_blocks"] == 8
-    assert 0.15 * counts["recoded_bytes"] < counts["saved_bytes"] < counts["recoded_bytes"]
-    await tier.close()
+        assert await get(driver, number) == (True, tensor(number))
+
+
+async def test_block_that_was_read_is_compressed_again_only_once_it_is_idle() -> None:
+    time = Time()
+    driver = driver_of(time=time)
+    put(driver, 0, tensor(0))
+    assert await compress(WarmTier(driver))
+    await get(driver, 0)
+    time.pass_ms(9_000)
+    assert not await compress(WarmTier(driver))
+    time.pass_ms(1_000)
+    assert await compress(WarmTier(driver))
 
 
 @pytest.mark.parametrize("policy", [CodecPolicy.RAW, CodecPolicy.INT8, CodecPolicy.AUTO])
-async def test_only_namespaces_whose_codec_policy_allows_it_are_encoded(
+async def test_other_policies_compress_only_a_full_arena_and_only_if_they_allow_it(
     policy: CodecPolicy,
 ) -> None:
     driver = driver_of(policy)
     put(driver, 0, tensor(0))
-    tier = WarmTier(driver, EAGER)
-    assert await tier.run_once() == (policy is CodecPolicy.AUTO)
-    await tier.close()
+    assert not await compress(WarmTier(driver))
+    assert await compress(WarmTier(driver, EAGER)) == (policy is CodecPolicy.AUTO)
 
 
-async def test_opaque_blocks_and_an_arena_with_room_are_left_alone() -> None:
-    driver = driver_of()
-    driver.apply(
-        ApplyNamespace(
-            NamespaceRecord(SPACE, OPAQUE, Policy(1, codec=CodecPolicy.LOSSLESS.number), 2)
-        )
-    )
-    assert await WarmTier(driver, EAGER).run_once() == 0
-    driver = driver_of()
-    put(driver, 0, tensor(0))
-    assert await WarmTier(driver, WarmSettings()).run_once() == 0
+async def test_element_type_of_a_client_selects_the_codec_for_its_own_namespace() -> None:
+    async def saved_bytes(digest: bytes, element_type: str) -> int:
+        driver = driver_of(fingerprint=OPAQUE)
+        values = np.random.default_rng(0).standard_normal(LAYOUT.part_bytes // 4, np.float32)
+        put(driver, 0, values.tobytes())
+        tier = WarmTier(driver, WarmSettings(gain_min=0.01))
+        tier.set_element_type(SPACE, digest, element_type)
+        await compress(tier)
+        assert (await get(driver, 0))[1] == values.tobytes()
+        return tier.counters.saved_bytes
+
+    guessed = await saved_bytes(SHAPED.digest(), "uint8")
+    assert 0 == await saved_bytes(OPAQUE.digest(), "uint8") < guessed
+    assert await saved_bytes(OPAQUE.digest(), "float32") > 1.3 * guessed
 
 
 async def test_encoding_of_incompressible_blocks_is_suspended_and_retried() -> None:
@@ -160,14 +191,15 @@ async def test_encoding_of_incompressible_blocks_is_suspended_and_retried() -> N
         put(driver, number, tensor(number, is_random=True))
     settings = replace(EAGER, sample_bytes=2 * LAYOUT.part_bytes, round_blocks_max=2)
     tier = WarmTier(driver, settings, now_s=lambda: now_s[0])
+    assert tier.lossless() == [SPACE]
     assert await tier.run_once() == 0
     assert tier.counters.futile_blocks == 2
     assert await tier.run_once() == 0
-    assert tier.counters.futile_blocks == 2  # suspended
+    assert (tier.counters.futile_blocks, tier.lossless()) == (2, [])  # suspended
     now_s[0] += settings.retry_s
     assert await tier.run_once() == 0
     assert tier.counters.futile_blocks == 4  # retried with other blocks
-    assert get(driver, 0) == (Codec.RAW, tensor(0, is_random=True))
+    assert await get(driver, 0) == (False, tensor(0, is_random=True))
     await tier.close()
 
 
@@ -175,16 +207,29 @@ async def test_corrupt_block_is_dropped_instead_of_encoded() -> None:
     driver = driver_of()
     put(driver, 0, tensor(0))
     put(driver, 1, tensor(1))
-    _, [span] = driver.apply(BeginReadBatch(SPACE, SHAPED.digest(), [(key(0), 0, 0)]))
-    assert isinstance(span, PartSpan)
-    driver.apply(EndRead(_))
-    driver.span(span.offset, 1)[0] ^= 1
-    tier = WarmTier(driver, EAGER)
-    assert await tier.run_once() == 1
-    assert tier.counters.corrupt == 1
-    assert get(driver, 0) is Miss.CHECKSUM
-    assert get(driver, 1) == (Codec.LOSSLESS, tensor(1))
-    await tier.close()
+    driver.span(0, 1)[0] ^= 1
+    tier = WarmTier(driver)
+    assert (await compress(tier), tier.counters.corrupt) == (1, 1)
+    assert await get(driver, 0) is Miss.CHECKSUM
+    assert await get(driver, 1) == (True, tensor(1))
+
+
+@pytest.mark.parametrize("position", [0, 1_000, -1])
+@pytest.mark.parametrize("is_scrubbed", [False, True])
+async def test_corrupt_compressed_block_is_a_miss(position: int, *, is_scrubbed: bool) -> None:
+    """The last byte is in the tail, which no frame's own checksum covers."""
+    driver = driver_of(fingerprint=OPAQUE)
+    put(driver, 0, tensor(0) + b"trailer", (LAYOUT.part_bytes + 7,))
+    assert await compress(WarmTier(driver))
+    scrubber = Scrubber(driver, None, 1 << 40)
+    assert await scrubber.run_pass() == 0
+    batch = driver.apply(BeginDemote(MIB))
+    driver.view(batch.blocks[0].extents[0])[position] ^= 1
+    driver.apply(EndRead(batch.grant_id))
+    if is_scrubbed:
+        assert await scrubber.run_pass() == 1
+    assert await get(driver, 0) is Miss.CHECKSUM
+    assert not driver.engine.status().used_bytes
 
 
 @pytest.mark.slow
@@ -218,13 +263,10 @@ async def test_compaction_encodes_the_idle_colder_half(
     tier.compacts = False
     assert await tier.run_once() == 0
     tier.compacts = True
-    while await tier.run_once():
-        pass
-    codecs = [Codec.LOSSLESS.value] * encoded + [0] * (8 - encoded)
-    assert [get(driver, number) for number in range(8)] == [
-        (codec, tensor(number)) for number, codec in enumerate(codecs)
+    assert await compress(tier) == encoded
+    assert [await get(driver, number) for number in range(8)] == [
+        (number < encoded, tensor(number)) for number in range(8)
     ]
-    await tier.close()
 
 
 @pytest.mark.parametrize("blocks", [1, 16])
@@ -232,11 +274,7 @@ async def test_lookups_report_the_raw_size_once_the_namespace_is_raw(blocks: int
     """Clients reject any other size there."""
     driver = driver_of(memory=8 * MIB)
     for number in range(blocks):
-        put(driver, number, tensor(number))
-    tier = WarmTier(driver, EAGER)
-    while await tier.run_once():
-        pass
-    await tier.close()
+        put_encoded(driver, number)
     lookup = Lookup(SPACE, SHAPED.digest(), tuple(map(key, range(blocks))), (True,) * blocks, 0)
     assert max(view.size_bytes for view in driver.apply(lookup).blocks) < LAYOUT.part_bytes
     raw = Policy(1, codec=CodecPolicy.RAW.number)
@@ -251,13 +289,11 @@ async def test_blocks_survive_any_offload_engine(engine: type[engines.Stub]) -> 
     driver = driver_of()
     put(driver, 0, tensor(0))
     with engines.offloading(engine()) as driver.offloader:
-        tier = WarmTier(driver, EAGER)
-        assert await tier.run_once()
-        await tier.close()
+        assert await compress(WarmTier(driver))
+        assert await get(driver, 0) == (True, tensor(0))
         counts = driver.offloader.counts()
-    assert get(driver, 0) == (Codec.LOSSLESS, tensor(0))
     if engine is engines.Stub:
-        assert min(counts["checksum"], counts["compress"], counts["decompress"]) >= LAYERS
+        assert min(counts["checksum"], counts["compress"], counts["decompress"] - 1) >= 1
 
 
 async def test_compaction_leaves_a_leased_block_where_a_view_maps_it() -> None:
@@ -272,16 +308,13 @@ async def test_compaction_leaves_a_leased_block_where_a_view_maps_it() -> None:
     tier.compacts = True
     assert await tier.run_once()
     await tier.close()
-    assert get(driver, 0) == (Codec.RAW, tensor(0))
+    assert await get(driver, 0) == (False, tensor(0))
 
 
 @pytest.mark.parametrize("layers", [(0, LAYERS), (1, 3)])
 async def test_grpc_readers_of_a_raw_namespace_get_raw_frames(layers: tuple[int, int]) -> None:
     driver = driver_of()
-    put(driver, 0, tensor(0))
-    tier = WarmTier(driver, EAGER)
-    assert await tier.run_once()
-    await tier.close()
+    put_encoded(driver, 0)
     item = cache_pb2.GetItem(block={"key": key(0)}, frame_begin=layers[0], frame_end=layers[1])
 
     async def read(*, is_compacted: bool = True) -> tuple[Any, bytes]:

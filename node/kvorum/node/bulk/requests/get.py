@@ -13,7 +13,7 @@ from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
 from kvorum.native import accelerated
-from kvorum.node.bulk.cold_tier import ColdTier
+from kvorum.node.bulk.cold_tier import Promoter
 from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Step
 from kvorum.node.bulk.connections.reactor import STEP_BYTES
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
@@ -82,8 +82,8 @@ class BatchRead:
         context = self._context
         requested = self.items[start : start + count]
         grant_id, answers = self._request(requested)
-        if type(answers[-1]) is Cold and context.cold_tier is not None:
-            self._read_ahead(context.cold_tier, start + len(answers) - 1)
+        if type(answers[-1]) is Cold and context.promoter is not None:
+            self._read_ahead(context.promoter, start + len(answers) - 1)
             if len(answers) == 1:
                 yield from promote(context, self._ns.namespace, requested[0].key, Purpose.READ)
                 grant_id, answers = self._request(requested)
@@ -109,11 +109,11 @@ class BatchRead:
         size = granted if whole else sum(map(_PART_SIZE, parts))
         return GrantedParts(grant_id, granted, parts, size)
 
-    def _read_ahead(self, cold_tier: ColdTier, start: int) -> None:
+    def _read_ahead(self, promoter: Promoter, start: int) -> None:
         if not self._reads_ahead:
             self._reads_ahead = True
             keys = [item.key for item in self.items[start:]]
-            cold_tier.read_ahead(self._ns.namespace, keys, Purpose.READ)
+            promoter.read_ahead(self._ns.namespace, keys, Purpose.READ)
 
     def _end_read(self, grant_id: int) -> None:
         if grant_id:
@@ -176,9 +176,9 @@ def whole_parts(
 
 def promote(context: ServerContext, namespace: NamespaceId, key: bytes, purpose: Purpose) -> Job:
     """Wait until a cold block is readable; if that fails, it becomes a miss."""
-    if context.cold_tier is None:
+    if context.promoter is None:
         return
-    work = context.cold_tier.promote(namespace, [key], purpose)
+    work = context.promoter.promote(namespace, [key], purpose)
     task = asyncio.ensure_future(work, loop=context.loop)
     context.track(task)
     yield task

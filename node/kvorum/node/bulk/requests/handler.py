@@ -47,6 +47,7 @@ from kvorum.v1.bulk.header import (
     TALLIES,
 )
 from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
+from kvorum.v1.bulk.session import parse_element_type
 from kvorum.v1.bulk.tallies import parse_tally
 
 Response: TypeAlias = "bytes | OutgoingFrame | Job | None"
@@ -225,6 +226,8 @@ class RequestHandler:
             )
         handle = len(self.handles) + 1
         namespace = NamespaceId(self.session.tenant, opening.name)
+        if element_type := parse_element_type(body):
+            self._context.on_element_type(namespace, opening.fingerprint_digest, element_type)
         self.handles[handle] = NamespaceHandle(
             namespace, opening.fingerprint_digest, is_tallied=self._is_tallied
         )

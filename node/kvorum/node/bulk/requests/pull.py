@@ -44,11 +44,11 @@ def pull(
     reads_ahead = False
     for number, item in enumerate(request.items, 1):
         found = driver.engine.read_version(namespace, item, driver.clock.now_ms())
-        if found is Miss.OFFLOADED and context.cold_tier is not None:
+        if found is Miss.OFFLOADED and context.promoter is not None:
             if not reads_ahead:
                 reads_ahead = True
                 keys = [one.key for one in request.items[number - 1 :]]
-                context.cold_tier.read_ahead(namespace, keys, Purpose.COPY)
+                context.promoter.read_ahead(namespace, keys, Purpose.COPY)
             yield from promote(context, namespace, item.key, Purpose.COPY)
             found = driver.engine.read_version(namespace, item, driver.clock.now_ms())
         miss, (grant_id, runs) = (found, (0, [])) if isinstance(found, Miss) else (0, found)

@@ -9,6 +9,7 @@ from struct import pack
 from typing import Final, TypeAlias, TypeVar
 
 from kvorum.core import limits
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.config.tuning import COMPACTED_POLICY
 from kvorum.core.errors import (
     ErrorCode,
@@ -300,9 +301,13 @@ class EventualBlocks(CacheReads, abc.ABC):
             return await self._driver.apply(Stat(namespace, digest, keys))
 
         infos = await self._query_owned(request.blocks, stat, BlockInfo(Miss.STALE_EPOCH))
-        return cache_pb2.StatResponse(
-            answerer=self._node.lifecycle.answerer(), stats=[block_stat(info) for info in infos]
-        )
+        stats = [block_stat(info) for info in infos]
+        record = self._driver.record(namespace)
+        if record is not None and record.policy.codec not in (0, CodecPolicy.RAW.number):
+            # Here the size is that after compression, whether the writer or this node did that.
+            for block, info in zip(stats, infos, strict=True):
+                block.size_bytes -= info.saved_bytes
+        return cache_pb2.StatResponse(answerer=self._node.lifecycle.answerer(), stats=stats)
 
     async def _pin(
         self,

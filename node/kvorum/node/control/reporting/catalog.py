@@ -481,6 +481,16 @@ _CACHE: Final = (
     ),
     _counter("warm_raw_bytes_total", "Bytes that the warm tier compressed.", "warm_recoded_bytes"),
     _counter("warm_saved_bytes_total", "Bytes that this saved.", "warm_saved_bytes"),
+    _counter(
+        "warm_decoded_bytes_total", "Bytes that it decoded for readers.", "warm_decoded_bytes"
+    ),
+    _counters(
+        "warm_saving_bytes",
+        "What the blocks that it has compressed save now.",
+        "tier",
+        arena="warm_arena_saved_bytes",
+        cold="warm_disk_saved_bytes",
+    ),
     _counters(
         "offload_items_total",
         "Frames and byte planes that the offload engine processed.",

@@ -148,7 +148,7 @@ class Outcome(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class BlockInfo:
-    """A block's metadata in a `Stat` reply."""
+    """A block's metadata in a `Stat` reply; this node's compression saves `saved_bytes` of it."""
 
     miss: Miss | None
     size_bytes: int = 0
@@ -159,6 +159,7 @@ class BlockInfo:
     lease_ms: int = 0
     pinned: bool = False
     digest: int = 0
+    saved_bytes: int = 0
 
 
 class WriteItem(NamedTuple):

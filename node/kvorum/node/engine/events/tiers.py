@@ -6,9 +6,10 @@ The tier identifies each copy by an opaque *handle*.
     hot ──SetCold──▶ hot with copy ──evicted──▶ cold ──Begin/CommitPromote──▶ hot with copy
      ▲                     │                      │
      └─────ForgetCold──────┘                      └──ForgetCold──▶ gone (EVICTED or CHECKSUM)
-The warm tier re-encodes blocks within the arena: `BeginRecode`, `StageRecode`, then `CommitRecode`
-or `AbortRecode`. Group, timestamps and digest stay those of the original write, so replicas still
-agree. A concurrent read cancels the recode.
+The warm tier compresses hot blocks within the arena: `BeginRecode`, `StageRecode`, then
+`CommitRecode` or `AbortRecode`. A concurrent read cancels the recode. A recoded block keeps all its
+metadata, and is read like a cold one: its promotion decodes it. So no client or peer sees the
+compressed form, which only the cold tier may copy.
 """
 
 from __future__ import annotations
@@ -25,17 +26,22 @@ from kvorum.node.engine.events.base import Event, Extent, NamespaceId, ReplicaBl
 
 
 class Cold(NamedTuple):
-    """Read result for a cold block: promote it, then retry."""
+    """Read result for a cold or recoded block: promote it, then retry."""
 
     key: bytes
     part: int
 
 
 class Demotion(NamedTuple):
-    """A block to copy to the cold tier, and the extents of its parts."""
+    """A block to copy to the cold tier, and the extents of its parts, which may be recoded."""
 
     block: ReplicaBlock
     extents: tuple[Extent, ...]
+
+    @property
+    def is_recoded(self) -> bool:
+        """Whether the extents have another form than the block's metadata says."""
+        return self.extents[0].frame_sizes != self.block.frame_sizes[0]
 
 
 class DemotionBatch(NamedTuple):
@@ -56,6 +62,7 @@ class BeginDemote(Event[DemotionBatch]):
         slots: one byte per slot, nonzero for those to take blocks from; empty for all.
         block_bytes_max: larger blocks are skipped; 0 for no limit.
         is_final: whether the node is stopping, so that recently used blocks come first.
+        recoding: namespaces whose new blocks are skipped until they are recoded, for a while.
     """
 
     bytes_max: int
@@ -63,6 +70,7 @@ class BeginDemote(Event[DemotionBatch]):
     slots: bytes = b""
     block_bytes_max: int = 0
     is_final: bool = False
+    recoding: Collection[NamespaceId] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,13 +87,14 @@ class SetCold(Event[bool]):
     """Register a durable cold copy; eviction then frees only the block's arena bytes.
 
     Reply: False if the block is gone, has another group, already has a copy or does not fit in a
-    quota; the tier must then delete this one.
+    quota; the tier must then delete this one. The copy is `saved_bytes` smaller than the block.
     """
 
     namespace: NamespaceId
     key: bytes
     group: int
     handle: int
+    saved_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,12 +106,16 @@ class SetColdCapacity(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class PromoteGrant:
-    """A grant to fill the parts of a cold block until `CommitPromote` or `AbortPromote`."""
+    """A grant to fill the parts of a block until `CommitPromote` or `AbortPromote`.
+
+    A cold block is read from the copy `handle`, and a recoded one is decoded from `sources`.
+    """
 
     id: int
     handle: int
     block: ReplicaBlock
     extents: tuple[Extent, ...]
+    sources: tuple[Extent, ...] = ()
 
 
 class Purpose(IntEnum):
@@ -123,7 +136,7 @@ class Purpose(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class BeginPromote(Event["PromoteGrant | None"]):
-    """Reserve memory for a cold block; None if it is readable, absent or already being read.
+    """Reserve memory for a cold or recoded block; None if it is readable, absent or being read.
 
     With `is_ahead`, no caller is waiting yet, and the block gets only a share of the memory.
 
@@ -146,9 +159,10 @@ class CommitPromote(Event[bool]):
 
 @dataclass(frozen=True, slots=True)
 class AbortPromote(Event[None]):
-    """Cancel a promotion; the block stays cold. Send `ForgetCold` if its copy is corrupt."""
+    """Cancel a promotion. Set `is_corrupt` for corrupt `sources`, or send `ForgetCold`."""
 
     grant_id: int
+    is_corrupt: bool = False
 
 
 class BlockVersion(NamedTuple):
@@ -165,7 +179,8 @@ class BlockVersion(NamedTuple):
 class ColdRows(NamedTuple):
     """Cold blocks of one namespace found at startup, in columnar form; see `ReplicaBlock`.
 
-    Checksums are packed. Blocks of the same shape share one `frame_sizes` object.
+    Checksums are packed. Blocks of the same shape share one `frame_sizes` object. `recoded` has
+    the size and checksum of each compressed part in turn, and nothing for an uncompressed copy.
     """
 
     namespace: NamespaceId
@@ -183,6 +198,7 @@ class ColdRows(NamedTuple):
     frame_crc32c: Sequence[tuple[bytes, ...]]
     codecs: Sequence[tuple[int, ...]]
     handles: Sequence[int]
+    recoded: Sequence[tuple[int, ...]] = ()
 
     def selected(self, wanted: Sequence[bool]) -> ColdRows:
         """Return the blocks for which `wanted` is true."""
@@ -281,17 +297,19 @@ class RecodedPart(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginRecode(Event[tuple[Recodable, ...]]):
-    """Open reads of the next eviction victims that are raw, unread and have no cold copy.
+    """Open reads of the next eviction victims that are raw and unread.
 
     Returns at most `blocks_max` blocks and `bytes_max` arena bytes, but at least one block. Does
     not count as an access. With `idle_ms`, takes blocks from the less recently used half instead,
-    if they have been unused for that long.
+    if they have been unused for that long. With `new_ms` too, it takes all such blocks, and before
+    them those that have had no hit in the `new_ms` since their store.
     """
 
     namespaces: Collection[NamespaceId]
     bytes_max: int
     blocks_max: int
     idle_ms: int = 0
+    new_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from kvorum.node.engine.index.table import (
     LINKED,
     LIVE,
     LOCATED,
+    NO_RECODE,
     NO_ROW,
     OVERWRITE,
     REACHABLE,
@@ -30,7 +31,7 @@ _ROWS_PER_MS: Final = 65_536
 """Optional scans are a millisecond apart per this many rows, so they take little of the time."""
 _SPILL_BLOCKS_MAX: Final = 1_024
 _TRACKED_BLOCK: Final = LIVE | TRACKED | REACHABLE
-_IGNORED: Final = CANDIDATE | OVERWRITE | LOCATED | LINKED | DISPLACED
+_IGNORED: Final = CANDIDATE | OVERWRITE | LOCATED | LINKED | DISPLACED | NO_RECODE
 """Flags that do not matter to `Evictor.recycle`."""
 
 

@@ -173,4 +173,5 @@ class AdminHandler:
             lease_ms=max(0, self._retention.leases.end_ms(row) - now_ms),
             pinned=rows.pins[row] > 0,
             digest=self._parts.digest(run),
+            saved_bytes=self._parts.size_bytes(run) - self._store.stored_bytes(row),
         )

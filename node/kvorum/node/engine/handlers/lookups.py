@@ -36,8 +36,8 @@ from kvorum.node.engine.eviction.retention import LEASE_MS_END
 from kvorum.node.engine.eviction.segment_links import PromptPath
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
-from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, REACHABLE, BlockTable
-from kvorum.node.engine.memory.allocator import GRANULE_BYTES, OFFLOADED
+from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, REACHABLE, UNREADABLE, BlockTable
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES
 from kvorum.node.engine.state import State
 
 _MISSES: Final = {int(reason): reason for reason in Miss}
@@ -144,7 +144,7 @@ class LookupHandler:
         ):
             return None
         row, table = namespace.rows.get(key), self._rows
-        if row is None or table.flags[row] & COLD:
+        if row is None or table.flags[row] & UNREADABLE:
             return None
         span = self._parts.span(table.run[row], table.group[row])
         if span.codec and namespace.raw_bytes:  # encoded, so its size is not the one to report
@@ -188,7 +188,8 @@ class LookupHandler:
         runs[:, 0] = self._rows.all_run[present]
         for part in range(1, namespace.parts):
             runs[:, part] = table.all_older[runs[:, part - 1]]  # the column of `next`
-        is_plain = (table.all_state[runs] != OFFLOADED) & (table.all_codec[runs] == 0)
+        is_plain = table.all_codec[runs] == 0
+        is_plain[self._rows.all_flags[present] & UNREADABLE != 0] = False
         if table.crcs and not table.crcs.keys().isdisjoint(runs.ravel().tolist()):
             is_plain[:] = False  # they have several frames
         if self._unread.rows:  # they are held for a read that the node can see
@@ -328,9 +329,9 @@ class LookupHandler:
         return spans
 
     def _spans(self, namespace: Namespace, rows: list[int]) -> tuple[PartSpan, ...]:
-        """Return the locations of single-part blocks, or () if any is cold."""
+        """Return the locations of single-part blocks, or () if any is cold or compressed."""
         table, parts = self._rows, self._parts
-        if namespace.parts > 1 or union(table.flags, rows) & COLD:
+        if namespace.parts > 1 or union(table.flags, rows) & UNREADABLE:
             return ()
         if len(rows) == 1:
             return (parts.span(table.run[rows[0]], table.group[rows[0]]),)
@@ -409,8 +410,9 @@ class LookupHandler:
         if lease_ms >= LEASE_MS_END:
             self._extend_leases(rows, until_ms)  # raises, which a deferred update must not
         self._defer(partial(self._extend_leases, rows, until_ms))
-        if self._store.copies.cold_blocks and (cold := with_flag(self._rows.flags, rows, COLD)):
-            keys = tuple(gather(self._rows.key, cold))
+        may_be_unreadable = self._store.copies.cold_blocks or self._parts.runs.recoded
+        if may_be_unreadable and (unreadable := with_flag(self._rows.flags, rows, UNREADABLE)):
+            keys = tuple(gather(self._rows.key, unreadable))
             self._effects.append(ReadAhead(namespace.record.id, keys))
         if not namespace.has_ttl:
             return until_ms

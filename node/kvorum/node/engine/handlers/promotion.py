@@ -1,4 +1,4 @@
-"""Handles the events that read cold blocks into the arena or into a read buffer."""
+"""Handles the events that make cold and recoded blocks readable, in the arena or in a buffer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvorum.node.engine.events import AbortPromote, BeginPromote, CommitPromote,
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import COLD
+from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, RECODED
 from kvorum.node.engine.memory.allocator import granule_bytes
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.read_buffers import Buffer
@@ -21,13 +21,17 @@ _AHEAD_SHARES: Final = {Purpose.LOOKUP: 0.25, Purpose.READ: 0.5}
 
 @dataclass(slots=True)
 class _Grant:
-    """A disk read in progress, into `runs` of the arena or into `buffer`."""
+    """A promotion in progress, into `runs` of the arena or into `buffer`.
+
+    It reads the copy `handle`, or decodes the payload whose first run is `source`.
+    """
 
     namespace: Namespace
     row: int
     handle: int
     purpose: Purpose
     held: list[int]
+    source: int = NO_ROW
     runs: list[int] = field(default_factory=list)
     buffer: Buffer | None = None
 
@@ -40,6 +44,7 @@ class PromotionHandler:
         self._rows = state.rows
         self._parts = state.parts
         self._store = state.store
+        self._corruption = state.corruption
         self._copies = state.store.copies
         self._retention = state.retention
         self._reservations = state.reservations
@@ -56,20 +61,20 @@ class PromotionHandler:
         return len(self._grants)
 
     def begin(self, event: BeginPromote) -> PromoteGrant | None:
-        """Reserve memory for a cold block; raises as `Reservations.stage` does."""
+        """Reserve memory for a block; raises as `Reservations.stage` does."""
         namespace = self._namespaces.get(event.namespace)
         row = self._store.find(namespace, event.key)
-        if row is None or not self._rows.flags[row] & COLD or row in self._promoting:
+        if row is None or row in self._promoting or not self._is_needed(row, event.purpose):
             return None
         handle = self._copies.handle(row)
-        if event.purpose is not Purpose.WARM and self._buffers.find(handle) is not None:
-            return None
         block = self._store.replica(namespace, row)
         # Evicting its prefix to make room would only cause another disk read.
         held = [row, *self._retention.prefix_of(namespace, event.key, block.parent)]
         for one in held:
             self._retention.hold(one)
         grant = _Grant(namespace, row, handle, event.purpose, held)
+        if self._rows.flags[row] & RECODED:
+            grant.source = self._store.begin_read(row)
         try:
             self._reserve(grant, [sum(sizes) for sizes in block.frame_sizes], event)
         except KvorumError:
@@ -82,11 +87,14 @@ class PromotionHandler:
         self._grants[grant_id] = grant
         self._promoting.add(row)
         if grant.buffer is None:
-            return PromoteGrant(grant_id, handle, block, tuple(map(self._parts.extent, grant.runs)))
-        return PromoteGrant(grant_id, handle, block, self._reads.extents(row, grant.buffer))
+            extents = tuple(map(self._parts.extent, grant.runs))
+        else:
+            extents = self._reads.extents(row, grant.buffer)
+        sources = self._parts.stored_extents(grant.source)
+        return PromoteGrant(grant_id, handle, block, extents, sources)
 
     def commit(self, event: CommitPromote) -> bool:
-        """Make a cold block readable, unless it was dropped or replaced meanwhile."""
+        """Make a block readable, unless it was dropped or replaced meanwhile."""
         grant = self._close(event.grant_id)
         is_same = self._is_same(grant)
         if is_same:
@@ -96,13 +104,31 @@ class PromotionHandler:
 
     def abort(self, event: AbortPromote) -> None:
         """Cancel a promotion."""
-        self._release(self._close(event.grant_id))
+        grant = self._close(event.grant_id)
+        if event.is_corrupt and grant.source != NO_ROW and self._is_same(grant):
+            self._corruption.discard_arena_bytes(grant.row)
+        self._release(grant)
+
+    def _is_needed(self, row: int, purpose: Purpose) -> bool:
+        flags = self._rows.flags[row]
+        if purpose is Purpose.WARM:
+            return bool(flags & COLD)
+        is_unreadable = bool(flags & (COLD | RECODED))
+        return is_unreadable and self._buffers.find(self._reads.buffer_name(row)) is None
 
     def _reserve(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> None:
         """Reserve the memory that suits the purpose, or else the other kind."""
         size = sum(map(granule_bytes, part_bytes))
-        if event.purpose is Purpose.COPY and self._take_buffer(grant, part_bytes, event):
+        is_lossy = grant.source != NO_ROW and self._would_drop_blocks(grant.namespace, size)
+        prefers_buffer = event.purpose is Purpose.COPY or (
+            is_lossy and event.purpose is Purpose.READ
+        )
+        if prefers_buffer and self._take_buffer(grant, part_bytes, event):
             return
+        if is_lossy and event.is_ahead:
+            raise OverloadedError(
+                f"no free memory to decode {size} bytes ahead", field="engine.capacity_bytes"
+            )
         try:
             self._check_ahead(size, event)
             self._stage(grant, size)
@@ -110,11 +136,18 @@ class PromotionHandler:
             if event.purpose is not Purpose.READ or not self._take_buffer(grant, part_bytes, event):
                 raise
 
+    def _would_drop_blocks(self, namespace: Namespace, size: int) -> bool:
+        """Whether making room would undo the gain of compression, as no victim has a cold copy."""
+        if len(self._copies):
+            return False
+        has_room = all(quota.has_room(size) for quota in self._reservations.quotas.of(namespace))
+        return not (has_room and self._parts.allocator.fits(size))
+
     def _take_buffer(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> bool:
         buffers = self._buffers
         # Half of the buffers are left to the reads that a caller is waiting for.
         if not event.is_ahead or buffers.used_bytes + sum(part_bytes) <= buffers.size_bytes // 2:
-            grant.buffer = buffers.reserve(grant.handle, part_bytes)
+            grant.buffer = buffers.reserve(self._reads.buffer_name(grant.row), part_bytes)
         return grant.buffer is not None
 
     def _check_ahead(self, size: int, event: BeginPromote) -> None:
@@ -130,33 +163,41 @@ class PromotionHandler:
 
     def _stage(self, grant: _Grant, size: int) -> None:
         """Reserve arena memory for all parts, or for none."""
-        parts, runs = self._parts, list[int]()
+        runs = list[int]()
         try:
-            self._retention.check_growth(grant.row, size)
-            for part in tuple(parts.runs_of(self._rows.run[grant.row])):
-                shape = parts.frame_sizes(part), parts.checksums(part), parts.runs.codec[part]
-                runs.append(self._reservations.stage_optional(grant.namespace, *shape))
+            self._retention.check_growth(grant.row, size - self._store.arena_bytes(grant.row))
+            for part in self._parts.runs_of(self._rows.run[grant.row]):
+                runs.append(
+                    self._reservations.stage_like(grant.namespace, part)
+                )  # released after an error
         except KvorumError:
             self._reservations.release(grant.namespace, runs)
             raise
         grant.runs = runs
 
     def _publish(self, grant: _Grant) -> None:
-        if grant.buffer is None:
-            runs, grant.runs = grant.runs, []
-            self._reservations.unstage(grant.namespace, runs)
-            self._store.promote(grant.row, runs)
+        row, is_cold = grant.row, grant.source == NO_ROW
+        runs, grant.runs = grant.runs, []
+        self._reservations.unstage(grant.namespace, runs)
+        if grant.buffer is not None:
+            self._buffers.publish(grant.buffer)
+            self._counters.buffered_blocks += is_cold
+        elif is_cold:
+            self._store.promote(row, runs)
             self._counters.promoted_blocks += 1
         else:
-            self._buffers.publish(grant.buffer)
-            self._counters.buffered_blocks += 1
+            self._store.set_runs(row, runs)
+            # Without a hit it would count as new, and be recoded before its other parts are read.
+            self._rows.hits[row] = max(self._rows.hits[row], 1)
         if grant.purpose is not Purpose.WARM:
-            self._unread.add(grant.row, self._store.arena_bytes(grant.row), grant.buffer)
+            self._unread.add(row, self._store.arena_bytes(row) if runs else 0, grant.buffer)
 
     def _is_same(self, grant: _Grant) -> bool:
-        """Whether the block is still cold and has the same copy."""
-        is_cold = self._rows.flags[grant.row] & COLD
-        return bool(is_cold) and self._copies.handle(grant.row) == grant.handle
+        """Whether the block still has the copy or the recoded payload that is read."""
+        flags = self._rows.flags[grant.row]
+        if grant.source != NO_ROW:
+            return bool(flags & LIVE) and self._rows.run[grant.row] == grant.source
+        return bool(flags & COLD) and self._copies.handle(grant.row) == grant.handle
 
     def _close(self, grant_id: int) -> _Grant:
         grant = self._grants.pop(grant_id, None)
@@ -169,5 +210,7 @@ class PromotionHandler:
         self._reservations.release(grant.namespace, grant.runs)
         if grant.buffer is not None:
             self._buffers.release(grant.buffer)
+        if grant.source != NO_ROW:
+            self._store.end_read(grant.row, grant.source)
         for row in grant.held:
             self._retention.release(row)

@@ -29,9 +29,9 @@ from kvorum.node.engine.events import (
     Snapshot,
 )
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import CANDIDATE, COLD, HAS_COPY, LIVE, PARKED
+from kvorum.node.engine.index.table import CANDIDATE, COLD, HAS_COPY, LIVE, PARKED, UNREADABLE
 from kvorum.node.engine.state import State
-from kvorum.node.engine.tiers.read_buffers import Buffer
+from kvorum.node.engine.tiers.read_buffers import Buffer, BufferName
 
 # From this many rows on, NumPy is faster than a loop.
 _VECTORIZE_MIN: Final = 12
@@ -91,7 +91,7 @@ class ReadHandler:
         table = self._rows
         stored = gather(table.group, rows)
         is_wrong = groups != tuple(stored) and any(map(_group_differs, groups, stored))
-        if is_wrong or reduce(or_, gather(table.flags, rows)) & COLD:
+        if is_wrong or reduce(or_, gather(table.flags, rows)) & UNREADABLE:
             return self._begin_mixed(namespace, event)
         runs = gather(table.run, rows)
         answers: list[PartSpan | Miss | Cold] = [*self._parts.spans(runs, stored)]
@@ -113,7 +113,7 @@ class ReadHandler:
         if namespace is None or part or not namespace.has_fast_path:
             return None
         row, rows = namespace.rows.get(key), self._rows
-        if row is None or namespace.digest != fingerprint_digest or rows.flags[row] & COLD:
+        if row is None or namespace.digest != fingerprint_digest or rows.flags[row] & UNREADABLE:
             return None
         stored = rows.group[row]
         if group not in (0, stored) or len(self._grants) >= self._open_max:
@@ -163,12 +163,12 @@ class ReadHandler:
             return False
         if not 0 <= event.part < namespace.parts:
             return False
-        if self._rows.flags[row] & COLD:
-            buffer = self._buffer(row)
-            if buffer is None or buffer.offsets[event.part] != event.offset:
-                return False
+        buffer = self._buffer(row)
+        if buffer is not None and buffer.offsets[event.part] == event.offset:
             self._buffers.forget(buffer)
             return True
+        if self._rows.flags[row] & COLD:
+            return False
         part = self._parts.part(self._rows.run[row], event.part)
         if self._parts.allocator.offset(part) != event.offset:
             return False
@@ -204,7 +204,7 @@ class ReadHandler:
     def _find_readable(
         self, name: NamespaceId, key: bytes
     ) -> tuple[Namespace, int, Buffer | None] | Miss:
-        """Find a block that is in the arena, or else in the returned buffer."""
+        """Find a block that is readable in the arena, or else in the returned buffer."""
         namespace = self._namespaces.find(name)
         if namespace is None:
             return Miss.NEVER_STORED
@@ -212,7 +212,7 @@ class ReadHandler:
         if row is None:
             return self._history.reason(namespace, key)
         buffer = self._buffer(row)
-        if self._rows.flags[row] & COLD and buffer is None:
+        if self._rows.flags[row] & UNREADABLE and buffer is None:
             return Miss.OFFLOADED
         return namespace, row, buffer
 
@@ -263,7 +263,7 @@ class ReadHandler:
                 self._counters.read_misses += 1
                 continue
             part = self._parts.part(self._rows.run[row], item[1])
-            if not self._rows.flags[row] & COLD:
+            if not self._rows.flags[row] & UNREADABLE:
                 answers.append(self._parts.span(part, self._rows.group[row]))
                 found.append(row)
                 continue
@@ -287,10 +287,17 @@ class ReadHandler:
         return ReadBatch(grant_id, answers)
 
     def _buffer(self, row: int) -> Buffer | None:
-        """Return the read buffer of a cold block, if it has one."""
-        if not self._rows.flags[row] & COLD:
+        """Return the read buffer of a cold or compressed block, if it has one."""
+        if not self._rows.flags[row] & UNREADABLE:
             return None
-        return self._buffers.find(self._store.copies.handle(row))
+        return self._buffers.find(self.buffer_name(row))
+
+    def buffer_name(self, row: int) -> BufferName:
+        """Return what identifies the payload of a cold or compressed block in the read buffers."""
+        rows = self._rows
+        if rows.flags[row] & COLD:
+            return self._store.copies.handle(row)
+        return rows.ns_id[row], rows.key[row], rows.group[row], rows.clock[row]
 
     def _read_many(self, rows: NDArray[np.int64]) -> None:
         np.add.at(self._rows.all_readers, rows, _ONE)
@@ -410,9 +417,7 @@ class ScrubHandler:
         self._counters.scrubbed_blocks += len(rows)
         flags = self._rows.flags
         hot = [row for row in rows if not flags[row] & COLD]
-        extents = tuple(
-            tuple(map(self._parts.extent, self._parts.runs_of(self._rows.run[row]))) for row in hot
-        )
+        extents = tuple(self._parts.stored_extents(self._rows.run[row]) for row in hot)
         copies = tuple(self._copy(row) for row in rows if flags[row] & HAS_COPY)
         return ScrubBatch(self._reads.open_internal(hot) if hot else 0, position, extents, copies)
 

@@ -141,4 +141,7 @@ class ColdRestoreHandler:
         )
         self._clock.advance_past(max(rows.clocks))
         self._inserter.add(namespace, batch)
+        for key, stored, frames in zip(rows.keys, rows.recoded, rows.frame_sizes, strict=False):
+            if stored and (row := namespace.rows.get(key)) is not None:
+                self._copies.set_saved(row, sum(map(sum, frames)) - sum(stored[::2]))
         self._counters.restored_blocks += len(rows.keys)

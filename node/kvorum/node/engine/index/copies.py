@@ -6,9 +6,10 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvorum.core.structures.columns import gather, scatter
+from kvorum.core.structures.columns import fill, gather, scatter
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.index.table import COLD, DISPLACED, HAS_COPY, NO_ROW
+from kvorum.node.engine.index.parts import DISK_PAGE_BYTES
+from kvorum.node.engine.index.table import COLD, DISPLACED, HAS_COPY, NO_ROW, RECODED
 
 _SLACK: Final = 64
 _PINNED_SKIPS_MAX: Final = 1_024
@@ -18,6 +19,9 @@ class ColdCopies:
     """Maps rows to cold-copy handles, and keeps cold-only rows in the order of their eviction.
 
     Invariant: a block's size does not change while it has a copy.
+
+    Attributes:
+        saved_bytes: what the copies save by compression.
     """
 
     def __init__(self, context: EngineContext) -> None:
@@ -28,6 +32,7 @@ class ColdCopies:
         self._by_row: dict[int, int] = {}
         self._cold_queue: deque[int] = deque()
         self.cold_blocks = 0
+        self.saved_bytes = 0
 
     def __len__(self) -> int:
         return len(self._by_row)
@@ -63,14 +68,30 @@ class ColdCopies:
         namespace.add_disk(self._parts.disk_bytes(gather(table.run, rows)))
         start = len(namespace.copied_rows)
         scatter(table.copied_at, rows, range(start, start + len(rows)))
+        fill((table.copy_saved,), rows, 0)
         namespace.copied_rows.fromlist(rows)
+
+    def set_saved(self, row: int, saved_bytes: int) -> None:
+        """Record that a new copy is smaller than its block by so many bytes."""
+        self._rows.copy_saved[row] = saved_bytes // DISK_PAGE_BYTES
+        self.saved_bytes += self.saved_by(row)
+        self._namespaces.numbered(self._rows.ns_id[row]).add_disk(-self.saved_by(row))
+
+    def saved_by(self, row: int) -> int:
+        """Return what a block's copy saves by compression."""
+        return self._rows.copy_saved[row] * DISK_PAGE_BYTES
+
+    def disk_bytes(self, row: int) -> int:
+        """Estimate what a block's copy takes in the cold tier."""
+        return self._parts.disk_bytes([self._rows.run[row]]) - self.saved_by(row)
 
     def remove(self, row: int) -> int:
         """Unregister a block's copy and return its handle."""
         table = self._rows
         table.flags[row] &= ~HAS_COPY
         namespace = self._namespaces.numbered(table.ns_id[row])
-        namespace.add_disk(-self._parts.disk_bytes([table.run[row]]))
+        namespace.add_disk(-self.disk_bytes(row))
+        self.saved_bytes -= self.saved_by(row)
         last = namespace.copied_rows.pop()
         if last != row:
             table.copied_at[last] = table.copied_at[row]
@@ -88,7 +109,7 @@ class ColdCopies:
         """Mark blocks as cold-only."""
         flags = self._rows.flags
         for row in rows:
-            flags[row] |= COLD
+            flags[row] = flags[row] & ~RECODED | COLD
         self.cold_blocks += len(rows)
         self._cold_queue.extend(rows)
         if len(self._cold_queue) > 2 * self.cold_blocks + _SLACK:

@@ -37,7 +37,7 @@ _PART_BYTES: Final = 400
 _FRAMES_BYTES: Final = 40
 _FRAME_BYTES: Final = 4
 # The cold tier pads each record, with its header, to whole pages.
-_DISK_PAGE_BYTES: Final = 4_096
+DISK_PAGE_BYTES: Final = 4_096
 _DISK_HEADER_BYTES: Final = 512
 _CRC_BYTES: Final = 4
 _CRC: Final = struct.Struct("<I")
@@ -95,20 +95,15 @@ def index_bytes(frames: int, *, is_shared: bool = True) -> int:
 
 
 def _record_bytes(length: int) -> int:
-    return -(-(length + _DISK_HEADER_BYTES) // _DISK_PAGE_BYTES) * _DISK_PAGE_BYTES
+    return -(-(length + _DISK_HEADER_BYTES) // DISK_PAGE_BYTES) * DISK_PAGE_BYTES
 
 
 class PartTable:
-    """Part metadata by run.
-
-    Attributes:
-        origins: original digest of each block recoded on this node, by first run.
-    """
+    """Part metadata by run."""
 
     def __init__(self, allocator: Allocator) -> None:
         self.allocator = allocator
         self.runs = allocator.runs
-        self.origins: dict[int, int] = {}
         self.shapes = ShapeTable()
 
     def describe(self, run: int, frames: tuple[int, ...], checksums: bytes, codec: int) -> None:
@@ -214,7 +209,7 @@ class PartTable:
         return sum(gather(self.runs.length, self.runs_of(first)))
 
     def disk_bytes(self, firsts: Sequence[int]) -> int:
-        """Estimate what the copies of blocks of one namespace take in the cold tier."""
+        """Estimate what uncompressed copies of blocks of one namespace take in the cold tier."""
         lengths = gather(self.runs.length, self.runs_of_many(firsts))
         if is_uniform(lengths):
             return len(lengths) * _record_bytes(lengths[0])
@@ -269,6 +264,18 @@ class PartTable:
         sizes, checksums = self.frame_sizes(run), unpacked(self.checksums(run))
         return Extent(offset, sizes, checksums, runs.codec[run])
 
+    def stored_extents(self, first: int) -> tuple[Extent, ...]:
+        """Return the bytes that a resident block has in the arena, compressed or not."""
+        return tuple(map(self.stored_extent, self.runs_of(first)))
+
+    def stored_extent(self, run: int) -> Extent:
+        """Return the bytes that a run holds."""
+        contents = self.runs.recoded.get(run)
+        if contents is None:
+            return self.extent(run)
+        sizes, checksums, codec = contents
+        return Extent(self.allocator.offset(run), sizes, unpacked(checksums), codec)
+
     def span(self, run: int, group: int) -> PartSpan:
         """Return a part as a `PartSpan`."""
         runs = self.runs
@@ -297,10 +304,7 @@ class PartTable:
         return records(PartSpan, zip(offsets, lengths, frames, crcs, groups, codecs, strict=True))
 
     def digest(self, first: int) -> int:
-        """Return the CRC-32C of all packed frame checksums, as originally written."""
-        known = self.origins.get(first)
-        if known is not None:
-            return known
+        """Return the CRC-32C of all packed frame checksums."""
         return crc32c(b"".join(self.checksums(run) for run in self.runs_of(first)))
 
     def offload(self, resident: Sequence[int], owners: Sequence[int]) -> Sequence[int]:
@@ -309,7 +313,7 @@ class PartTable:
         away = self._acquire_offloaded(len(resident))
         for column in (runs.length, runs.crc, runs.codec, runs.shape):
             scatter(column, away, gather(column, resident))
-        side_tables: tuple[dict[int, Any], ...] = (runs.packed, runs.crcs, self.origins)
+        side_tables: tuple[dict[int, Any], ...] = (runs.packed, runs.crcs)
         for side_table in filter(None, side_tables):
             for run, copy in zip(resident, away, strict=True):
                 if run in side_table:
@@ -326,8 +330,6 @@ class PartTable:
     def promote(self, away: int, parts: Sequence[int]) -> int:
         """Replace the runs made by `offload` with resident `parts`; return the first."""
         first = self.join(parts, self.runs.owner[away])
-        if away in self.origins:
-            self.origins[first] = self.origins[away]
         self.free(away)
         return first
 
@@ -342,8 +344,6 @@ class PartTable:
     def free(self, first: int) -> None:
         """Free a block's parts and their arena memory."""
         runs = self.runs
-        if self.origins:
-            self.origins.pop(first, None)
         while first != NO_ROW:
             after = runs.next[first]
             if runs.state[first] == OFFLOADED:

@@ -17,7 +17,16 @@ from kvorum.node.engine.index.copies import ColdCopies
 from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import unpacked
-from kvorum.node.engine.index.table import COLD, HAS_COPY, LINKED, NO_ROW, OVERWRITE, REACHABLE
+from kvorum.node.engine.index.table import (
+    COLD,
+    HAS_COPY,
+    LINKED,
+    NO_RECODE,
+    NO_ROW,
+    OVERWRITE,
+    REACHABLE,
+    RECODED,
+)
 from kvorum.node.engine.timers import RowTimerHeap
 
 
@@ -135,6 +144,14 @@ class BlockStore:
         """Return what a block occupies in the arena."""
         return self.parts.arena_bytes(self.rows.run[row])
 
+    def stored_bytes(self, row: int) -> int:
+        """Return a block's size after this node's compression, in the arena or else on disk."""
+        run = self.rows.run[row]
+        if self.rows.flags[row] & RECODED:
+            return sum(extent.size for extent in self.parts.stored_extents(run))
+        saved_bytes = self.copies.saved_by(row) if self.rows.flags[row] & COLD else 0
+        return self.parts.size_bytes(run) - saved_bytes
+
     def rank(self, row: int) -> tuple[int, int, bool]:
         """Return the block's (group, HLC timestamp, overwrite flag)."""
         rows = self.rows
@@ -144,16 +161,11 @@ class BlockStore:
 
     def replace(self, row: int, payload: Payload) -> None:
         """Replace a block's payload; open reads keep the old one."""
-        rows, parts = self.rows, self.parts
+        rows = self.rows
         namespace = self._namespaces.numbered(rows.ns_id[row])
         self.drop_copy(row)
-        old = rows.run[row]
-        new = rows.run[row] = parts.join(payload.runs, row)
-        growth = parts.arena_bytes(new) - parts.arena_bytes(old)
-        namespace.add_used(growth)
-        self._retention.grow(row, growth)
-        self.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
-        self._free(self._leave_to_readers([row], [old]))
+        self.set_runs(row, payload.runs)
+        rows.flags[row] &= ~NO_RECODE
 
         namespace.sums.remove(rows.key[row], rows.slot[row], rows.group[row])
         namespace.sums.add(rows.key[row], rows.slot[row], payload.group)
@@ -167,6 +179,20 @@ class BlockStore:
         self._retention.refresh(row)
         if namespace.has_ttl:
             self.schedule_expiry(namespace, row)
+
+    def set_runs(self, row: int, runs: Sequence[int]) -> None:
+        """Give a block other runs, compressed or not; open reads keep the old ones."""
+        rows, parts = self.rows, self.parts
+        old = rows.run[row]
+        new = rows.run[row] = parts.join(runs, row)
+        rows.flags[row] &= ~RECODED
+        if new in parts.runs.recoded:
+            rows.flags[row] |= RECODED
+        growth = parts.arena_bytes(new) - parts.arena_bytes(old)
+        self._namespaces.numbered(rows.ns_id[row]).add_used(growth)
+        self._retention.grow(row, growth)
+        self.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
+        self._free(self._leave_to_readers([row], [old]))
 
     def promote(self, row: int, runs: Sequence[int]) -> None:
         """Attach arena runs to a cold block, which keeps its copy."""

@@ -52,11 +52,15 @@ HAS_COPY: Final = 512
 DISPLACED: Final = 4_096
 """A full disk or a quota evicted its copy. It is rewritten only after a hit or with more room."""
 NO_RECODE: Final = 1_024
-"""The block is already recoded, or recoding saved too little."""
+"""Recoding the block saved too little."""
 LINKED: Final = 2_048
 """`SegmentLinks` may have entries for it."""
 LOCATED: Final = 8_192
 """A lookup returned the block's offset, so a client may view those bytes during a lease."""
+RECODED: Final = 16_384
+"""The block is compressed in the arena."""
+UNREADABLE: Final = COLD | RECODED
+"""A block with one of these flags must be promoted before it is read."""
 
 
 class ColumnTable:
@@ -161,6 +165,7 @@ class BlockTable(ColumnTable):
         stored_ms: time of the original write, no later than local time.
         run: run of the first part.
         copied_at: with `HAS_COPY`, the position in its namespace's `copied_rows`.
+        copy_saved: with `HAS_COPY`, the disk pages that the copy saves by compression.
     """
 
     numbers: ClassVar[Mapping[str, str]] = {
@@ -186,6 +191,7 @@ class BlockTable(ColumnTable):
         "stored_ms": "q",
         "run": "i",
         "copied_at": "I",
+        "copy_saved": "I",
     }
     objects = ("key", "parent")
 
@@ -213,6 +219,7 @@ class BlockTable(ColumnTable):
     stored_ms: array[int]
     run: array[int]
     copied_at: array[int]
+    copy_saved: array[int]
     all_ns_id: NDArray[np.uint32]
     all_index: NDArray[np.uint32]
     all_slot: NDArray[np.uint16]

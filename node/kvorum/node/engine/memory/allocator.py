@@ -12,7 +12,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import ClassVar, Final, TypeAlias, TypeVar
+from typing import ClassVar, Final, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -46,6 +46,14 @@ ArenaCopy: TypeAlias = Callable[[int, int, int], None]
 """Copies arena bytes, given the source offset, target offset and size; the ranges may overlap."""
 
 
+class RecodedRun(NamedTuple):
+    """The bytes that a run holds in place of its part's frames. The checksums are packed."""
+
+    frame_sizes: tuple[int, ...]
+    frame_crc32c: bytes
+    codec: int
+
+
 class RunTable(ColumnTable):
     """One row per free or allocated extent of the arena, and per part of a cold block.
 
@@ -58,11 +66,14 @@ class RunTable(ColumnTable):
         older: next run in the free list.
         owner: block row of an allocated run; aliases `newer`.
         next: run of the block's next part; aliases `older`.
-        length: size of the part in bytes.
+        length: size of the part in bytes, as it was written.
         crc: checksum of a single-frame part.
         shape: `ShapeTable` number; 0 if the frame sizes are in `packed`.
         packed: packed frame sizes of parts without a shape number, by run.
         crcs: packed checksums of multi-frame parts, by run.
+        recoded: the contents of the runs whose part is compressed. The other columns still
+            describe the part as it was written.
+        saved_bytes: what those runs save in total.
     """
 
     numbers: ClassVar[Mapping[str, str]] = {
@@ -108,14 +119,23 @@ class RunTable(ColumnTable):
         self.next = self.older
         self.packed: dict[int, bytes] = {}
         self.crcs: dict[int, bytes] = {}
+        self.recoded: dict[int, RecodedRun] = {}
+        self.saved_bytes = 0
 
     def release(self, row: int) -> None:
         """Free a row."""
         self.strip(row)
         super().release(row)
 
+    def set_recoded(self, run: int, contents: RecodedRun) -> None:
+        """Record that an allocated run holds its part in compressed form."""
+        self.recoded[run] = contents
+        self.saved_bytes += self.length[run] - sum(contents.frame_sizes)
+
     def strip(self, run: int) -> None:
-        """Remove a run's entries from `crcs` and `packed`."""
+        """Remove a run's entries from `crcs`, `packed` and `recoded`."""
+        if self.recoded and (contents := self.recoded.pop(run, None)):
+            self.saved_bytes -= self.length[run] - sum(contents.frame_sizes)
         if self.crcs:
             self.crcs.pop(run, None)
         if self.packed:

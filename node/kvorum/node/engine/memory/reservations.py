@@ -139,11 +139,19 @@ class Reservations:
                     raise
 
     def stage_optional(
-        self, namespace: Namespace, frame_sizes: tuple[int, ...], checksums: bytes, codec: int
+        self,
+        namespace: Namespace,
+        frame_sizes: tuple[int, ...],
+        checksums: bytes,
+        codec: int,
+        stored_bytes: int = 0,
     ) -> int:
-        """Like `stage`, but evict only candidates, and do not count a lack of room as a refusal."""
-        _, _, granules, index_cost = self._parts.shapes[frame_sizes]
-        need = granules * GRANULE_BYTES
+        """Like `stage`, but evict only candidates, and do not count a lack of room as a refusal.
+
+        `stored_bytes` is the size of a part that will be compressed.
+        """
+        _, size_bytes, _, index_cost = self._parts.shapes[frame_sizes]
+        need = granule_bytes(stored_bytes or size_bytes)
         self._check_staged(need)
         self._evict_for_quota(namespace, need)
         self._evict_for_index(index_cost)
@@ -153,6 +161,12 @@ class Reservations:
         self.index_bytes += index_cost
         namespace.add_staged(need)
         return run
+
+    def stage_like(self, namespace: Namespace, run: int, stored_bytes: int = 0) -> int:
+        """`stage_optional` another run for the part that `run` describes."""
+        parts = self._parts
+        frames = parts.frame_sizes(run), parts.checksums(run), parts.runs.codec[run]
+        return self.stage_optional(namespace, *frames, stored_bytes)
 
     def stage_many(
         self,
@@ -413,6 +427,8 @@ class Reservations:
         if freed >= need:
             return need + _COPY_FACTOR * (freed - need)
         slack = self._settings.capacity_bytes >> _SLACK_SHIFT
+        if self._parts.runs.recoded:  # the holes of compressed parts seldom fit a new one
+            slack //= 2
         return need if self._allocator.free_bytes >= need + slack else 0
 
     def _compact(self, need: int, copy_bytes_max: int) -> None:

@@ -141,7 +141,7 @@ class DiskQuotas:
             parent_row = table.parent_row[row]
             if parent_row != NO_ROW:  # it is next, unless it was used later
                 victims.stack.append((parent_row, copies.handle(parent_row), used_ms))
-            need -= self._parts.disk_bytes([table.run[row]])
+            need -= self._store.copies.disk_bytes(row)
             if table.flags[row] & COLD:
                 self._store.drop(row, Miss.EVICTED)
             else:

@@ -1,8 +1,9 @@
-"""Memory for blocks on their way from the disk to a reader.
+"""Memory for cold and compressed blocks on their way to a reader.
 
 A cold block is read into the arena if eviction can make room for it, and otherwise into a *read
 buffer*. The buffers follow the arena in the same memory file, so every transport sends from them as
 it does from the arena. A buffered block stays cold: it counts against no quota and evicts nothing.
+A block that is compressed in the arena is decoded into a buffer in the same way.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.eviction.retention import Retention
@@ -21,19 +22,22 @@ UNREAD_MS: Final = 5_000
 """How long a block that was read from disk stays in memory for its first reader."""
 _BUFFERS_MAX: Final = 4_096
 
+BufferName: TypeAlias = "int | tuple[int, bytes, int, int]"
+"""The handle of a cold copy, or the namespace number, key, group and clock of a recoded block."""
+
 
 @dataclass(slots=True, eq=False)
 class Buffer:
-    """The payload of one cold copy.
+    """The payload of one block.
 
     Attributes:
-        handle: the copy. A dropped or overwritten block loses its handle, so its buffer is never
-            found again.
+        handle: names the payload. A dropped or overwritten block loses that name, so its buffer
+            is never found again.
         offsets: where each part starts, from the beginning of the arena.
         users: the disk read that fills it, its entry in `UnreadBlocks`, and open read grants.
     """
 
-    handle: int
+    handle: BufferName
     run: int
     size_bytes: int
     offsets: tuple[int, ...]
@@ -53,14 +57,14 @@ class ReadBuffers:
         self._offset = offset
         self._allocator = Allocator(size_bytes) if size_bytes else None
         self._count = 0
-        self._filled: dict[int, Buffer] = {}
+        self._filled: dict[BufferName, Buffer] = {}
         self._idle: OrderedDict[Buffer, None] = OrderedDict()
 
-    def find(self, handle: int) -> Buffer | None:
-        """Return the buffer that holds a copy's payload."""
+    def find(self, handle: BufferName) -> Buffer | None:
+        """Return the buffer that holds a payload."""
         return self._filled.get(handle)
 
-    def reserve(self, handle: int, part_bytes: Sequence[int]) -> Buffer | None:
+    def reserve(self, handle: BufferName, part_bytes: Sequence[int]) -> Buffer | None:
         """Return an empty buffer with one user; None if the memory is in use."""
         *starts, size = accumulate(map(granule_bytes, part_bytes), initial=0)
         allocator = self._allocator
@@ -119,7 +123,7 @@ class _Unread(NamedTuple):
 
 
 class UnreadBlocks:
-    """Holds blocks that were read from disk in memory until their first read, or `UNREAD_MS`.
+    """Holds promoted blocks in memory until their first read, or `UNREAD_MS`.
 
     Attributes:
         rows: the blocks, oldest first.

@@ -3,6 +3,8 @@
 A block on disk is useless without its prefix. The order therefore starts at the *frontier*, the
 unwritten blocks whose parent is on disk, and writes each with its descendants before it goes on.
 Pinned and reused blocks come first. Among equals the oldest does, because it is evicted first.
+
+In a namespace that is stored compressed, a new block and its descendants wait for the warm tier.
 """
 
 from __future__ import annotations
@@ -16,6 +18,10 @@ from numpy.typing import NDArray
 from kvorum.node.engine.events import BeginDemote
 from kvorum.node.engine.index.table import DISPLACED, HAS_COPY, LIVE, NO_ROW, REACHABLE
 from kvorum.node.engine.state import State
+from kvorum.node.engine.tiers.recode_order import RecodeOrder
+
+RECODE_WAIT_MS: Final = 15_000
+"""How long a block may wait to be compressed. A crash meanwhile loses it."""
 
 _UNWRITTEN: Final = LIVE | REACHABLE
 _CHECKED: Final = _UNWRITTEN | HAS_COPY
@@ -35,18 +41,22 @@ class WriteOrder:
         self._parts = state.parts
         self._namespaces = state.namespaces
         self._clock = state.clock
+        self._recode_order = RecodeOrder(state)
         self._backlog: NDArray[np.int64] = np.empty(0, np.int64)
         self._scan_at_ms = 0
 
     def rows(self, event: BeginDemote) -> Iterator[int]:
         """Yield the blocks to write, each after its parent."""
         table = self._rows
-        for first in self._frontier(event):
+        backlog = self._unwritten(self._scan(is_forced=event.is_final))
+        for first in self._frontier(backlog, event):
             if self._namespaces.numbered(table.ns_id[first]).deleted:
                 continue
             stack = [first]
             while stack:
                 row = stack.pop()
+                if event.recoding and self._are_waiting(np.array([row]), event)[0]:
+                    continue
                 if self._is_wanted(row, event.block_bytes_max):
                     yield row
                     stack.extend(table.children(row))
@@ -57,9 +67,16 @@ class WriteOrder:
             return False
         return not bytes_max or self._parts.arena_bytes(self._rows.run[row]) <= bytes_max
 
-    def _frontier(self, event: BeginDemote) -> list[int]:
-        """Return the most valuable blocks of the frontier in order."""
-        table, rows = self._rows, self._unwritten(self._scan(is_forced=event.is_final))
+    def _are_waiting(self, rows: NDArray[np.int64], event: BeginDemote) -> NDArray[np.bool_]:
+        """Return for each block whether it is written only after it has been recoded."""
+        is_recent = self._rows.all_stored_ms[rows] > self._clock.now_ms - RECODE_WAIT_MS
+        return is_recent & self._recode_order.are_recodable(rows, event.recoding)
+
+    def _frontier(self, rows: NDArray[np.int64], event: BeginDemote) -> list[int]:
+        """Return the most valuable blocks of the frontier of `rows` in order."""
+        table = self._rows
+        if event.recoding:
+            rows = rows[~self._are_waiting(rows, event)]
         if event.slots:
             rows = rows[np.frombuffer(event.slots, np.bool_)[table.all_slot[rows]]]
         if not len(rows):  # as after every drive's last round

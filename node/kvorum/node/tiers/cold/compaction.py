@@ -241,7 +241,7 @@ def _jobs(disk: SegmentDirectory, number: int, live: set[int]) -> list[WriteJob]
     for starts, _, rows in read_segment(disk, number).pieces:
         for position, sequence in enumerate(rows.handles):
             if sequence in live:
-                record, header = pack_record(rows.block(position), sequence)
+                record, header = pack_record(rows.block(position), sequence, rows.recoded[position])
                 place = RecordLocation(number, starts[position], record.granules)
                 jobs.append(WriteJob(record, header, FileSource(disk, place)))
     return jobs

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.engine.events import (
     BeginDemote,
@@ -18,6 +19,7 @@ from kvorum.node.engine.events import (
     DemotionBatch,
     EndRead,
     Extent,
+    NamespaceId,
     ReplicaBlock,
     SetCold,
 )
@@ -26,7 +28,8 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
-from kvorum.node.tiers.cold.io import check_part
+from kvorum.node.tiers.cold.io import DecodingSource, check_part
+from kvorum.node.tiers.cold.store import WriteItem
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.system import periodic
 
@@ -45,6 +48,8 @@ _ROUND_BLOCKS: Final = 256
 _ROUND_BYTES: Final = 64 << 20
 _ROUND_S: Final = 0.5
 """A round exceeds `_ROUND_BYTES` only if it ends within this time, as stores may wait for it."""
+_RECODE_BACKLOG_SHARE_MAX: Final = 0.5
+"""With more of the arena unwritten, blocks are written without waiting to be compressed."""
 _ARENA_SHARES: Final = 8
 """The blocks being written cannot be evicted, so they take at most one such share of the arena."""
 
@@ -89,12 +94,14 @@ class Demoter:
         on_copied: if set, receives each copied block and its handle.
         knows_use: whether the blocks in use before the restart are known. Until then a full drive
             takes no writes, because it might evict them.
+        recoding: returns the namespaces whose new blocks are about to be compressed.
     """
 
     def __init__(self, driver: Driver, drives: Drives, settings: TieringSettings) -> None:
         self.counters = DemotionCounters()
         self.on_copied: Callable[[ReplicaBlock, int], None] | None = None
         self.knows_use = False
+        self.recoding: Callable[[], Collection[NamespaceId]] = tuple
         self._driver = driver
         self._drives = drives
         self._settings = settings
@@ -223,7 +230,8 @@ class Demoter:
         size = int(min(self._settings.demote_bytes_max, timely_bytes, share, budget_bytes))
         size = min(size, drive.store.space.segment_bytes)  # which `reclaim` keeps free
         largest = drive.store.block_bytes_max
-        batch = self._driver.apply(BeginDemote(size, _ROUND_BLOCKS, slots, largest, self._is_final))
+        event = BeginDemote(size, _ROUND_BLOCKS, slots, largest, self._is_final, self._awaited())
+        batch = self._driver.apply(event)
         if not batch.grant_id:
             return False
         loop, counters = asyncio.get_running_loop(), drive.store.counters
@@ -233,6 +241,12 @@ class Demoter:
         drive.written_bytes_s = (counters.device_bytes - before_bytes) / elapsed_s
         self._end_round(has_copied=True)
         return True
+
+    def _awaited(self) -> Collection[NamespaceId]:
+        """Return the namespaces whose compression the writers wait for, if they have time."""
+        if self._is_final or self._round_ended is not None or not (names := self.recoding()):
+            return ()
+        return names if self._driver.engine.unwritten_share <= _RECODE_BACKLOG_SHARE_MAX else ()
 
     def _must_evict(self, drive: Drive) -> bool:
         store = drive.store
@@ -259,15 +273,11 @@ class Demoter:
             return 0
         copied, failure = 0, None
         try:
-            answers = await self._drives.write(
-                [
-                    (one.block, [self._driver.view(extent) for extent in one.extents])
-                    for one in batch.blocks
-                ]
-            )
-            for one, answer in zip(batch.blocks, answers, strict=True):
+            recoded = list(map(self._recoded, batch.blocks))
+            answers = await self._drives.write(list(map(self._item, batch.blocks, recoded)))
+            for one, stored, answer in zip(batch.blocks, recoded, answers, strict=True):
                 if isinstance(answer, int):
-                    copied += self._register(one, answer)
+                    copied += self._register(one, answer, stored)
                 elif isinstance(answer, ChecksumError):
                     await self._report(one)
                 else:
@@ -279,16 +289,34 @@ class Demoter:
             raise failure
         return copied
 
-    def _register(self, one: Demotion, handle: int) -> int:
+    def _recoded(self, one: Demotion) -> tuple[int, ...]:
+        """Return `Record.recoded` for a block's copy. The warm tier makes one frame of each part.
+
+        Release 0.6.0 cannot read a compressed record, so only the codec `lossless` gets them.
+        """
+        record = self._driver.engine.namespace(one.block.namespace) if one.is_recoded else None
+        if record is None or record.policy.codec != CodecPolicy.LOSSLESS.number:
+            return ()
+        return tuple(number for part in one.extents for number in (part.size, *part.frame_crc32c))
+
+    def _item(self, one: Demotion, recoded: tuple[int, ...]) -> WriteItem:
+        parts = list(map(self._driver.view, one.extents))
+        if one.is_recoded and not recoded:
+            return one.block, DecodingSource(parts, self._driver.offloader)
+        return one.block, parts, recoded
+
+    def _register(self, one: Demotion, handle: int, recoded: tuple[int, ...]) -> int:
         block = one.block
-        event = SetCold(block.namespace, block.key, block.group, handle)
+        raw_bytes = sum(map(sum, block.frame_sizes))
+        size_bytes = sum(recoded[::2]) or raw_bytes
+        event = SetCold(block.namespace, block.key, block.group, handle, raw_bytes - size_bytes)
         # The record may be gone already, with its file or its drive.
         if handle not in self._drives or not self._driver.apply(event):
             self.counters.outdated += 1
             self._drives.drop(handle)
             return 0
         self.counters.copied_blocks += 1
-        self.counters.copied_bytes += sum(extent.size for extent in one.extents)
+        self.counters.copied_bytes += size_bytes
         if self.on_copied is not None:
             self.on_copied(block, handle)
         return 1

@@ -26,7 +26,7 @@ from kvorum.node.tiers.cold import health
 from kvorum.node.tiers.cold.drive import SEQUENCE_BITS, SEQUENCE_MASK, Drive
 from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.cold.startup import check_share, open_drives
-from kvorum.node.tiers.cold.store import Offer
+from kvorum.node.tiers.cold.store import Offer, WriteItem
 from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.errors import AbandonedError, ColdDiskError, DriveUnavailableError
 from kvorum.node.tiers.settings import SegmentSettings
@@ -39,7 +39,6 @@ _LOG: Final = logging.getLogger(__name__)
 
 _WATCH_S: Final = 0.25
 
-_Write: TypeAlias = "tuple[ReplicaBlock, Sequence[memoryview]]"
 _Read: TypeAlias = "tuple[int, ReplicaBlock, Sequence[memoryview]]"
 
 
@@ -161,13 +160,13 @@ class Drives:
             self._slots = _assign_slots(writable)
         return self._slots.get(drive)
 
-    async def write(self, items: Sequence[_Write]) -> list[int | KvorumError]:
+    async def write(self, items: Sequence[WriteItem]) -> list[int | KvorumError]:
         """Write each block to the drive of its slot; see `SegmentStore.write`."""
         now_s = asyncio.get_running_loop().time()
         answers: list[int | KvorumError] = [_failed()] * len(items)
         for drive in self.writable(now_s):
             slots = self.slots_of(drive, now_s)
-            own = [at for at, (block, _) in enumerate(items) if slots and slots[block.slot]]
+            own = [at for at, (block, *_) in enumerate(items) if slots and slots[block.slot]]
             own = [at for at in own if not isinstance(answers[at], int)]
             if not own:
                 continue

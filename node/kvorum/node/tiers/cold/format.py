@@ -5,6 +5,7 @@ Numbers are little-endian. A record header consists of:
              created, index, slot, parts, length of tenant and of name
     names    fingerprint digest, key, parent (64 bytes each), tenant, name (UTF-8)
     parts    for each: codec, whether its frames have one size, frame count, sizes, CRC-32Cs
+    recoded  only with that flag, for each part: size and CRC-32C of its compressed payload
     check    CRC-32C of the preceding bytes
 The payload follows directly if both fit in one granule. Otherwise each part starts on a granule, so
 that direct I/O needs no copy.
@@ -35,6 +36,7 @@ HEADER_BYTES_MAX: Final = 1 << 20
 MAGIC: Final = b"KVC1"
 VERSION: Final = 2
 _OVERWRITE: Final = 1
+_RECODED: Final = 2
 FIXED: Final = struct.Struct("<4sHHIIQQQQQIIHHHH")
 PART: Final = struct.Struct("<BBH")
 _U32: Final = struct.Struct("<I")
@@ -67,17 +69,26 @@ class Record(NamedTuple):
         sequence: unique record number within the directory.
         header_bytes: header length, including its checksum.
         granules: length of header and payload in granules.
+        recoded: if the payload is compressed, the size and the checksum of each part in turn.
     """
 
     sequence: int
     block: ReplicaBlock
     header_bytes: int
     granules: int
+    recoded: tuple[int, ...] = ()
 
     @property
     def part_bytes(self) -> tuple[int, ...]:
-        """Bytes of each part."""
-        return tuple(map(sum, self.block.frame_sizes))
+        """Bytes of each part's payload."""
+        return self.recoded[::2] or tuple(map(sum, self.block.frame_sizes))
+
+    @property
+    def frames(self) -> list[tuple[tuple[int, ...], tuple[int, ...]]]:
+        """The frame sizes and checksums of each part's payload."""
+        if self.recoded:
+            return list(zip(zip(self.recoded[::2]), zip(self.recoded[1::2]), strict=True))
+        return list(zip(self.block.frame_sizes, self.block.frame_crc32c, strict=True))
 
     @property
     def is_inline(self) -> bool:
@@ -96,10 +107,13 @@ class Record(NamedTuple):
         return tuple(found)
 
 
-def pack_record(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
+def pack_record(
+    block: ReplicaBlock, sequence: int, recoded: tuple[int, ...] = ()
+) -> tuple[Record, bytes]:
     """Return a block's record and packed header; raise `TooLargeError` for too many frames."""
     codecs = block.codecs or repeat(0)
     tail = b"".join(map(_pack_part, block.frame_sizes, block.frame_crc32c, codecs))
+    tail += struct.pack(f"<{len(recoded)}I", *recoded)
     tenant, name = block.namespace.tenant.encode(), block.namespace.name.encode()
     names = block.fingerprint_digest + block.key + block.parent + tenant + name
     header_bytes = FIXED.size + len(names) + len(tail) + _U32.size
@@ -109,12 +123,12 @@ def pack_record(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
             field="frame_sizes",
             limit=f"{HEADER_BYTES_MAX} bytes",
         )
-    part_bytes = tuple(map(sum, block.frame_sizes))
+    part_bytes = recoded[::2] or tuple(map(sum, block.frame_sizes))
     granules = _granules(header_bytes, part_bytes)
     fixed = FIXED.pack(
         MAGIC,
         VERSION,
-        _OVERWRITE if block.overwrite else 0,
+        (_OVERWRITE if block.overwrite else 0) | (_RECODED if recoded else 0),
         header_bytes,
         granules,
         sequence,
@@ -131,7 +145,7 @@ def pack_record(block: ReplicaBlock, sequence: int) -> tuple[Record, bytes]:
     )
     body = fixed + names + tail
     header = body + _U32.pack(crc32c(body))
-    return Record(sequence, block, header_bytes, granules), header
+    return Record(sequence, block, header_bytes, granules, recoded), header
 
 
 def read_header(data: memoryview) -> Record:
@@ -147,7 +161,7 @@ def read_header(data: memoryview) -> Record:
         raise ChecksumError("record header fails its CRC-32C", field="cold_dir")
     try:
         [(_, [granules], rows)] = _read(_U32.pack(0) + header)  # an index of one entry
-        record = Record(rows.handles[0], rows.block(0), header_bytes, granules)
+        record = Record(rows.handles[0], rows.block(0), header_bytes, granules, rows.recoded[0])
     except (UnicodeDecodeError, struct.error) as error:
         raise ChecksumError("malformed record header", field="cold_dir") from error
     frames = [*map(len, record.block.frame_sizes)], [*map(len, record.block.frame_crc32c)]
@@ -278,7 +292,7 @@ def rows_of(records: Iterable[tuple[int, Record]]) -> list[IndexRows]:
         groups.setdefault(name, []).append(
             (start, record.granules, block.key, block.parent, block.index, block.slot, block.group,
              block.clock, block.stored_ms, block.overwrite, block.frame_sizes, sums, codecs,
-             record.sequence)
+             record.sequence, record.recoded)
         )  # fmt: skip
     return found + _flush_groups(groups)
 
@@ -291,7 +305,7 @@ def _read_uniform(index: bytes) -> list[IndexRows]:
     if not index:  # a segment without records
         return []
     head = FIXED.unpack_from(index, _U32.size)
-    _, _, _, header_bytes, *_, tenant_bytes, name_bytes, _ = head
+    _, _, flags, header_bytes, *_, tenant_bytes, name_bytes, _ = head
     stride, names_end = _U32.size + header_bytes, _NAMES_AT + tenant_bytes + name_bytes
     if stride < _U32.size + names_end + PART.size + _U32.size or len(index) % stride:
         return []
@@ -299,7 +313,8 @@ def _read_uniform(index: bytes) -> list[IndexRows]:
     part_at = _U32.size + names_end
     codec, uniform, frames = PART.unpack_from(index, part_at)
     sums_at = part_at + PART.size + _U32.size
-    if head[12] != 1 or uniform != 1 or sums_at + 4 * frames + _U32.size != stride:
+    recoded_at, recoded_bytes = sums_at + 4 * frames, 2 * _U32.size if flags & _RECODED else 0
+    if head[12] != 1 or uniform != 1 or recoded_at + recoded_bytes + _U32.size != stride:
         return []
     if not all(_rows_equal(table[:, start:end]) for start, end in _shared_ranges(part_at, sums_at)):
         return []
@@ -308,15 +323,17 @@ def _read_uniform(index: bytes) -> list[IndexRows]:
     starts = table[:, : _U32.size].copy().view("<u4")[:, 0].tolist()
     key_at = _U32.size + FIXED.size + _KEY
     count = len(table)
+    recoded = table[:, recoded_at : recoded_at + recoded_bytes].copy().view("<u4").tolist()
     columns: list[list[Any]] = [
         _row_bytes(table[:, key_at : key_at + _KEY]),
         _row_bytes(table[:, key_at + _KEY : key_at + 2 * _KEY]),
         *(fixed[name].tolist() for name in ("index", "slot", "group", "clock", "stored_ms")),
         (fixed["flags"] & 1).astype(np.bool_).tolist(),
         [*shared.rows.frame_sizes] * count,
-        [(sums,) for sums in _row_bytes(table[:, sums_at : sums_at + 4 * frames])],
+        [(sums,) for sums in _row_bytes(table[:, sums_at:recoded_at])],
         [(codec,)] * count,
         fixed["sequence"].tolist(),
+        list(map(tuple, recoded)),
     ]
     rows = ColdRows(*shared.rows[:3], *columns)
     return _split(IndexRows(starts, fixed["granules"].tolist(), rows))
@@ -377,13 +394,18 @@ def _read(index: bytes) -> list[IndexRows]:
             )
             names[name_data, tenant_bytes] = namespace
         of = (namespace, index[key_at - _KEY : key_at], created)
+        recoded = _read_recoded(index, at + header_bytes, parts) if flags & _RECODED else ()
         groups.setdefault(of, []).append(
             (start, granules, index[key_at : key_at + _KEY], index[key_at + _KEY : at + _NAMES_AT],
              place, slot, group, clock, stored_ms, bool(flags & 1),
-             *shapes.parts(index, end, parts), sequence)
+             *shapes.parts(index, end, parts), sequence, recoded)
         )  # fmt: skip
         at += header_bytes
     return found + _flush_groups(groups)
+
+
+def _read_recoded(index: bytes, header_end: int, parts: int) -> tuple[int, ...]:
+    return struct.unpack_from(f"<{2 * parts}I", index, header_end - (2 * parts + 1) * _U32.size)
 
 
 def _flush_groups(groups: dict[tuple[Any, ...], list[tuple[Any, ...]]]) -> list[IndexRows]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import importlib
 import mmap
 import os
 import threading
@@ -194,6 +195,11 @@ def check_part(
     _verify(sums, checksums)
 
 
+def decode(data: memoryview, raw: memoryview, offloader: Offloader | None) -> None:
+    """See `warm_codec.decode`, which is imported only now because the codecs take memory."""
+    importlib.import_module("kvorum.node.tiers.warm_codec").decode(data, raw, offloader)
+
+
 def _verify(sums: FrameSums, checksums: Sequence[int]) -> None:
     sums.verify(checksums)
     if len(sums.values) != len(checksums):
@@ -315,10 +321,7 @@ class MemorySource:
 
     def verify(self, record: Record) -> None:
         """See `PayloadSource`."""
-        block = record.block
-        for data, sizes, sums in zip(
-            self._parts, block.frame_sizes, block.frame_crc32c, strict=True
-        ):
+        for data, (sizes, sums) in zip(self._parts, record.frames, strict=True):
             check_part(data, sizes, sums, self._offloader)
 
     def feed(self, record: Record, target: AlignedWriter) -> None:
@@ -331,6 +334,27 @@ class MemorySource:
         put = target.put if record.is_inline else target.put_zero_copy
         for data in self._parts:
             put(data)
+
+
+class DecodingSource:
+    """Payload in memory that the warm tier has compressed, for an uncompressed record."""
+
+    def __init__(self, parts: Sequence[memoryview], offloader: Offloader | None = None) -> None:
+        self._parts = parts
+        self._offloader = offloader
+
+    def verify(self, record: Record) -> None:
+        """Do nothing, because `feed` verifies what it decodes."""
+
+    def feed(self, record: Record, target: AlignedWriter) -> None:
+        """See `PayloadSource`."""
+        for data, (sizes, sums) in zip(self._parts, record.frames, strict=True):
+            raw = np.empty(sum(sizes), np.uint8).data
+            decode(data, raw, self._offloader)
+            check_part(raw, sizes, sums, self._offloader)
+            target.put(raw)
+            if not record.is_inline:
+                target.pad()
 
 
 class FileSource:
@@ -357,11 +381,9 @@ class FileSource:
 
     def _copy(self, fd: int, record: Record, target: AlignedWriter) -> None:
         base = self._place.granule * GRANULE_BYTES
-        block, scratch = record.block, scratch_buffer()
-        parts = zip(
-            record.offsets, record.part_bytes, block.frame_sizes, block.frame_crc32c, strict=True
-        )
-        for offset, size, sizes, sums in parts:
+        scratch = scratch_buffer()
+        parts = zip(record.offsets, record.part_bytes, record.frames, strict=True)
+        for offset, size, (sizes, sums) in parts:
             actual = FrameSums(sizes)
             first = offset // GRANULE_BYTES * GRANULE_BYTES
             skip = offset - first
@@ -392,7 +414,10 @@ def scratch_buffer() -> memoryview:
 
 
 class ReadRequest(NamedTuple):
-    """A record to read: its location, its expected header and one buffer per part."""
+    """A record to read: its location, its expected header and one buffer per part.
+
+    A compressed record is decoded, unless that is the form that `expected` describes.
+    """
 
     place: RecordLocation
     expected: Record
@@ -423,23 +448,39 @@ def _try_read(
     try:
         if number not in files:
             files[number] = disk.open(number)
-        found = _read(files[number], one.place, one.expected, one.targets)
-        expected = one.expected
-        is_same = found.sequence == expected.sequence
-        if not is_same or _identity(found.block) != _identity(expected.block):
-            raise ChecksumError(
-                f"record does not match the index: expected sequence {expected.sequence}, found "
-                f"{found.sequence}",
-                field="cold_dir",
-            )
-        block = found.block
-        for data, sizes, sums in zip(
-            one.targets, block.frame_sizes, block.frame_crc32c, strict=True
-        ):
+        fd, expected, found = files[number], one.expected, None
+        if one.place.granules == expected.granules:
+            found = _read(fd, one.place, expected, one.targets)
+            _check_identity(found, expected)
+        if found is None or found.recoded != expected.recoded:
+            _read_recoded(fd, one, offloader)
+        for data, (sizes, sums) in zip(one.targets, expected.frames, strict=True):
             check_part(data, sizes, sums, offloader)
     except (KvorumError, OSError) as error:
         return error
     return None
+
+
+def _read_recoded(fd: int, one: ReadRequest, offloader: Offloader | None) -> None:
+    """Read a compressed record with one call, and decode its parts."""
+    memory = np.empty((one.place.granules + 1) * GRANULE_BYTES, np.uint8)
+    start = -memory.ctypes.data % GRANULE_BYTES
+    data = memory[start : start + one.place.granules * GRANULE_BYTES].data
+    read_exactly(fd, [data], one.place.granule * GRANULE_BYTES)
+    found = read_header(data)
+    _check_identity(found, one.expected)
+    for target, offset, size in zip(one.targets, found.offsets, found.part_bytes, strict=True):
+        decode(data[offset : offset + size], target, offloader)
+        report_progress()
+
+
+def _check_identity(found: Record, expected: Record) -> None:
+    if found.sequence != expected.sequence or _identity(found.block) != _identity(expected.block):
+        raise ChecksumError(
+            f"record does not match the index: expected sequence {expected.sequence}, found "
+            f"{found.sequence}",
+            field="cold_dir",
+        )
 
 
 def _identity(block: ReplicaBlock) -> tuple[object, ...]:

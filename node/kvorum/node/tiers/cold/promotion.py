@@ -4,6 +4,9 @@ A lookup that leases cold blocks starts a *stream* of reads into the arena. Once
 one of its blocks, the stream goes first and may also use the read buffers. A block that a caller
 waits for is read at once, and concurrent callers share that read. It continues after they time out,
 because memory cannot be released while a thread is writing to it.
+
+Blocks that are compressed in the arena take the same path. Their source is the `Decoder` instead
+of a drive.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError, KvorumError, NamespaceNotFoundError, TooLargeError
 from kvorum.node.engine.events import (
@@ -27,8 +30,11 @@ from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
+from kvorum.node.tiers.decoder import Decoder
 from kvorum.node.tiers.errors import DriveUnavailableError
 from kvorum.node.tiers.settings import TieringSettings
+
+_Source: TypeAlias = "Drive | Decoder"
 
 # A thread's share of small blocks, which saves handoffs.
 _READ_BYTES: Final = 2 << 20
@@ -69,16 +75,21 @@ class _Stream:
 
 
 class Promoter:
-    """Schedules and deduplicates disk reads."""
+    """Schedules and deduplicates disk reads and decoding.
 
-    def __init__(self, driver: Driver, drives: Drives, settings: TieringSettings) -> None:
+    Attributes:
+        counters: of the disk reads.
+    """
+
+    def __init__(self, driver: Driver, drives: Drives | None, settings: TieringSettings) -> None:
         self.counters = PromotionCounters()
         self._driver = driver
         self._drives = drives
         self._settings = settings
+        self.decoder = Decoder(driver)
         self._running: dict[tuple[NamespaceId, bytes], asyncio.Task[None]] = {}
-        self._running_bytes = Counter[Drive]()
-        self._running_reads = Counter[Drive]()
+        self._running_bytes = Counter[_Source]()
+        self._running_reads = Counter[_Source]()
         self._queued: dict[tuple[NamespaceId, bytes], _Stream] = {}
         self._looked_up: deque[_Stream] = deque()
         self._requested: deque[_Stream] = deque()
@@ -134,6 +145,7 @@ class Promoter:
             self._next_turn.cancel()
         if self._running:
             await asyncio.wait(set(self._running.values()))
+        self.decoder.close()
 
     def _prioritize(self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose) -> None:
         """Renew the streams that contain `keys`, and put those first that a client now reads."""
@@ -170,12 +182,14 @@ class Promoter:
     def _next_stream(self, now_s: float) -> _Stream | None:
         """Return the first stream that does not wait for a busy drive."""
         busy = set(filter(self._is_busy, self._running_reads))
-        if self._is_closed or len(busy) == len(self._drives.all):
+        sources = 0 if self._drives is None else len(self._drives.all)
+        sources += self._driver.engine.saved_bytes > 0
+        if self._is_closed or 0 < sources <= len(busy):
             return None
         for stream in islice(chain(self._requested, self._looked_up), _STREAMS_MAX):
             if not busy or not stream.keys or now_s >= stream.until_s:
                 return stream
-            if self._drive_of(stream.namespace, stream.keys[0]) not in busy:
+            if self._source_of(stream.namespace, stream.keys[0]) not in busy:
                 return stream
         return None
 
@@ -185,17 +199,19 @@ class Promoter:
         for key in stream.keys:
             self._queued.pop((stream.namespace, key), None)
 
-    def _is_busy(self, drive: Drive) -> bool:
+    def _is_busy(self, source: _Source) -> bool:
         """More reads than keep a drive busy would only delay the block that is needed next."""
-        reads, settings = self._running_reads[drive], self._settings
+        reads, settings = self._running_reads[source], self._settings
         if reads >= settings.reads_max:
             return True
-        return reads >= 2 and self._running_bytes[drive] >= settings.read_bytes_max
+        return reads >= 2 and self._running_bytes[source] >= settings.read_bytes_max
 
-    def _drive_of(self, namespace: NamespaceId, key: bytes) -> Drive | None:
-        """Return the drive of a block's copy, if it has one."""
+    def _source_of(self, namespace: NamespaceId, key: bytes) -> _Source | None:
+        """Return the decoder for a compressed block, or else the drive of its copy, if any."""
+        if self._driver.engine.is_recoded(namespace, key):
+            return self.decoder
         handle = self._driver.engine.cold_handle(namespace, key)
-        return self._drives.drive_of(handle) if handle else None
+        return self._drives.drive_of(handle) if handle and self._drives is not None else None
 
     def _start_read(
         self, namespace: NamespaceId, keys: deque[bytes], purpose: Purpose, *, is_ahead: bool
@@ -203,11 +219,11 @@ class Promoter:
         """Take keys for one thread and start to read them; return False if memory ran out."""
         grants: list[PromoteGrant] = []
         size, has_memory = 0, True
-        drive = self._drive_of(namespace, keys[0]) if keys else None
-        is_readable = drive is not None and drive.health.is_responsive
+        source = self._source_of(namespace, keys[0]) if keys else None
+        is_readable = source.health.is_responsive if isinstance(source, Drive) else bool(source)
         size_max = _LOOKUP_READ_BYTES if purpose is Purpose.LOOKUP else _READ_BYTES
         while keys and size < size_max and len(grants) < _READ_BLOCKS:
-            if self._drive_of(namespace, keys[0]) is not drive:
+            if self._source_of(namespace, keys[0]) is not source:
                 break
             name, grant = (namespace, keys[0]), None
             # A stream skips the blocks that a caller has read meanwhile.
@@ -225,37 +241,45 @@ class Promoter:
             if grant is not None:
                 grants.append(grant)
                 size += sum(extent.size for extent in grant.extents)
-        if grants and drive is not None:
-            self.counters.read_ahead_blocks += len(grants) if is_ahead else 0
-            self._running_reads[drive] += 1
-            self._running_bytes[drive] += size
+        if grants and source is not None:
+            if is_ahead and source is not self.decoder:
+                self.counters.read_ahead_blocks += len(grants)
+            self._running_reads[source] += 1
+            self._running_bytes[source] += size
             loop = asyncio.get_running_loop()
             task = loop.create_task(
-                self._fill(drive, namespace, grants, size), name="cold-promotion"
+                self._fill(source, namespace, grants, size), name="cold-promotion"
             )
             self._running.update({(namespace, grant.block.key): task for grant in grants})
         return has_memory
 
     async def _fill(
-        self, drive: Drive, namespace: NamespaceId, grants: Sequence[PromoteGrant], size: int
+        self, source: _Source, namespace: NamespaceId, grants: Sequence[PromoteGrant], size: int
     ) -> None:
         answers: Sequence[KvorumError | None] = [KvorumError("read did not complete")] * len(grants)
         try:
-            answers = await self._drives.read(
-                [
-                    (grant.handle, grant.block, [self._driver.view(one) for one in grant.extents])
-                    for grant in grants
-                ]
-            )
+            answers = await self._read(source, grants)
         finally:
-            self._running_reads[drive] -= 1
-            self._running_bytes[drive] -= size
+            self._running_reads[source] -= 1
+            self._running_bytes[source] -= size
             for grant, answer in zip(grants, answers, strict=True):
                 self._running.pop((namespace, grant.block.key), None)
                 self._finish(grant, answer)
         self._continue()
 
+    async def _read(
+        self, source: _Source, grants: Sequence[PromoteGrant]
+    ) -> list[KvorumError | None]:
+        if source is self.decoder or self._drives is None:
+            return await self.decoder.decode(grants)
+        view = self._driver.view
+        reads = [(grant.handle, grant.block, list(map(view, grant.extents))) for grant in grants]
+        return await self._drives.read(reads)
+
     def _finish(self, grant: PromoteGrant, answer: KvorumError | None) -> None:
+        if grant.sources or self._drives is None:
+            self.decoder.finish(grant, answer)
+            return
         if answer is None:
             if self._driver.apply(CommitPromote(grant.id)):
                 self.counters.promoted_blocks += 1

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
 from kvorum.node.engine.events import ColdRows, ReplicaBlock
@@ -18,6 +18,7 @@ from kvorum.node.tiers.cold.compaction import Compactor, InUse
 from kvorum.node.tiers.cold.erasure import Eraser
 from kvorum.node.tiers.cold.format import IndexRows, pack_record
 from kvorum.node.tiers.cold.io import (
+    DecodingSource,
     MemorySource,
     ReadRequest,
     RecordLocation,
@@ -42,6 +43,11 @@ if TYPE_CHECKING:
     from kvorum.offload import Offloader
 
 _ReadItem = tuple[int, tuple[int, ReplicaBlock, Sequence[memoryview]]]
+WriteItem: TypeAlias = (
+    "tuple[ReplicaBlock, Sequence[memoryview] | DecodingSource] "
+    "| tuple[ReplicaBlock, Sequence[memoryview], tuple[int, ...]]"
+)
+"""A block, a view of each part, and `Record.recoded` if those are compressed."""
 Offer = Callable[[ColdRows], Sequence[bool]]
 _ERASE_S_MAX: Final = 1.0
 _SEQUENCE_BITS: Final = 32
@@ -157,18 +163,16 @@ class SegmentStore:
         self._erased.clear()
         self.is_restoring = False
 
-    async def write(
-        self, items: Sequence[tuple[ReplicaBlock, Sequence[memoryview]]]
-    ) -> list[int | KvorumError]:
-        """Write blocks durably, given one view per part; return a handle or an error for each.
+    async def write(self, items: Sequence[WriteItem]) -> list[int | KvorumError]:
+        """Write blocks durably; return a handle or an error for each.
 
         The views must not change until this returns.
         """
         jobs: list[WriteJob] = []
         answers: list[int | KvorumError] = []
-        for block, parts in items:
+        for item in items:
             try:
-                jobs.append(self._job(block, parts))
+                jobs.append(self._job(*item))
                 answers.append(jobs[-1].record.sequence)
             except KvorumError as error:
                 answers.append(error)
@@ -291,10 +295,18 @@ class SegmentStore:
             if handle not in self._erased[number]:
                 self.retention.erase(place)
 
-    def _job(self, block: ReplicaBlock, parts: Sequence[memoryview]) -> WriteJob:
+    def _job(
+        self,
+        block: ReplicaBlock,
+        parts: Sequence[memoryview] | DecodingSource,
+        recoded: tuple[int, ...] = (),
+    ) -> WriteJob:
         sequence, self._next_sequence = self._next_sequence, self._next_sequence + 1
-        record, header = pack_record(block, sequence)
-        job = WriteJob(record, header, MemorySource(parts, self._offloader))
+        record, header = pack_record(block, sequence, recoded)
+        if isinstance(parts, DecodingSource):
+            job = WriteJob(record, header, parts)
+        else:
+            job = WriteJob(record, header, MemorySource(parts, self._offloader))
         if job.size > self.settings.bytes_max // 4:
             raise TooLargeError(
                 f"record of {job.size} bytes is too large for the cold tier",

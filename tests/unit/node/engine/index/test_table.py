@@ -8,6 +8,7 @@ from kvorum.node.engine.index import table
 def test_flags_have_distinct_bits() -> None:
     flags = [value for name, value in vars(table).items() if name.isupper() and name[0] != "_"]
     flags.remove(table.NO_ROW)
+    flags.remove(table.UNREADABLE)
     assert sum(flags).bit_count() == len(flags)
 
 
