@@ -21,6 +21,7 @@ from kvorum.core.config.settings import (
     require_order,
     setting,
 )
+from kvorum.core.fingerprint import ELEMENT_TYPES
 from kvorum.core.pacing.busy_poll import SPAN_S_DEFAULT, SPAN_S_MAX
 
 __all__ = ["DEFAULT_SETTINGS", "ClientSettings", "Tls", "Transport", "call_metadata"]
@@ -92,6 +93,8 @@ class ClientSettings:
         report_usage: whether fetched tokens are reported for billing; see docs/guides/billing.md.
         host: name of the host node to use; empty for KVORUM_HOST, or else that of this machine.
             See docs/guides/hosts.md.
+        element_type: what opaque blocks hold, which helps nodes to compress them: "bfloat16",
+            "float16", "float32", or "uint8" for any type of up to 8 bits; empty if unknown.
 
     Raises:
         InvalidArgumentError: a value is out of range, or two values contradict each other.
@@ -134,6 +137,7 @@ class ClientSettings:
     report_usage: bool = setting(True, BOOLEAN)
     one_sided_transport: str = setting("", TEXT, 0, limits.OFFLOAD_CHARS_MAX)
     host: str = setting("", TEXT, 0, limits.NAME_CHARS_MAX)
+    element_type: str = choice("", ELEMENT_TYPES)
 
     def __post_init__(self) -> None:
         self.validate()

@@ -110,7 +110,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
             f"format={pool.storage_format_tag} page={page_tokens}"
         )
         fingerprint = keyed_fingerprint(config.model_name, page_format)
-        self._store = KeyedStore(self._settings, fingerprint, page_tokens)
+        self._store = KeyedStore(self._settings.with_dtype(pool.dtype), fingerprint, page_tokens)
         self._identify_model()
         self._pools[PoolName.KV] = _Pool(pool, self._prefix(is_sharded=False))
         _LOG.info("Kvorum storage is ready: namespace=%s", self._store.client.namespace)

@@ -6,7 +6,7 @@ import logging
 import re
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Self
 
@@ -31,7 +31,7 @@ from kvorum.core.config.settings import (
     unknown_setting,
 )
 from kvorum.core.errors import InvalidArgumentError, KvorumError, shown
-from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.fingerprint import ELEMENT_TYPES, Fingerprint
 from kvorum.core.parsing.values import parse_addresses, parse_host
 from kvorum.core.validation import check_name
 
@@ -72,6 +72,7 @@ class ConnectorSettings:
         one_sided_transport: see `ClientSettings`.
         bulk_channels_per_node: see `ClientSettings`.
         host: see `ClientSettings`.
+        element_type: see `ClientSettings`; empty for the type of the engine's KV cache.
 
     Raises:
         InvalidArgumentError: a value is out of range.
@@ -97,6 +98,7 @@ class ConnectorSettings:
     one_sided_transport: str = setting(DEFAULT_SETTINGS.one_sided_transport, KEYWORD)
     bulk_channels_per_node: int = DEFAULT_SETTINGS.bulk_channels_per_node
     host: str | None = setting(None, _NAME)
+    element_type: str = setting("", KEYWORD)
 
     def __post_init__(self) -> None:
         self._client_settings()
@@ -117,6 +119,15 @@ class ConnectorSettings:
             one_sided_transport=self.one_sided_transport,
             bulk_channels_per_node=self.bulk_channels_per_node,
             host=self.host or "",
+            element_type=self.element_type,
+        )
+
+    def with_dtype(self, dtype: object) -> Self:
+        """Internal: return the settings for a KV cache of this torch type, or type name."""
+        name = str(dtype).removeprefix("torch.")
+        element_type = name if name in ELEMENT_TYPES else "uint8"
+        return (
+            self if self.element_type or dtype is None else replace(self, element_type=element_type)
         )
 
     @classmethod

@@ -67,7 +67,7 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
         }
         page_format = f"lmcache chunk={metadata.chunk_size} mla={metadata.use_mla}"
         self._store = KeyedStore(
-            ConnectorSettings.parse(options),
+            ConnectorSettings.parse(options).with_dtype(metadata.kv_dtype),
             keyed_fingerprint(metadata.model_name, page_format),
             metadata.chunk_size,
         )

@@ -92,7 +92,11 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     def _process_settings(self, offset: int) -> ConnectorSettings:
         """Give each process its own metrics port: an engine's scheduler, then its workers."""
-        settings, parallel = self._options.settings, self._vllm_config.parallel_config
+        config, parallel = self._vllm_config, self._vllm_config.parallel_config
+        dtype = config.cache_config.cache_dtype
+        settings = self._options.settings.with_dtype(
+            config.model_config.dtype if dtype == "auto" else dtype
+        )
         if settings.metrics_port is None:
             return settings
         engine = parallel.data_parallel_index * (parallel.world_size + 1)

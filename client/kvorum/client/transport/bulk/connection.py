@@ -96,6 +96,7 @@ class Connection:
         welcome: the node's limits, from the AUTH response.
         store_bytes: how much a store should have in flight, as the node last said; 0 if unknown.
         handles: handles of open namespaces, by name and fingerprint digest.
+        element_type: see `ClientSettings`; sent with each OPEN.
         is_temporary: whether its pool closes it after one use.
         late_ids: the requests whose responses are overdue, and will be discarded.
     """
@@ -113,6 +114,7 @@ class Connection:
         self.allows_stripes = self.supports_strong_puts = self.supports_batch_trailers = False
         self.supports_tallies = self.supports_supply = self.supports_node_checksums = False
         self.store_bytes = 0
+        self.element_type = ""
         self.is_temporary = False
         self.shared: SharedMemory | None = None
         self.remote: RemoteArena | None = None
@@ -459,7 +461,8 @@ class Connection:
         """Return the handle of a namespace on this connection, opening it on first use."""
         handle = self.handles.get((namespace, fingerprint_digest))
         if handle is None:
-            header, _ = self.call(Opcode.OPEN, pack_open(fingerprint_digest, namespace), timeouts)
+            body = pack_open(fingerprint_digest, namespace, self.element_type)
+            header, _ = self.call(Opcode.OPEN, body, timeouts)
             handle = self.handles[namespace, fingerprint_digest] = header.handle
         return handle
 

@@ -76,6 +76,7 @@ class ConnectionPool:
         on_local_change: Callable[[], None] = lambda: None,
     ) -> None:
         self.node = node
+        self.element_type = ""
         self.hello_at = 0.0
         self.hello_backoff = Backoff(HELLO_RETRY_S, HELLO_RETRY_S_MAX)
         self.hello_running = False
@@ -460,7 +461,7 @@ class ConnectionPool:
                 self._log_failure(error)
                 has_stalled |= endpoint.is_unix and isinstance(error, DeadlineError)
                 continue  # try the next endpoint; gRPC is the fallback
-            conn.remote = self.remote
+            conn.remote, conn.element_type = self.remote, self.element_type
             # The Unix socket works again once the stall is over, and only it has shared memory.
             conn.is_temporary = has_stalled and not endpoint.is_unix
             with self._lock:

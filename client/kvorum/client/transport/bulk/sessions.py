@@ -203,6 +203,7 @@ class BulkTransport:
                     submit=self.executor.submit,
                     on_local_change=partial(self.call_soon, self._local_changed.set),
                 )
+                self._pools[key].element_type = self._settings.element_type
                 if self.enabled and (name := self._settings.one_sided_transport):
                     from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # loads NumPy
 
