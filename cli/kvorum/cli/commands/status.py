@@ -35,6 +35,7 @@ from kvorum.client.admin.edges import EdgeInfo
 from kvorum.client.admin.hosts import HostInfo
 from kvorum.core.config.zone_prices import GB, ZonePrices
 from kvorum.core.errors import UnauthenticatedError
+from kvorum.core.status.compression import compression_status
 from kvorum.core.status.conditions import active_conditions
 from kvorum.core.status.disk_status import disk_status, drive_faults, erasure_status
 from kvorum.core.status.host_status import absent_hosts, host_totals, with_host_usage
@@ -106,6 +107,12 @@ def report(
         "health": health(nodes, idle).value,
         "problems": [text for _, text in _problems(ordered, idle)],
         "supplied": supply_status([*(node.counters for node in nodes), host_total]),
+        "compression": compression_status(
+            [
+                *({**node.counters, "used_bytes": node.used_bytes} for node in nodes),
+                *(host.counters for host in hosts if not host.problem),
+            ]
+        ),
         "epoch": topology.epoch,
         "zones": [
             {"zone": zone, **_sums(node for node in nodes if node.info.zone == zone)}
@@ -376,6 +383,17 @@ def _supply_table(report: dict[str, Any]) -> Table:
     return Table("Supplied to engines", (*heads, "prompt tokens", "lookup hit ratio"), rows)
 
 
+def _compression_table(report: dict[str, Any]) -> Table:
+    found = report["compression"] or {}
+    rows = [
+        (name, format_size(tier["used_bytes"]), format_size(tier["saved_bytes"]), f"{ratio:.2f}")
+        for name in ("memory", "disk")
+        if (tier := found.get(name)) and (ratio := tier["ratio"])
+    ]
+    title = f"Compression on {format_count(found.get('nodes', 0), 'node')}"
+    return Table(title, ("tier", "used", "saved", "ratio"), rows, ("tier",))
+
+
 def tables(report: dict[str, Any]) -> list[Table]:
     """Return the non-empty tables of a report."""
     nodes = Table(
@@ -435,6 +453,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
     found = (
         problems,
         _supply_table(report),
+        _compression_table(report),
         *audit_tables(report["audits"]),
         nodes,
         disks,
