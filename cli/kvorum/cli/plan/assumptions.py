@@ -15,7 +15,7 @@ from kvorum.cli.plan.model.config import Config
 from kvorum.cli.plan.model.context import context_tokens
 from kvorum.cli.plan.model.sizes import Model, describe
 from kvorum.cli.plan.on_hosts import fewest_cpus
-from kvorum.cli.plan.rates import Route, RouteCosts, costs_of, host_rates
+from kvorum.cli.plan.rates import Compression, Route, RouteCosts, costs_of, host_rates
 from kvorum.cli.plan.reuse import Traffic, traffic_of_log, traffic_of_rates
 from kvorum.cli.plan.workload import ZONES, Workload, in_whole_blocks
 from kvorum.core import limits
@@ -24,6 +24,7 @@ from kvorum.core.config.zone_prices import ZonePrices
 _WEIGHTS_SHARE_MAX: Final = 0.7
 _VLLM_MEMORY_SHARE: Final = 0.9
 _VLLM_BLOCK_TOKENS: Final = 16
+_FP8_BITS: Final = 8
 _BLOCKS_PER_PROMPT_MIN: Final = 3
 _UTILIZATION: Final = 0.5
 _EXPERTS_UTILIZATION: Final = 0.3
@@ -69,6 +70,12 @@ def derive(checkpoint: Checkpoint, given: dict[str, Any]) -> Inputs:
     flags = dict(given)
     model = _place_model(checkpoint, flags)
     warnings = _unsettled_doubts(model, given)
+    if flags["compression"] > 1:
+        if flags["kv_bits"] <= _FP8_BITS:
+            raise UsageError(
+                "nodes do not compress KV of 8 bits", field="--compression", limit="1 for FP8"
+            )
+        warnings.append('--compression needs the connector option "codec": "lossless".')
     traffic = _traffic(model, flags)
     warnings += traffic.notes
     if 0 < (context := context_tokens(Config(checkpoint.config))) < traffic.prompt_tokens:
@@ -296,6 +303,7 @@ def _site_with_cpus(workload: Workload, flags: dict[str, Any]) -> Site:
         cpu_price=flags["cpu_price"],
         gib_price=flags["memory_price"],
         disks=Disks(flags["disk_rate"], flags["disk_price"], flags["disk_writes_per_day"]),
+        compression=Compression(flags["compression"]),
         prices=ZonePrices(
             cross_zone_price=flags["cross_zone_price"],
             gpu_price=workload.gpu_price,

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvorum.autoscaler.control import ControlSettings
-from kvorum.cli.plan.rates import HostRates
+from kvorum.cli.plan.rates import Compression, HostRates
 from kvorum.cli.plan.workload import ZONES, Workload
 from kvorum.core import limits
 from kvorum.core.config.zone_prices import GB, ZonePrices
@@ -105,6 +105,13 @@ class Site:
     gib_price: float
     disks: Disks
     prices: ZonePrices
+    compression: Compression
+
+    def node_writes(self, disk_bytes: int, new_bytes_per_s: float) -> DiskWrites:
+        """Return `Disks.writes` for one of Kvorum's nodes, in bytes before its compression."""
+        ratio = self.compression.ratio
+        disks = self.disks._replace(bytes_per_s=ratio * self.disks.bytes_per_s)
+        return disks.writes(round(ratio * disk_bytes), new_bytes_per_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,19 +234,22 @@ class _Cluster:
         """Return the estimate for a number of shards."""
         workload, site, nodes = self._workload, self._site, shards * ZONES
         new_bytes_per_s = self._copies * workload.stored_bytes_per_s(workload.traffic.reuse) / nodes
-        writes = site.disks.writes(self._pods.disk_bytes, new_bytes_per_s)
-        in_memory = self._hit_ratio(nodes * self._arena_bytes)
+        writes = site.node_writes(self._pods.disk_bytes, new_bytes_per_s)
+        in_memory = self._hit_ratio(nodes * self._arena_bytes * site.compression.ratio)
         cached = writes.hit_ratio(in_memory, self._hit_ratio(nodes * writes.covered_bytes))
         hit = self._restored_share(cached)
         restored = workload.requests_per_s * workload.fetched_bytes(hit)
         stored = workload.stored_bytes_per_s(self._own_hit_ratio + hit)
         load = (restored + stored) / (nodes * site.node_bytes_per_s)
+        copied = self._copies * stored
+        load = site.compression.load(load, copied / nodes, restored / nodes, self._pods.cpus)
 
         disk_share = 1 - self._restored_share(in_memory) / hit if hit else 0.0
         disk_read_rate = writes.read_bytes_per_s
         disk_load = disk_share * restored / (nodes * disk_read_rate)
 
         node_rate = spare_rate(site.node_bytes_per_s, load)
+        node_rate = min(node_rate, site.compression.decode_bytes_per_s(self._pods.cpus))
         if disk_share > 0:
             node_rate = min(node_rate, spare_rate(disk_read_rate, disk_load) / disk_share)
         fetch_rate = min(workload.link_bytes_per_s, self._nodes_per_fetch(shards) * node_rate)

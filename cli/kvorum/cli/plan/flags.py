@@ -250,6 +250,9 @@ _NODES: Final = {
     "disk_rate": _Flag(
         _RATE, "3GB/s", 1e6, 1e12, "Rate of all disks of a host or a cache pod together."
     ),
+    "compression": _Flag(
+        _COUNT, "1", 1, 2, "Gain of the connectors' codec lossless: 1.4 for bf16, 1.1 for fp16."
+    ),
     "disk_price": _Flag(_HOURLY, 0.0001, 0, 1e9, "Price of 1 GiB of disk for an hour."),
     "disk_writes_per_day": _Flag(
         _COUNT, "1", 1e-3, 1e6, "Endurance: how often a day a disk may be overwritten (DWPD)."

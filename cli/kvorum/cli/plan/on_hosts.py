@@ -222,8 +222,8 @@ class _HostNodes(_HostCache):
         workload, site = self._workload, self._site
         memory_bytes = _usable_memory(site.host_pods.memory_bytes, disk_bytes)
         arena_bytes = site.hosts * _arena_bytes(memory_bytes, disk_bytes)
-        writes = site.disks.writes(disk_bytes, self._new_bytes_per_s)
-        in_memory = workload.hits(self._hosts, arena_bytes)
+        writes = site.node_writes(disk_bytes, self._new_bytes_per_s)
+        in_memory = workload.hits(self._hosts, arena_bytes * site.compression.ratio)
         on_disk = workload.hits(self._hosts, site.hosts * writes.covered_bytes)
         cached = writes.hit_ratio(in_memory.pooled, on_disk.pooled)
         local = writes.hit_ratio(in_memory.local, on_disk.local)
@@ -243,6 +243,7 @@ class _HostNodes(_HostCache):
         remote_rate = min(workload.link_bytes_per_s, site.host_rates.remote_hit, spare_remote_rate)
         disk_rate = spare_rate(writes.read_bytes_per_s, disk_load)
         byte_s = remote_share / remote_rate + disk_share / disk_rate
+        byte_s += 1 / site.compression.decode_bytes_per_s(site.host_pods.cpus)
         fetch_rate = 1 / (1 / client_rate + byte_s / _hosts_per_engine(workload, site))
         if skips := workload.skips_fetches(fetch_rate):
             hit = restored = 0.0
@@ -285,7 +286,9 @@ class _HostNodes(_HostCache):
         rates = self._site.host_rates
         restored_byte_s = (1 - disk_share) / rates.local_load + disk_share / rates.disk_load
         restored_byte_s += 2 * remote_share / rates.remote
-        return (stored / rates.store + restored * restored_byte_s) / self._site.hosts
+        hosts, cpus = self._site.hosts, self._site.host_pods.cpus
+        load = (stored / rates.store + restored * restored_byte_s) / hosts
+        return self._site.compression.load(load, stored / hosts, restored / hosts, cpus)
 
     def _client_bytes_per_s(self) -> float:
         """Return what an engine loads from its hosts' memory, with up to one CPU for each GPU."""

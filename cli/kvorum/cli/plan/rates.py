@@ -7,13 +7,18 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 from enum import StrEnum
 from importlib import resources
 from typing import Final, NamedTuple
 
 from kvorum.core.config.zone_prices import GB
+from kvorum.node.tiers.settings import decoding_threads, encoding_threads
 
 COSTS_FILE: Final = "route_costs.json"
+# From `python -m bench.compression`.
+_ENCODE_BYTES_PER_CPU_S: Final = 1.2 * GB
+_DECODE_BYTES_PER_CPU_S: Final = 2.4 * GB
 
 
 class Route(StrEnum):
@@ -120,3 +125,26 @@ def host_rates(costs: RouteCosts, cpus: float, store: float, remote: float) -> H
 
 def _rate(ms_per_gb: float) -> float:
     return 1000 * GB / ms_per_gb
+
+
+class Compression(NamedTuple):
+    """What the codec `lossless` gains and costs on a node; nothing with a `ratio` of 1."""
+
+    ratio: float
+
+    def decode_bytes_per_s(self, cpus: float) -> float:
+        """Return the rate at which a node decodes hits."""
+        if self.ratio == 1:
+            return math.inf
+        return min(decoding_threads(cpus), cpus) * _DECODE_BYTES_PER_CPU_S
+
+    def load(self, load: float, stored: float, restored: float, cpus: float) -> float:
+        """Add the coding of one node's bytes per second to its load, or to that of its threads.
+
+        Compressing a block again after its hit can wait, so that is not counted.
+        """
+        if self.ratio == 1:
+            return load
+        encoding, decoding = stored / _ENCODE_BYTES_PER_CPU_S, restored / _DECODE_BYTES_PER_CPU_S
+        of_threads = max(encoding / encoding_threads(cpus), decoding / decoding_threads(cpus))
+        return max(load + (encoding + decoding) / cpus, of_threads)

@@ -584,3 +584,19 @@ def test_a_host_node_gets_no_cpus_that_its_event_loop_cannot_use(plan):
     assert found["assumptions"]["host_cpus"] < 32
     assert choice(found, "gpu_hosts")["load"] <= 1.01 * choice(many, "gpu_hosts")["load"]
     assert "event loop" in found["obstacles"][0]
+
+
+def test_compression_counts_as_more_memory_and_more_cpus_on_hosts(plan):
+    scarce = (*HOSTS, "--reuse-after", "1h", "--host-disk", "0")
+    raw, compressed, larger = (
+        choice(plan(*scarce, *flags), "gpu_hosts")
+        for flags in ((), ("--compression", "1.5"), ("--host-memory", "768GiB"))
+    )
+    assert compressed["hit_ratio"] > raw["hit_ratio"]
+    assert compressed["hit_ratio"] == pytest.approx(larger["hit_ratio"], rel=0.02)
+    assert compressed["load"] > larger["load"]
+
+
+def test_compression_of_fp8_is_refused(capsys):
+    assert run(["plan", LLAMA, "--kv-bits", "8", "--compression", "1.4"]) != 0
+    assert "do not compress KV of 8 bits" in capsys.readouterr().err
