@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 
 from kvorum.autoscaler.control import ControlSettings
+from kvorum.autoscaler.control.controller import size_after_scale_in
 from kvorum.autoscaler.model import HostTraffic, MissRatioCurve
 from kvorum.core.config.settings import NUMBER, check_fields, require, setting
 
@@ -75,7 +76,8 @@ class CostModel:
         zones: nodes per shard.
         transfer_per_hour: the cost of the traffic between zones, at any size.
         hosts: the lookups at host nodes; None in a cluster without any.
-        shards_needed: the fewest that hold the directory and the pins.
+        shards_needed: the fewest that hold the directory, the pins and the strong tier.
+        is_degraded: the cluster must not be scaled in now.
     """
 
     settings: CostSettings
@@ -87,6 +89,7 @@ class CostModel:
     transfer_per_hour: float = 0.0
     hosts: HostTraffic | None = None
     shards_needed: int = 1
+    is_degraded: bool = False
 
     def estimate(self, shards: int) -> Estimate:
         """Return the values at `shards`, which is at least 1."""
@@ -115,16 +118,17 @@ class CostModel:
         return _elasticity(self.estimate(shards), self.estimate(shards + 1))
 
     def is_marginal_low(self, shards: int) -> bool:
-        """Return whether to warn that another shard would add little.
+        """Return whether to warn that another shard would add little, and fewer would do.
 
-        That is normal for members that have room for the directory. So with host nodes, there must
-        also be a surplus that the controller would remove.
+        A low value alone is normal at the right size. So a smaller size must be recommended, and
+        the surplus must be one that the controller can remove.
         """
-        if self.hosts is not None:
-            needed = max(self.shards_needed, math.ceil(self.demand / self.control.target_load))
-            if shards - needed < self.control.scale_in_margin * shards:
-                return False
-        return self.marginal(shards) < self.settings.marginal_min
+        if self.is_degraded or self.marginal(shards) >= self.settings.marginal_min:
+            return False
+        control = self.control
+        needed = max(self.recommended(), math.ceil(self.demand / control.target_load))
+        needed = max(needed, self.shards_needed)  # which may be above `shards_max`
+        return size_after_scale_in(control, shards, needed, control.shards_min) < shards
 
     def recommended(self) -> int:
         """Return the size that best trades performance against cost, within the limits.

@@ -274,7 +274,7 @@ class AutoscalerState(_message.Message):
     error: _builtins.str
     """Why the decision could not be applied; empty if it was."""
     is_marginal_low: _builtins.bool
-    """Whether the marginal performance per cost is below its threshold."""
+    """Whether the marginal performance per cost is below its threshold and fewer shards would do."""
     goal_shards: _builtins.int
     """The number of shards that is being worked towards; 0 if no change is in progress."""
     controller: _builtins.str

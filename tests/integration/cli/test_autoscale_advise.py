@@ -18,7 +18,8 @@ def test_advise_recommends_a_size_for_idle_and_loaded_clusters(cluster, kvorum, 
     idle = kvorum(*command, "--json").value
     assert (idle["shards"], idle["recommended_shards"]) == (1, 1)
     assert idle["rows"][0]["hit_ratio"] is None
-    assert "too few lookups" in idle["warnings"][1]
+    (warning,) = idle["warnings"]
+    assert "too few lookups" in warning
 
     with Client(
         cluster.endpoints, namespace="advise", fingerprint=LARGE, zone="a", settings=NO_HEDGING
@@ -36,7 +37,7 @@ def test_advise_recommends_a_size_for_idle_and_loaded_clusters(cluster, kvorum, 
     assert rows[0]["hit_ratio"] > 0.5
     text = kvorum(*command, "--plot", str(tmp_path / "advice.svg")).out
     assert "Recommended: 1 shard; now 1." in text
-    assert "below 0.15" in text
+    assert "Warning" not in text
     assert "hit ratio" in (tmp_path / "advice.svg").read_text()
 
 

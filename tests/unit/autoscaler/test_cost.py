@@ -8,6 +8,7 @@ import pytest
 from kvorum.autoscaler.control import ControlSettings
 from kvorum.autoscaler.cost import CostModel, CostSettings
 from kvorum.autoscaler.model import MissRatioCurve
+from kvorum.cli.autoscale.advise import advice
 from kvorum.core.errors import InvalidArgumentError
 
 SHARD = 30 << 30
@@ -66,3 +67,36 @@ def test_transfer_cost_is_the_same_at_every_size():
     priced = replace(free, transfer_per_hour=100.0)
     assert priced.estimate(2).cost_per_hour == pytest.approx(free.estimate(2).cost_per_hour + 100)
     assert priced.marginal(2) > 10 * free.marginal(2)
+
+
+@pytest.mark.parametrize(
+    ("changes", "smallest"),
+    [
+        pytest.param({}, 2, id="one shard"),
+        pytest.param({"control": ControlSettings(shards_min=3)}, 4, id="shards_min"),
+        pytest.param({"demand": 2.1}, 5, id="the target load"),
+        pytest.param({"demand": 6.4}, 12, id="the margin of a scale-in"),
+        pytest.param({"demand": 1, "control": ControlSettings(step_shards=2)}, 4, id="the step"),
+        pytest.param({"shards_needed": 5}, 6, id="stored data"),
+        pytest.param(
+            {"shards_needed": 5, "control": ControlSettings(shards_max=2)}, 6, id="data over limit"
+        ),
+        pytest.param({"curve": model({4: 0.2}).curve}, 5, id="the knee of the curve"),
+        pytest.param({"is_degraded": True}, 20, id="degraded"),
+    ],
+)
+def test_a_low_marginal_is_reported_only_if_the_cluster_could_be_smaller(changes, smallest):
+    costs = replace(model({1: 0.1}), **changes)
+    low = [shards for shards in range(1, 20) if costs.is_marginal_low(shards)]
+    assert low == list(range(smallest, 20))
+
+
+def test_a_surplus_is_not_reported_while_another_shard_pays():
+    assert not model({1: 0.5, 8: 0.5, 9: 0.4}).is_marginal_low(8)
+
+
+def test_advice_names_the_minimum_if_only_that_keeps_a_surplus():
+    costs = replace(model({1: 0.1}), control=ControlSettings(shards_min=3))
+    assert advice(costs, 3)["warnings"] == ["fewer shards would do, but control.shards_min is 3"]
+    assert "below 0.15" in advice(costs, 4)["warnings"][0]
+    assert advice(model({1: 0.1}), 1)["warnings"] == []

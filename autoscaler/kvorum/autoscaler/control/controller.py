@@ -183,8 +183,7 @@ class Controller:
         settings, state = self._settings, self._state
         requested = _requested(seen)
         needed = math.ceil(max(output, state.peak / (settings.scale_out_load * _LEVEL_HYSTERESIS)))
-        # Strong-tier data cannot be evicted, so it must fit on the remaining shards.
-        stored = math.ceil(seen.disk_fill * seen.shards / DISK_FILL_MAX)
+        stored = strong_tier_shards(seen.disk_fill, seen.shards)
         if stored > max(needed, settings.shards_min):
             needed, status = stored, f"{status}; the strong tier needs {_shards(stored)}"
         if seen.floor.shards > max(needed, settings.shards_min):
@@ -192,9 +191,8 @@ class Controller:
             status = f"{status}; {seen.floor.cause} needs {_shards(needed)}"
         # A request that the actuator has not fulfilled is withdrawn before any shard is drained.
         floor = max(settings.shards_min, seen.shards if seen.starting else 0)
-        steps = (requested - needed) // settings.step_shards
-        shards = floor if needed <= floor else requested - steps * settings.step_shards
-        if requested - shards < settings.scale_in_margin * requested:
+        shards = size_after_scale_in(settings, requested, needed, floor)
+        if shards == requested:
             state.surplus_s = 0.0
             starting = f"; starting {_shards(seen.starting)}" if seen.starting else ""
             return _hold(seen, status + starting)
@@ -243,6 +241,21 @@ class Controller:
             forecast=forecast.demand if forecast else None,
             forecast_error=forecast.error if forecast else None,
         )
+
+
+def strong_tier_shards(disk_fill: float, shards: int) -> int:
+    """Return the fewest shards that hold the strong tier's data, which cannot be evicted."""
+    return math.ceil(disk_fill * shards / DISK_FILL_MAX)
+
+
+def size_after_scale_in(settings: ControlSettings, shards: int, needed: int, floor: int) -> int:
+    """Return the size that a scale-in leaves, or `shards` if the surplus is too small for one.
+
+    It removes whole steps and keeps `needed` shards, but may end at `floor` with part of a step.
+    """
+    steps = (shards - needed) // settings.step_shards
+    left = floor if needed <= floor else shards - steps * settings.step_shards
+    return shards if shards - left < settings.scale_in_margin * shards else left
 
 
 def _requested(seen: Observation) -> int:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from kvorum.autoscaler.control import ControlSettings
+from kvorum.autoscaler.control.controller import strong_tier_shards
 from kvorum.autoscaler.cost import CostModel, CostSettings
 from kvorum.autoscaler.model import NO_FLOOR, Floor, HostTraffic, MissRatioCurve
 from kvorum.autoscaler.signals.catalog import SIGNALS
@@ -52,6 +53,7 @@ class Reading:
         floor: see `Observation`.
         hosts: the lookups at host nodes; None in a cluster without any.
         host_growth: what larger hosts would gain.
+        shards: the shards that own slots.
     """
 
     signals: Mapping[str, float | None] = field(default_factory=lambda: dict.fromkeys(_NAMES))
@@ -65,9 +67,11 @@ class Reading:
     floor: Floor = NO_FLOOR
     hosts: HostTraffic | None = None
     host_growth: tuple[HostGrowth, ...] = ()
+    shards: int = 1
 
     def cost_model(self, settings: CostSettings, control: ControlSettings, zones: int) -> CostModel:
         """Return the cost model of a reading that has a demand."""
+        stored = strong_tier_shards(self.signals.get("disk_fill") or 0.0, self.shards)
         return CostModel(
             settings=settings,
             control=control,
@@ -77,7 +81,8 @@ class Reading:
             zones=zones,
             transfer_per_hour=self.transfer_per_hour,
             hosts=self.hosts,
-            shards_needed=self.floor.shards,
+            shards_needed=max(self.floor.shards, stored),
+            is_degraded=bool(self.degraded),
         )
 
 
@@ -120,8 +125,9 @@ class SignalEstimator:
         filled = {"directory_fill": directory, "pin_fill": pins.shards()}
         stored = {name: part for name, part in filled.items() if part is not None}
         growth = host_growth(of_hosts.values())
-        signals: Signals = dict.fromkeys(_NAMES) | _gauges(reports, of_hosts.values())
-        signals |= growth_signals(growth)
+        signals: Signals = (
+            dict.fromkeys(_NAMES) | _gauges(reports, of_hosts.values()) | growth_signals(growth)
+        )
         problems = [
             *_node_problems(needed, cluster.nodes),
             *self._replication_problems(now_s, reports, nodes.values()),
@@ -131,6 +137,7 @@ class SignalEstimator:
         )
         arena_bytes = sum(report.arena_bytes for report in reports) // max(len(reports), 1)
         owners = [one for one in needed if slots.get(one.shard)]
+        shards = len({one.shard for one in owners})
         measured = [one for one in owners if one.name in nodes]
         demand = requests_per_s = offloadable = host_traffic = None
         if 2 * len(measured) > len(owners) and arena_bytes:
@@ -139,7 +146,7 @@ class SignalEstimator:
             served = estimate_demand(nodes.values(), edges, zones)
             offered = Demand._make(value / coverage for value in served)
             parts = self._shards_needed(offered, zones, reuse, arena_bytes)
-            demand, shards = max(parts.values()), len({one.shard for one in owners})
+            demand = max(parts.values())
             requests_per_s = offered.requests_per_s + sum(one.rates.requests for one in hosts)
             if directory is not None:
                 demand = max(demand, *stored.values())
@@ -165,6 +172,7 @@ class SignalEstimator:
             floor=scale_in_floor(directory, pins),
             hosts=host_traffic,
             host_growth=growth,
+            shards=shards,
         )
 
     def _offloadable(self, offered: Demand, zones: int, parts: Mapping[str, float]) -> float:

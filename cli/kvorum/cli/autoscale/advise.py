@@ -6,7 +6,7 @@ import asyncio
 import json
 import time
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -121,10 +121,15 @@ def advice(model: CostModel, shards: int) -> dict[str, Any]:
     stride = -(-largest // _EVEN_SIZES_MAX)
     sizes.update(range(stride, largest + 1, stride))
     warnings = []
+    without_minimum = replace(model, control=replace(model.control, shards_min=1))
     if model.is_marginal_low(shards):
         warnings.append(
             f"marginal performance per cost is {marginal:.2f}, below "
-            f"{model.settings.marginal_min:g}: another shard would add little"
+            f"{model.settings.marginal_min:g}: another shard would add little, and fewer would do"
+        )
+    elif without_minimum.is_marginal_low(shards):
+        warnings.append(
+            f"fewer shards would do, but control.shards_min is {model.control.shards_min}"
         )
     if model.estimate(shards).hit_ratio is None:
         warnings.append("too few lookups for a miss-ratio curve: only throughput is counted")

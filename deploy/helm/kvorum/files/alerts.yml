@@ -276,7 +276,7 @@ groups:
         for: 1h
         labels: {severity: info}
         annotations:
-          summary: "More shards would add little to the performance of {{ $labels.cluster }} for their cost."
+          summary: "Fewer shards would do for {{ $labels.cluster }}, and more would add little for their cost."
           runbook_url: docs/guides/runbooks.md#kvorummarginalperformancelow
 
       # Host and edge nodes are included. Costs below 0.1 per hour, such as those of heartbeats, are ignored.

@@ -7,6 +7,8 @@ from dataclasses import fields
 
 import pytest
 
+from kvorum.autoscaler.control import ControlSettings
+from kvorum.autoscaler.cost import CostSettings
 from kvorum.autoscaler.signals import SIGNALS, SignalEstimator, SignalSettings
 from kvorum.autoscaler.signals.rates import Rates
 from kvorum.client.cluster.load import ClusterLoad
@@ -223,3 +225,17 @@ def test_a_bad_setting_is_named(name, value):
     with pytest.raises(InvalidArgumentError) as raised:
         SignalSettings(**{name: value})
     assert raised.value.field == name
+
+
+@pytest.mark.parametrize(
+    ("gauges", "recommended", "is_low"),
+    [
+        ({}, 1, True),
+        ({"disk_fill": 0.5}, 3, True),
+        ({"disk_fill": 0.7}, 4, False),
+        ({"missing_copies": 1}, 1, False),
+    ],
+)
+def test_the_cost_model_knows_what_prevents_a_scale_in(gauges, recommended, is_low):
+    model = read(4, gauges=gauges).cost_model(CostSettings(), ControlSettings(), 3)
+    assert (model.recommended(), model.is_marginal_low(4)) == (recommended, is_low)

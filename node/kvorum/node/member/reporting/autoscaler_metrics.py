@@ -54,7 +54,7 @@ METRICS: Final = (
     _metric("failing", "1 if the latest step had an error.", "", lambda state: bool(state.error)),
     _metric(
         "marginal_performance_low",
-        "1 if the marginal performance per cost is below cost.marginal_min.",
+        "1 if fewer shards would do, and the marginal performance per cost is below its minimum.",
         "",
         lambda state: state.is_marginal_low,
     ),
