@@ -15,7 +15,7 @@ def trace(tmp_path):
 
 def test_json_compares_the_three_controllers(here, trace):
     flags = ("--trace", trace, "--set", "control.shards_max=40", "--json")
-    result = here("autoscale", "simulate", *flags).value
+    result = here("autoscale", "simulate", *flags, "--set", "forecast.horizon_s=5m").value
     assert (result["trace"]["hours"], result["trace"]["peak_shards"]) == (1.5, 20)
     ours, hpa, fixed = result["rows"]
     assert [row["controller"] for row in result["rows"]] == ["kvorum", "hpa", "fixed"]

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 BUCKETS_MAX: Final = 30_000
 """Keeps the stored history within one policy of the control group."""
 _HORIZON_BUCKETS_MAX: Final = 100
+"""Bounds the work of a backtest. A short `bucket_s` shortens the horizon, and is no error."""
 _DAY_S: Final = 86_400
 _BASELINE: Final = "persistence"
 _ORIGINS_MIN: Final = 24
@@ -43,7 +44,8 @@ class ForecastSettings:
         lstm: also train an LSTM; needs torch.
         bucket_s: resolution of the history.
         history_s: length of the history.
-        horizon_s: how far to look ahead; at least the time that a scale-out takes.
+        horizon_s: how far to look ahead, of which at most 100 buckets are used. It should cover a
+            scale-out, and the time by which a daily peak varies.
         backtest_s: the most recent history, on which the models are compared and not fitted.
         refit_s: time between backtests.
     """
@@ -52,7 +54,7 @@ class ForecastSettings:
     lstm: bool = setting(False, BOOLEAN)
     bucket_s: float = setting(300.0, DURATION, 0.1, _DAY_S)
     history_s: float = setting(28.0 * _DAY_S, DURATION)
-    horizon_s: float = setting(300.0, DURATION, 0)
+    horizon_s: float = setting(3_600.0, DURATION, 0, 100 * _DAY_S)
     backtest_s: float = setting(1.0 * _DAY_S, DURATION)
     refit_s: float = setting(3_600.0, DURATION, 1, 7 * _DAY_S)
 
@@ -60,8 +62,6 @@ class ForecastSettings:
         check_fields(self)
         fits = self.bucket_s <= self.history_s <= self.bucket_s * BUCKETS_MAX
         require(self, "history_s", fits, f"1 to {BUCKETS_MAX} times bucket_s")
-        is_near = self.horizon_s <= self.bucket_s * _HORIZON_BUCKETS_MAX
-        require(self, "horizon_s", is_near, f"at most {_HORIZON_BUCKETS_MAX} times bucket_s")
         require(self, "backtest_s", self.backtest_s >= self.bucket_s, "at least bucket_s")
         require_order(self, "backtest_s", "history_s")
 
@@ -125,7 +125,8 @@ class Forecaster:
         self.settings = settings = settings or ForecastSettings()
         self.scores: dict[str, Score | None] = {}
         self._history = History(settings.bucket_s, settings.buckets(settings.history_s))
-        self._horizon = 1 + settings.buckets(settings.horizon_s)  # the open bucket comes first
+        ahead = settings.buckets(min(settings.horizon_s, _HORIZON_BUCKETS_MAX * settings.bucket_s))
+        self._horizon = 1 + ahead  # the open bucket comes first
         self._lstm = self._load_lstm() if settings.enabled and settings.lstm else None
         self._selection: _Selection | None = None
         self._cached: tuple[Series, _Selection, Forecast | None] | None = None
@@ -163,8 +164,9 @@ class Forecaster:
         values = self._history.closed
         if not self.settings.enabled:
             return
-        tested = min(self.settings.buckets(self.settings.backtest_s), (len(values) + 1) // 2)
-        split = len(values) - tested
+        # The outcome of the latest origins is not known yet, so they do not count.
+        tested = self.settings.buckets(self.settings.backtest_s) + self._horizon
+        split = max(len(values) - tested, len(values) // 2)
         origins = np.arange(split, len(values) - self._horizon)
         actual = seasonal.peak_after(values, origins, self._horizon)
         scores: dict[str, Score | None] = {}

@@ -39,8 +39,9 @@ def persistence(values: Series, origins: Origins) -> Series:
 
 
 def seasonal_naive(period: int, horizon: int) -> Model | None:
-    """Return the model that repeats the change seen one `period` earlier.
+    """Return the model that repeats the change seen one `period` earlier, up to that period's peak.
 
+    Without that limit, a rise that comes early, or a burst, would have the usual rise added to it.
     It takes the median of up to three periods, so that one old spike does not return.
     """
     return partial(_repeat, period, horizon) if period >= horizon else None
@@ -78,10 +79,16 @@ def detect_period(values: Series) -> int:
 
 def _repeat(period: int, horizon: int, values: Series, origins: Origins) -> Series:
     earlier = [origins - season * period for season in range(1, _SEASONS + 1)]
-    changes = np.sort(
-        [peak_after(values, at, horizon) - values_at(values, at) for at in earlier], 0
-    )
-    known = (~np.isnan(changes)).sum(axis=0)  # NaN sorts last
-    lower_median = changes[np.maximum(known - 1, 0) // 2, np.arange(len(origins))]
-    predicted: Series = np.maximum(values[origins] + lower_median, 0)
+    peaks = np.array([peak_after(values, at, horizon) for at in earlier])
+    changes = peaks - [values_at(values, at) for at in earlier]
+    changed = np.maximum(values[origins] + _lower_median(changes), 0)
+    predicted: Series = np.minimum(changed, _lower_median(peaks))
     return predicted
+
+
+def _lower_median(rows: Series) -> Series:
+    """Return the lower median of each column's known values; NaN if it has none."""
+    known = (~np.isnan(rows)).sum(axis=0)
+    ordered = np.sort(rows, axis=0)  # NaN sorts last
+    medians: Series = ordered[np.maximum(known - 1, 0) // 2, np.arange(rows.shape[1])]
+    return medians

@@ -116,7 +116,7 @@ def test_a_forecast_peak_warms_and_scales_out_before_it_arrives():
         decision = controller.step(Observation(time_s=3 * 86_400 + time_s, demand=2, shards=3))
         if decision.warm or decision.action != "hold":
             break
-    assert 300 <= 36_000 - time_s <= 600
+    assert 3_600 <= 36_000 - time_s <= 3_900
     assert (decision.action, decision.warm, decision.forecast) == ("scale_out", True, 8)
     assert decision.shards >= 11
 

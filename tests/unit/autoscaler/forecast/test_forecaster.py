@@ -76,6 +76,30 @@ def test_seasonal_naive_does_not_repeat_a_single_old_spike():
     assert seasonal.seasonal_naive(10, 2)(values, np.array([34])) == [1]
 
 
+def test_seasonal_naive_does_not_add_the_usual_rise_to_one_that_came_early():
+    values = np.tile([1.0, 1, 1, 1, 1, 5, 5, 1, 1, 1], 4)
+    values[33:35] = 5
+    assert seasonal.seasonal_naive(10, 2)(values, np.array([24, 34])).tolist() == [5, 5]
+
+
+def test_seasonal_naive_predicts_the_usual_rise_on_a_quiet_day():
+    values = np.tile([3.0, 3, 3, 3, 3, 5, 5, 3, 3, 3], 4)
+    values[30:] -= 2
+    assert seasonal.seasonal_naive(10, 2)(values, np.array([34])) == [3]
+
+
+def test_the_default_horizon_is_shortened_to_suit_short_buckets():
+    forecaster = Forecaster(ForecastSettings(bucket_s=3, history_s=86_400))
+    for at, value in enumerate(pulses(DAY, 6)):
+        forecaster.observe(3 * at, value)
+    forecaster.refit()
+    assert forecaster.model == "fourier"
+
+
+def test_the_horizon_does_not_shorten_the_backtest():
+    assert fitted(pulses(DAY, 3), backtest_s=7_200).scores["persistence"].origins == 24
+
+
 @pytest.mark.parametrize("period", [2, 3, 50])
 def test_a_model_reads_nothing_after_its_origin(period):
     model, values = seasonal.seasonal_naive(period, 2), pulses(50, 1)
@@ -89,7 +113,7 @@ def test_the_lstm_is_selected_where_only_the_recent_past_predicts():
     pytest.importorskip("torch")
     rng = np.random.default_rng(5)
     ramps = [[2] * rng.integers(5, 40) + [3, 4, 6, 9, 9, 2] for _ in range(60)]
-    forecaster = fitted(np.concatenate([*ramps, [2] * 20, [3, 4, 6]]), lstm=True)
+    forecaster = fitted(np.concatenate([*ramps, [2] * 20, [3, 4, 6]]), lstm=True, horizon_s=300)
     assert forecaster.model == "lstm"
     assert forecaster.forecast().demand == pytest.approx(9, abs=1.5)
 

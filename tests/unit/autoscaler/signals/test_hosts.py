@@ -1,6 +1,5 @@
 """The signals, decisions and advice for synthetic reports of a cluster with host nodes."""
 
-import math
 from dataclasses import replace
 from unittest import mock
 
@@ -161,5 +160,4 @@ async def test_hosts_are_warmed_before_their_daily_peak_also_by_a_successor():
     for forecaster in second._forecasters().values():
         forecaster.refit()
     hours = [at % DAY_S / 3_600 for at in range(4 * DAY_S, 5 * DAY_S, 300) if warms(second, at)]
-    assert hours[0] < 8
-    assert all(math.isclose(hour, 8, abs_tol=0.25) for hour in hours)
+    assert (hours[0], hours[-1]) == pytest.approx((7, 8), abs=0.25)
