@@ -28,8 +28,8 @@ class _Shard:
 class Plant:
     """Shards and edge nodes that take time to start and stop, and what they cost and serve.
 
-    A node is billed from its request until it has stopped. A shard's capacity rises linearly after
-    its start and falls linearly while it drains.
+    A node is billed from its request until it has stopped. A shard's capacity rises linearly for
+    `ramp_s` after its start, as slots and their blocks migrate to it, and falls while it drains.
 
     Attributes:
         requested: the shards last requested.
@@ -41,8 +41,9 @@ class Plant:
         capacities: the capacity in each step, with the demand that edge nodes served.
     """
 
-    def __init__(self, shards: int) -> None:
+    def __init__(self, shards: int, ramp_s: float = RAMP_S) -> None:
         self.requested = shards
+        self._ramp_s = ramp_s
         self.overload_minutes = self.node_hours = self.edge_node_hours = 0.0
         self.direction_changes = self.reversals = 0
         self.capacities = array("d")
@@ -113,7 +114,7 @@ class Plant:
             elif shard.wait_s > 0:
                 shard.wait_s -= STEP_S
             else:
-                shard.capacity = min(1.0, before + STEP_S / RAMP_S)
+                shard.capacity = min(1.0, before + STEP_S / self._ramp_s)
                 shard.joined |= shard.capacity == 1
             total += (before + shard.capacity) / 2
         self._stop_empty()

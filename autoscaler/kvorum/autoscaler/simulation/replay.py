@@ -12,7 +12,7 @@ from typing import Final
 from kvorum.autoscaler.control import Controller, ControlSettings
 from kvorum.autoscaler.forecast import Forecaster, ForecastSettings, Score
 from kvorum.autoscaler.simulation.hpa import Hpa
-from kvorum.autoscaler.simulation.plant import STEP_S, ZONES, Plant
+from kvorum.autoscaler.simulation.plant import RAMP_S, STEP_S, ZONES, Plant
 
 NODE_HOURS_TOLERANCE: Final = 0.02
 
@@ -70,10 +70,8 @@ def compare(
     A controller sees each value only after its step has ended. Kvorum and HPA start at the size
     that carries the first value at `target_load`.
     """
-    first = math.ceil(demand[0] / control.target_load)
-    first = max(control.shards_min, min(control.shards_max, first))
-    ours = Plant(first)
-    forecasts = _run_kvorum(ours, demand, control, forecast)
+    first = _first_size(demand, control)
+    ours, forecasts = run_kvorum(demand, control, forecast)
     target, hpa = _tune_hpa(demand, control, first, ours.node_hours)
     fixed = Plant(round(ours.node_hours / (len(demand) * STEP_S / 3_600 * ZONES)))
     for value in demand:
@@ -81,9 +79,14 @@ def compare(
     return Comparison({"kvorum": ours, "hpa": hpa, "fixed": fixed}, target, forecasts)
 
 
-def _run_kvorum(
-    plant: Plant, demand: Sequence[float], control: ControlSettings, forecast: ForecastSettings
-) -> list[ModelReport]:
+def run_kvorum(
+    demand: Sequence[float],
+    control: ControlSettings,
+    forecast: ForecastSettings,
+    ramp_s: float = RAMP_S,
+) -> tuple[Plant, list[ModelReport]]:
+    """Replay `demand` through Kvorum's controller only. Return its cluster and model reports."""
+    plant = Plant(_first_size(demand, control), ramp_s)
     forecaster = Forecaster(forecast)
     controller = Controller(control, forecaster)
     refit_steps = math.ceil(forecast.refit_s / STEP_S)
@@ -98,10 +101,15 @@ def _run_kvorum(
         if step % refit_steps == 0 or step == len(demand):
             forecaster.refit()
             backtests.append(forecaster.scores)
-    return [
+    return plant, [
         _report(name, [s for one in backtests if (s := one[name])], in_use[name] / len(demand))
         for name in forecaster.scores
     ]
+
+
+def _first_size(demand: Sequence[float], control: ControlSettings) -> int:
+    shards = math.ceil(demand[0] / control.target_load)
+    return max(control.shards_min, min(control.shards_max, shards))
 
 
 def _report(model: str, scores: Sequence[Score], in_use_share: float) -> ModelReport:

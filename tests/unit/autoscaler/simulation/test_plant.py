@@ -20,6 +20,10 @@ def test_a_shard_is_billed_at_once_starts_in_90_s_and_ramps_for_120_s():
     assert plant.node_hours == pytest.approx(9 * 240 / 3_600)
 
 
+def test_a_slower_migration_delays_the_capacity():
+    assert run(Plant(1, ramp_s=1_800), 2_400, 2, 3).overload_minutes == (90 + 900) / 60
+
+
 def test_a_shard_is_billed_while_it_drains_for_180_s():
     plant = run(Plant(2), 165, 1.5, 1)
     assert (plant.observe(0).shards, plant.observe(0).draining) == (2, 1)
