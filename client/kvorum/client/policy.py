@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields
 from functools import partial
 from typing import Final, Self, TypeVar
@@ -12,7 +12,7 @@ from typing import Final, Self, TypeVar
 from kvorum.core import limits
 from kvorum.core.config.codec_policy import CodecPolicy, codec_policy_of
 from kvorum.core.config.settings import DURATION, INTEGER, check_fields, require, setting
-from kvorum.core.errors import InvalidArgumentError, shown
+from kvorum.core.errors import InvalidArgumentError, NamespaceConflictError, shown
 from kvorum.core.validation import check_adaptive, check_at_writer
 from kvorum.v1 import common_pb2, namespace_pb2
 
@@ -170,6 +170,47 @@ class NamespacePolicy(_PolicyBase):
             prefer_latency=message.prefer_latency,
             host_lease_s=message.host_lease_ms / 1000,
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatedPolicy(NamespacePolicy):
+    """Internal: a policy whose `stated` fields a client compares with an existing namespace."""
+
+    stated: tuple[str, ...] = ()
+
+    def compare(self, namespace: namespace_pb2.Namespace) -> Iterator[str]:
+        """Yield a description of each stated field that a namespace contradicts.
+
+        Raises:
+            NamespaceConflictError: it has another tier. No update can change that.
+        """
+        actual = NamespacePolicy.from_message(namespace.policy)
+        if "tier" in self.stated and actual.tier is not self.tier:
+            raise NamespaceConflictError(
+                f"{namespace.name} exists with tier {actual.tier}, not {self.tier}",
+                field="policy.tier",
+                hint="a tier cannot be changed; name another namespace, or none",
+            )
+        rounded = NamespacePolicy.from_message(self.to_message())
+        for name in self.stated:
+            ours = getattr(rounded if name.endswith("_s") else self, name)
+            theirs = getattr(actual, name)
+            if ours != theirs and not self._is_moot(name, actual):
+                yield f"{name} is {_text(ours)}, but the namespace has {_text(theirs)}"
+
+    def _is_moot(self, name: str, actual: NamespacePolicy) -> bool:
+        """Return whether a field leaves the choice to the cluster, or is met in another way."""
+        if name == "locality":
+            return self.locality is Locality.AUTO
+        if name == "replicas":  # host nodes keep one copy, and the field counts the members'
+            return self.replicas <= int(actual.locality is Locality.HOST)
+        if name == "prefer_latency":  # other localities have a warning of their own
+            return actual.locality not in (Locality.LOCAL, Locality.HOST)
+        return False
+
+
+def _text(value: object) -> str:
+    return str(value.value if isinstance(value, enum.Enum) else value).lower()
 
 
 def locality_of(message: namespace_pb2.NamespacePolicy) -> Locality:

@@ -116,6 +116,8 @@ class SchedulerConnector(Connector):
             page_bytes=PAGE_BYTES,
             workers=workers,
         )
+        options = self._options
+        self._scheduler.start_actions(options.pin_limits, accepts_params=options.request_params)
         self.on_new_request = self._scheduler.arrived
         self.before_step = self._scheduler.before_step
         self.undo_loads = self._scheduler.undo_loads

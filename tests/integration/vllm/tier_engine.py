@@ -18,7 +18,6 @@ from kvorum.client.engines.connector.audit import AuditMode
 from kvorum.client.engines.connector.floats import FORMATS
 from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.connector.kv_distance import Span
-from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.shared_files import SharedFiles
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
@@ -28,6 +27,7 @@ from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
+from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups
 from kvorum.client.engines.vllm.tier.hooks import SchedulerHooks
 from kvorum.client.engines.vllm.tier.mover import Assignment, Mover
@@ -138,7 +138,11 @@ class TierEngine:
         self.offloading = FakeOffloading(windows, slots, len(self.workers))
         self.host_cache = self.offloading.manager.primary
 
-        settings = ConnectorSettings.parse({"endpoints": endpoints, "host": host, **options})
+        config = fake_config(has_adapters=True)
+        given = {"endpoints": endpoints, "host": host, **options}
+        config.kv_transfer_config = SimpleNamespace(kv_connector_extra_config=given)
+        parsed = Options.of(config)
+        settings = parsed.settings
         store = KeyedStore(settings, keyed_fingerprint(model, "vllm rows"), PAGE_TOKENS)
         groups = {at: RowGroup(PAGE_TOKENS, bool(rows), 0) for at, rows in enumerate(windows)}
         part_bytes = [PART_BYTES] * len(self.workers)
@@ -154,7 +158,6 @@ class TierEngine:
             memory = memoryview(self.workers[0].memory)
             self.movers = Mover(self.rows, memory, Assignment(spans), settings.transfer_threads)
 
-        config = fake_config(has_adapters=True)
         adapters = AdapterMonitor(config, lambda **_: [{1: Adapter(self.adapter)}])
         self.provenance = Provenance(adapters, ForeignPages(None))
         auditor = Auditor(AuditMode.STOP, 16, is_enabled=True)
@@ -168,6 +171,7 @@ class TierEngine:
         )
         self.scheduler.break_even.is_slower = lambda *_: False  # stamps take no time to compute
         self._closing.callback(self.scheduler.close)
+        self.scheduler.start_actions(parsed.pin_limits, accepts_params=parsed.request_params)
         self.hooks = SchedulerHooks(
             self.scheduler, self.offloading, self.host_cache, workers=len(self.workers)
         )

@@ -22,7 +22,7 @@ from kvorum.cli.options import (
 )
 from kvorum.cli.output import Table, format_size, print_result
 from kvorum.cli.parameters import SIZE, duration
-from kvorum.client import AsyncAdmin, Consistency, Locality, NamespaceInfo, NamespacePolicy
+from kvorum.client import AsyncAdmin, Consistency, Locality, NamespaceInfo, NamespacePolicy, Tier
 from kvorum.core.config.codec_policy import codec_policy_of
 from kvorum.core.config.setting_scopes import SCOPES
 from kvorum.core.errors import KvorumError, UnavailableError
@@ -188,6 +188,9 @@ def update(
             "--locality spread to replicate all blocks",
             err=True,
         )
+    is_strong_opaque = after.policy.tier == Tier.STRONG and after.fingerprint.layout == "opaque"
+    if "codec" in given and is_strong_opaque and _codec(after) != "raw":
+        click.echo("warning: the strong tier does not compress an engine's blocks", err=True)
     print_result(as_json, _value(after), f"{name} is now at revision {after.revision}")
 
 

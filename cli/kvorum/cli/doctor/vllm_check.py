@@ -171,6 +171,9 @@ def temporary_options(
     try:
         with tempfile.TemporaryDirectory(prefix="kvorum-doctor-") as directory:
             options = {**setup.options, **setup.cluster_options(Path(directory))}
+            # These could conflict with the check's own TTL, or outlast its namespace.
+            for name in ("idle_ttl_s", "adaptive_ttl", "shared_contexts"):
+                options.pop(name, None)
             # Break-even would skip the loads that are to be checked; `_rates` compares instead.
             yield options | {"namespace": namespace, "ttl_s": _TTL, "break_even": False}
     finally:

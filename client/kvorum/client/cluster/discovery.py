@@ -27,7 +27,7 @@ from kvorum.client.metadata import (
     parse_map,
     replica_count,
 )
-from kvorum.client.policy import Locality, NamespacePolicy, Tier, locality_of
+from kvorum.client.policy import Locality, NamespacePolicy, StatedPolicy, Tier, locality_of
 from kvorum.client.settings import ClientSettings
 from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.config.codec_policy import codec_policy_of
@@ -262,6 +262,7 @@ class Bootstrap:
         self._checked_locality: Locality | None = None
         self._warned_of_zone = False
         self._placement_problem = ""
+        self._contradictions: list[str] = []
         self._found: _FoundMap | None = None
         self._older_since = math.inf
 
@@ -338,11 +339,23 @@ class Bootstrap:
             for warning in locality_warnings(one, locality):
                 _LOG.warning("%s: namespace=%s", warning, namespace.name)
 
+    def _check_policy(self, namespace: namespace_pb2.Namespace) -> None:
+        """Warn about the stated options that the namespace contradicts, unless that is known."""
+        policy = self._target.policy
+        if not (isinstance(policy, StatedPolicy) and policy.stated):
+            return
+        contradictions = list(policy.compare(namespace))
+        for text in contradictions:
+            if text not in self._contradictions:
+                message = "option ignored: namespace=%s: %s; see `kvorum namespace update`"
+                _LOG.warning(message, namespace.name, text)
+        self._contradictions = contradictions
+
     async def find(self, known: ClusterMetadata | None) -> ClusterMetadata:
         """Fetch fresh metadata; `known` adds its members to the nodes that are queried.
 
         Raises:
-            NamespaceConflictError: the namespace has another fingerprint.
+            NamespaceConflictError: the namespace has another fingerprint, or not the stated tier.
         """
         cluster_map, map_digest, incarnation = await self._find_map(known)
         self._check_zone(cluster_map)
@@ -352,6 +365,7 @@ class Bootstrap:
         if namespace.fingerprint.adapter == fingerprint.alias().adapter:
             fingerprint = fingerprint.alias()
         check_namespace(namespace, fingerprint)
+        self._check_policy(namespace)
         self._check_placement(namespace, cluster_map)
         self._check_settings(namespace)
         home = None

@@ -8,7 +8,7 @@ import threading
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 import msgspec
 
@@ -69,25 +69,35 @@ class ContextMatch:
     prefix_tokens: int
 
 
+class Candidate(NamedTuple):
+    """Internal: the common prefix of a run of similar requests, and the run's monotonic end."""
+
+    prefix: Ids
+    extras: KeyExtras
+    found_s: float
+
+
 class SharedContexts:
     """Detects common prefixes of similar requests and pins them. It is thread-safe.
 
     A background thread does all cluster calls, so `observe` never waits for the cluster.
     """
 
+    _sync_gap_s = 0.0
+    """Least time between two syncs of the background thread."""
+
     def __init__(self, pins: PinnedPrefixes, settings: ContextSettings | None = None) -> None:
         self._pins = pins
         self._settings = settings or ContextSettings()
-        self._block_tokens = pins.chains.block_tokens
         self._lock = threading.Lock()
         self._runs: dict[tuple[str, KeyExtras], SimilarRun] = {}
-        self._candidates: dict[str, tuple[Ids, KeyExtras]] = {}
+        self._candidates: dict[str, Candidate] = {}
         self._used_at: dict[str, float] = {}
         self._sizes: dict[str, int] = {}
         self._index = TfIdfIndex({})
         self._sync_lock = threading.Lock()
         self._wakeup = threading.Event()
-        self._closed = False
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kvorum-contexts", daemon=True)
         self._thread.start()
 
@@ -100,13 +110,10 @@ class SharedContexts:
         """
         ids, checked = token_array(tokens), check_extras(extras) or KeyExtras()
         with self._lock:
-            self._extend_run(ids, checked, stream)
             sizes, index = self._sizes, self._index
+        prefixes = self._record(ids, checked, stream, sizes)
         if not sizes:
             return None
-        prefixes = {self._name(ids[:size], checked) for size in set(sizes.values())} & sizes.keys()
-        with self._lock:
-            self._used_at.update(dict.fromkeys(prefixes, time.time()))
         scope = _scope(checked)
         candidates = prefixes or [name for name in sizes if name.startswith(scope)]
         cosine, name = index.nearest(terms_of(ids), candidates)
@@ -128,18 +135,13 @@ class SharedContexts:
                     self._pins.reconcile(pin.keys, pins)
             for name in [name for name, pin in pins.items() if self._is_idle(pin)]:
                 self._pins.release(name, self._is_idle)
-            for name, (prefix, extras) in candidates.items():
-                keys = self._pins.chains.keys(prefix, extras)
-                pin = Pin(keys, self._pins.external_blocks(keys), terms=terms_of(prefix))
-                pin = self._used(pin, time.time())
-                pins = self._pins.update(partial(self._with_context, name, pin))
-                if name in pins:
-                    self._pins.reconcile(keys, pins)
+            for candidate in candidates.values():
+                self._pin_candidate(candidate)
             self._load(_contexts(self._pins.read()))
 
     def close(self) -> None:
         """Stop the background thread. Contexts stay pinned while other workers use them."""
-        self._closed = True
+        self._closed.set()
         self._wakeup.set()
         self._thread.join()
 
@@ -148,6 +150,32 @@ class SharedContexts:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    @property
+    def _block_tokens(self) -> int:
+        """A context's length is a multiple of this."""
+        return self._pins.chains.block_tokens
+
+    def _record(self, ids: Ids, extras: KeyExtras, stream: str, sizes: dict[str, int]) -> set[str]:
+        """Record a request, and return those of the contexts in `sizes` that it starts with."""
+        prefixes = {self._name(ids[:size], extras) for size in set(sizes.values())} & sizes.keys()
+        with self._lock:
+            self._extend_run(ids, extras, stream)
+            self._used_at.update(dict.fromkeys(prefixes, time.time()))
+        return prefixes
+
+    def _pin_candidate(self, candidate: Candidate) -> None:
+        prefix, extras, _ = candidate
+        self._pin(prefix, extras, self._pins.chains.keys(prefix, extras))
+
+    def _pin(self, prefix: Ids, extras: KeyExtras, keys: list[bytes]) -> bool:
+        """Register a context and pin its blocks; return whether it fits."""
+        name = self._name(prefix, extras)
+        pin = Pin(keys, self._pins.external_blocks(keys), terms=terms_of(prefix))
+        pins = self._pins.update(partial(self._with_context, name, self._used(pin, time.time())))
+        if name in pins:
+            self._pins.reconcile(keys, pins)
+        return name in pins
 
     def _extend_run(self, ids: Ids, extras: KeyExtras, stream: str) -> None:
         run = self._runs.pop((stream, extras), None) or SimilarRun(self._settings.jaccard)
@@ -158,10 +186,15 @@ class SharedContexts:
                 del self._runs[next(iter(self._runs))]
             return
         prefix = run.prefix[: run.prefix.size - run.prefix.size % self._block_tokens]
-        if prefix.size and len(self._candidates) < CONTEXTS_MAX:
-            name = self._name(prefix, extras)
+        if prefix.size:
+            self._propose(Candidate(prefix, extras, time.monotonic()))
+
+    def _propose(self, candidate: Candidate) -> None:
+        """Queue a candidate for the next sync. The caller holds `_lock`."""
+        if len(self._candidates) < CONTEXTS_MAX:
+            name = self._name(candidate.prefix, candidate.extras)
             # A known context is pinned again, in case its blocks were stored late or replaced.
-            self._candidates[name] = prefix, extras
+            self._candidates.setdefault(name, candidate)
             if name not in self._sizes:
                 self._wakeup.set()
 
@@ -192,8 +225,9 @@ class SharedContexts:
 
     def _with_context(self, name: str, pin: Pin, pins: Pins) -> Pins:
         contexts = {name: pin} | _contexts(pins)
-        blocks = len({key for one in contexts.values() for key in one.keys})
-        fits = blocks * self._block_tokens <= self._settings.quota_tokens
+        # A block that contexts share counts once. Blocks with opaque keys differ in length.
+        tokens = {key: _tokens(x) / len(x.keys) for x in contexts.values() for key in x.keys}
+        fits = round(sum(tokens.values())) <= self._settings.quota_tokens
         return pins | contexts if fits and len(contexts) <= CONTEXTS_MAX else pins
 
     def _load(self, contexts: Pins) -> None:
@@ -201,16 +235,18 @@ class SharedContexts:
             return
         index = TfIdfIndex({name: pin.terms for name, pin in contexts.items()})
         with self._lock:
-            self._sizes = {name: len(x.keys) * self._block_tokens for name, x in contexts.items()}
+            self._sizes = {name: _tokens(pin) for name, pin in contexts.items()}
             self._index = index
             self._used_at = {name: at for name, at in self._used_at.items() if name in contexts}
 
     def _run(self) -> None:
-        while not self._closed:
+        while not self._closed.is_set():
             try:
                 self.sync()
             except KvorumError as error:  # the store or the client was closed
                 _LOG.warning("shared contexts stopped: %s", error)
+                return
+            if self._closed.wait(self._sync_gap_s):
                 return
             self._wakeup.wait(min(_SYNC_S, self._settings.idle_s / 8))
             self._wakeup.clear()
@@ -220,6 +256,11 @@ def _scope(extras: KeyExtras) -> str:
     """Return how the names of the contexts with this cache salt and adapter start."""
     suffix = KeyExtras(extras.cache_salt, extras.adapter).suffixes(1).get(0, b"")
     return f"context/{short_name(hashlib.sha256(suffix).digest())}/"
+
+
+def _tokens(context: Pin) -> int:
+    """Return a context's length. It has a term of two bytes for each pair of adjacent tokens."""
+    return len(context.terms) // 2 + 1
 
 
 def _contexts(pins: Pins) -> Pins:

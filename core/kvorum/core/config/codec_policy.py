@@ -34,21 +34,32 @@ class CodecPolicy(enum.Enum):
         """The number of this value in `kvorum.v1.CodecPolicy`."""
         return list(CodecPolicy).index(self) + 1
 
+    @property
+    def is_lossy(self) -> bool:
+        """Whether decoding may return other values than were stored."""
+        return self in _LOSSY
+
     def check(self, fingerprint: Fingerprint) -> None:
         """Check that the fingerprint declares a lossy codec, so that readers expect its error.
 
         Raises:
             FingerprintError: the fingerprint names another codec class.
         """
-        if self in _LOSSY and fingerprint.codec_class != self.value:
+        if self.is_lossy and fingerprint.codec_class != self.value:
             raise FingerprintError(
                 f"codec {self.value} conflicts with codec_class {shown(fingerprint.codec_class)}",
                 field="fingerprint.codec_class",
                 limit=self.value,
+                hint=ENGINE_FP8_HINT if fingerprint.layout == "opaque" else "",
             )
 
 
 _LOSSY: Final = (CodecPolicy.INT8, CodecPolicy.MIXED, CodecPolicy.FP8)
+
+ENGINE_FP8_HINT: Final = (
+    "an engine's KV is stored exactly; use lossless, or the engine's own FP8 cache "
+    "(vLLM: --kv-cache-dtype fp8)"
+)
 
 LOSSY_CLASSES: Final[Mapping[int, str]] = {2: "int8", 3: "mixed", 4: "fp8"}
 """The `codec_class` that each lossy codec number requires."""

@@ -34,10 +34,14 @@ _UNNAMED: Final = "#"  # no name has it
 
 
 class PinLimits(NamedTuple):
-    """The longest TTL, and the size of all blocks that requests pin in a namespace."""
+    """The longest TTL, and the size of all blocks that requests pin in a namespace.
+
+    With `has_contexts`, the engine pins shared contexts, and those count too.
+    """
 
     ttl_s: float
     size_bytes: int
+    has_contexts: bool = False
 
 
 @dataclass(slots=True)
@@ -52,8 +56,8 @@ class _Job:
     is_done: bool = False
 
 
-class RequestPins:
-    """The pins of one engine's requests. A background thread makes all calls to the cluster."""
+class PinBudget:
+    """Checks a namespace's registry against `PinLimits`, for one thread at a time."""
 
     def __init__(self, pins: PinnedPrefixes, limits: PinLimits, block_bytes: int) -> None:
         self._pins = pins
@@ -61,6 +65,48 @@ class RequestPins:
         self._block_bytes = block_bytes
         self._sizes: dict[bytes, int] = {}
         """Of the pinned blocks, as far as `_size_bytes` has needed them."""
+
+    def admit(self, pins: Pins) -> Pins:
+        """Return a registry, or raise `QuotaError` if it exceeds the limits."""
+        chains = [
+            pin.keys
+            for name, pin in pins.items()
+            if name.startswith(REQUEST_PREFIX)
+            or (self._limits.has_contexts and pin.used_at is not None)
+        ]
+        if (size_bytes := self._size_bytes(chains)) > self._limits.size_bytes:
+            raise QuotaError(
+                f"requests would pin {size_bytes} bytes",
+                field="pin_bytes_max",
+                limit=f"{self._limits.size_bytes} bytes",
+            )
+        if len(chains) > REQUEST_PINS_MAX or sum(map(len, chains)) > REQUEST_PIN_KEYS_MAX:
+            raise QuotaError(
+                "requests hold too many pins",
+                limit=f"{REQUEST_PINS_MAX} pins with {REQUEST_PIN_KEYS_MAX} blocks",
+            )
+        return pins
+
+    def _size_bytes(self, chains: list[list[bytes]]) -> int:
+        """Return the size of the blocks, or an upper bound if that is within the limit."""
+        distinct = {key for keys in chains for key in keys}
+        if (bound := len(distinct) * self._block_bytes) <= self._limits.size_bytes:
+            return bound
+        sizes = self._sizes = {key: size for key, size in self._sizes.items() if key in distinct}
+        for keys in chains:
+            if not all(key in sizes for key in keys):
+                for stat in self._pins.chains.stat(keys):
+                    sizes[stat.key] = min(stat.size_bytes, self._block_bytes) or self._block_bytes
+        return sum(sizes.values())
+
+
+class RequestPins:
+    """The pins of one engine's requests. A background thread makes all calls to the cluster."""
+
+    def __init__(self, pins: PinnedPrefixes, limits: PinLimits, block_bytes: int) -> None:
+        self._pins = pins
+        self._limits = limits
+        self._budget = PinBudget(pins, limits, block_bytes)
         self._queue: deque[Callable[[], None]] = deque(maxlen=_QUEUE_MAX)
         self._jobs: dict[str, _Job] = {}  # a finished one stays briefly, to absorb its repeats
         self._warn_at_s = 0.0
@@ -148,7 +194,7 @@ class RequestPins:
         step_s = max(job.ttl_s / 20, 0.001)  # so that most renewals change nothing
         expires_at = ((time.time() + job.ttl_s) // step_s + 2) * step_s
         try:
-            pins = self._pins.hold(name, keys, expires_at, self._admit)
+            pins = self._pins.hold(name, keys, expires_at, self._budget.admit)
         except QuotaError:
             job.is_done = True
             raise
@@ -159,33 +205,6 @@ class RequestPins:
             is_covered = pin.expires_at <= expires_at and keys[: len(pin.keys)] == pin.keys
             if is_covered and other.startswith(unnamed) and other not in job.siblings:
                 self._pins.release(other, lambda found: found.expires_at <= expires_at)
-
-    def _admit(self, pins: Pins) -> Pins:
-        chains = [pin.keys for name, pin in pins.items() if name.startswith(REQUEST_PREFIX)]
-        if (size_bytes := self._size_bytes(chains)) > self._limits.size_bytes:
-            raise QuotaError(
-                f"requests would pin {size_bytes} bytes",
-                field="pin_bytes_max",
-                limit=f"{self._limits.size_bytes} bytes",
-            )
-        if len(chains) > REQUEST_PINS_MAX or sum(map(len, chains)) > REQUEST_PIN_KEYS_MAX:
-            raise QuotaError(
-                "requests hold too many pins",
-                limit=f"{REQUEST_PINS_MAX} pins with {REQUEST_PIN_KEYS_MAX} blocks",
-            )
-        return pins
-
-    def _size_bytes(self, chains: list[list[bytes]]) -> int:
-        """Return the size of the blocks, or an upper bound if that is within the limit."""
-        distinct = {key for keys in chains for key in keys}
-        if (bound := len(distinct) * self._block_bytes) <= self._limits.size_bytes:
-            return bound
-        sizes = self._sizes = {key: size for key, size in self._sizes.items() if key in distinct}
-        for keys in chains:
-            if not all(key in sizes for key in keys):
-                for stat in self._pins.chains.stat(keys):
-                    sizes[stat.key] = min(stat.size_bytes, self._block_bytes) or self._block_bytes
-        return sum(sizes.values())
 
     @contextmanager
     def _logging_failures(self) -> Iterator[None]:

@@ -6,27 +6,31 @@ import logging
 import re
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from kvorum import native
 from kvorum.client import environment
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.client.metrics import ClientMetrics
-from kvorum.client.policy import NamespacePolicy
+from kvorum.client.policy import Locality, NamespacePolicy, StatedPolicy, Tier
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.sync import Client
+from kvorum.core.config.codec_policy import ENGINE_FP8_HINT, CodecPolicy, codec_policy_of
 from kvorum.core.config.settings import (
-    DURATION,
     INTEGER,
     KEYWORD,
     SIZE,
+    TEXT,
+    Declaration,
     Kind,
     check_fields,
+    declaration,
     dotted_fields,
     load,
+    require,
     setting,
     unknown_setting,
 )
@@ -43,6 +47,16 @@ _ADDRESSES: Final = Kind("addresses", object, parse_addresses)
 _HOST: Final = Kind("host", object, parse_host)
 _NAME: Final = Kind("name", object, check_name)
 _PATH: Final = Kind("path", object, lambda text, _: Path(text).expanduser())
+_POLICY_FIELDS: Final = dotted_fields(NamespacePolicy)
+_STRONG_SUFFIX: Final = "-strong"
+
+
+def _policy_option(name: str) -> Any:
+    """Declare an option as `NamespacePolicy` does. None means that it was not given."""
+    declared = declaration(_POLICY_FIELDS[name])
+    if declared.kind is TEXT:  # the policy checks the name, and also takes its enum
+        declared = Declaration(KEYWORD._replace(type=object))
+    return field(default=None, metadata={Declaration: declared})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,10 +68,15 @@ class ConnectorSettings:
             the zone, token and certificates from the other client variables.
         zone: the worker's zone, whose nodes are preferred.
         namespace: name of the namespace; None derives one from the model's fingerprint.
-        locality: see `NamespacePolicy`, like the next three. They apply if the namespace is new.
+        tier: see `NamespacePolicy`. An existing namespace of another tier is an error.
+        locality: see `NamespacePolicy`, like the next six; None for "auto". They apply if the
+            namespace is new, and cause a warning if an existing one differs.
         prefer_latency: see `NamespacePolicy`.
         replicas: see `NamespacePolicy`.
         ttl_s: see `NamespacePolicy`.
+        idle_ttl_s: see `NamespacePolicy`.
+        adaptive_ttl: see `NamespacePolicy`.
+        codec: see `NamespacePolicy`; not a lossy one.
         token_file: file with the tenant's token. There is no option for the token itself, because
             engines log their configuration.
         tls_ca: file with the CA certificates that signed the nodes' certificates; turns on TLS.
@@ -81,10 +100,14 @@ class ConnectorSettings:
     endpoints: tuple[str, ...] | None = setting(None, _ADDRESSES)
     zone: str | None = setting(None, _NAME)
     namespace: str | None = setting(None, _NAME)
-    locality: str = setting("auto", KEYWORD)
-    prefer_latency: bool = False
-    replicas: int = 0
-    ttl_s: float = setting(0.0, DURATION)
+    tier: str | None = _policy_option("tier")
+    locality: str | None = _policy_option("locality")
+    prefer_latency: bool | None = _policy_option("prefer_latency")
+    replicas: int | None = _policy_option("replicas")
+    ttl_s: float | None = _policy_option("ttl_s")
+    idle_ttl_s: float | None = _policy_option("idle_ttl_s")
+    adaptive_ttl: bool | None = _policy_option("adaptive_ttl")
+    codec: str | None = _policy_option("codec")
     token_file: Path | None = setting(None, _PATH)
     tls_ca: Path | None = setting(None, _PATH)
     tls_cert: Path | None = setting(None, _PATH)
@@ -104,14 +127,34 @@ class ConnectorSettings:
         self._client_settings()
         self._policy()
         check_fields(self)
+        if self._codec().is_lossy:
+            raise InvalidArgumentError(
+                f"codec {self._codec().value} is lossy", field="codec", hint=ENGINE_FP8_HINT
+            )
+        if self.tier == Tier.STRONG:
+            why = "on the strong tier, which"
+            require(self, "idle_ttl_s", not self.idle_ttl_s, f"0 {why} does not track reads")
+            require(self, "replicas", not self.replicas, f"0 {why} uses every zone")
+            is_on_members = self.locality != Locality.HOST
+            require(self, "locality", is_on_members, f"auto or spread {why} only members hold")
 
-    def _policy(self) -> NamespacePolicy:
-        return NamespacePolicy(
-            locality=self.locality,
-            prefer_latency=self.prefer_latency,
-            replicas=self.replicas or int(self.locality == "writer"),
-            ttl_s=self.ttl_s,
-        )
+    def _policy(self) -> StatedPolicy:
+        options = {name: getattr(self, name, None) for name in _POLICY_FIELDS}
+        given: dict[str, Any] = {name: x for name, x in options.items() if x is not None}
+        stated = tuple(given)
+        given.setdefault("locality", Locality.AUTO)
+        if self.locality == Locality.WRITER and not self.replicas:
+            given["replicas"] = 1
+        return StatedPolicy(**given, stated=stated)
+
+    def _codec(self) -> CodecPolicy:
+        return codec_policy_of(self._policy().codec, "codec")
+
+    def may_use(self, namespace: str) -> bool:
+        """Internal: return whether these options could select the namespace with this name."""
+        if self.namespace:
+            return namespace == self.namespace
+        return namespace.endswith(_STRONG_SUFFIX) == (self.tier == Tier.STRONG)
 
     def _client_settings(self) -> ClientSettings:
         return ClientSettings(
@@ -159,8 +202,12 @@ class ConnectorSettings:
         client keeps connecting in the background.
 
         Raises:
-            KvorumError: the options are invalid, or the cluster rejects the token or fingerprint.
+            KvorumError: the options are invalid, the cluster rejects the token, or the namespace
+                has another fingerprint or tier.
         """
+        if self.tier == Tier.STRONG and fingerprint.layout == "opaque":
+            limit = "raw on the strong tier, which does not compress an engine's blocks"
+            require(self, "codec", self._codec() is CodecPolicy.RAW, limit)
         endpoints, zone = self.endpoints, self.zone
         if endpoints is None:
             zone = zone or environment.preferred_zone()
@@ -168,7 +215,7 @@ class ConnectorSettings:
         try:
             client = Client(
                 addresses,
-                namespace=self.namespace or derived_namespace(fingerprint),
+                namespace=self.namespace or derived_namespace(fingerprint, self.tier),
                 fingerprint=fingerprint,
                 zone=zone,
                 token=token,
@@ -217,10 +264,14 @@ class ConnectorSettings:
         return tls
 
 
-def derived_namespace(fingerprint: Fingerprint) -> str:
-    """Return the model's name and a digest, which differs between models that cannot share KV."""
+def derived_namespace(fingerprint: Fingerprint, tier: str | None = None) -> str:
+    """Return the model's name and a digest, which differs between models that cannot share KV.
+
+    A namespace cannot change its tier, so each tier has its own name.
+    """
     name = re.sub(r"[^a-z0-9.]+", "-", fingerprint.model.lower())[-64:].strip("-.")
-    return f"{name or 'model'}-{fingerprint.digest().hex()[:16]}"
+    suffix = _STRONG_SUFFIX if tier == Tier.STRONG else ""
+    return f"{name or 'model'}-{fingerprint.digest().hex()[:16]}{suffix}"
 
 
 def data_path() -> str:

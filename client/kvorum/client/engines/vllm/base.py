@@ -28,7 +28,6 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from kvorum.client.engines.connector.kv_distance import Span
-from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor
@@ -49,7 +48,6 @@ from kvorum.client.engines.vllm.page_formats import page_format
 from kvorum.client.engines.vllm.planner import Checks, Planner
 from kvorum.client.engines.vllm.precision import arithmetic_bits
 from kvorum.client.engines.vllm.provenance.held_adapters import held_adapters
-from kvorum.client.engines.vllm.requests import RequestActions
 from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor, WeightsId
 from kvorum.client.engines.vllm.weights import digest
 from kvorum.core.errors import KvorumError
@@ -264,10 +262,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     def _start_actions(self, side: SchedulerSide) -> None:
         options = self._options
-        if options.request_params and side.actions is None:
-            store = options.settings.open_store()
-            limits = PinLimits(options.pin_ttl_max_s, options.pin_bytes_max)
-            side.actions = RequestActions(store, side.client, side.block_keys(), limits)
+        side.start_actions(options.pin_limits, accepts_params=options.request_params)
 
     # The workers' methods.
 

@@ -150,7 +150,7 @@ def stored_namespaces(
             return {
                 namespace.name: namespace.fingerprint
                 for namespace in namespaces
-                if settings.namespace in (None, namespace.name)
+                if settings.may_use(namespace.name)
                 and namespace.fingerprint.model == vllm_config.model_config.architecture
                 and namespace.fingerprint.rope.startswith(prefix)
             }

@@ -29,6 +29,7 @@ from kvorum.client.engines.connector.break_even import PREFILL_TOKENS_MIN, Break
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.load_queue import LoadQueue
 from kvorum.client.engines.connector.request_params import RequestParams
+from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
 from kvorum.client.engines.connector.sources import count_by_source
 from kvorum.client.engines.vllm import releases
@@ -115,7 +116,7 @@ class Planner(ABC, Generic[Found]):
     """Tracks the requests of one engine. A route adds its transfers.
 
     Attributes:
-        actions: set if requests may have parameters for Kvorum.
+        actions: set if requests may have parameters for Kvorum, or shared contexts are pinned.
         announcer: set if the engine publishes KV events.
         may_save: False if the engine only loads.
         may_load: False if it only saves.
@@ -135,6 +136,8 @@ class Planner(ABC, Generic[Found]):
         self.is_paused: Callable[[], bool] = lambda: False
         self.break_even = BreakEven()
         self._admission = SaveAdmission()
+        self._accepts_params = True
+        self._has_contexts = False
         self._settings = settings
         self._uses_break_even = settings.break_even
         self.provenance = checks.provenance
@@ -200,6 +203,14 @@ class Planner(ABC, Generic[Found]):
     @abstractmethod
     def _has_transfers(self) -> bool:
         """Return whether any transfer is running."""
+
+    def start_actions(self, pin_limits: PinLimits, *, accepts_params: bool) -> None:
+        """Set `actions` for the present client, if the options need them."""
+        self._accepts_params = accepts_params
+        self._has_contexts = pin_limits.has_contexts
+        if self.actions is None and (accepts_params or self._has_contexts):
+            store = self._settings.open_store()
+            self.actions = RequestActions(store, self.client, self.block_keys(), pin_limits)
 
     def arrived(self, request: Request) -> None:
         """Start the lookup of a new request."""
@@ -494,7 +505,7 @@ class Planner(ABC, Generic[Found]):
 
     def _parse(self, given: object) -> tuple[RequestParams, str | None]:
         """Return a request's parameters, and why they are ignored."""
-        if self.actions is None:
+        if self.actions is None or not self._accepts_params:
             error = "the connector's option request_params is off"
             self._warn_once("Kvorum ignores a request's parameters: %s", error)
             return _DEFAULT_PARAMS, error
@@ -782,3 +793,13 @@ class Planner(ABC, Generic[Found]):
             state = self._states.get(request.request_id)
             if self.actions and state and state.params.pins and (extras := self._extras(state)):
                 self.actions.pin(request, state.params, extras)
+            if state and self._has_contexts:
+                self._observe_context(state)
+
+    def _observe_context(self, state: RequestState[Found]) -> None:
+        """Count a request towards a shared context, unless its KV must not be kept."""
+        if not state.params.save or state.unknown_param or state.is_disputed:
+            return
+        if self.actions and self.actions.contexts and (extras := self._extras(state)):
+            request = state.request
+            self.actions.contexts.submit(request.all_token_ids, request.num_prompt_tokens, extras)

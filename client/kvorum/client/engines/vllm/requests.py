@@ -1,4 +1,4 @@
-"""Applies `kv_transfer_params["kvorum"]` of vLLM's requests, on both routes."""
+"""Applies `kv_transfer_params["kvorum"]` of vLLM's requests and pins their shared contexts."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from kvorum.client import Client, KeyExtras
+from kvorum.client.engines.connector.request_contexts import ContextBlocks, RequestContexts
 from kvorum.client.engines.connector.request_filing import RequestFiling
 from kvorum.client.engines.connector.request_params import RequestParams
-from kvorum.client.engines.connector.request_pins import PinLimits, RequestPins
+from kvorum.client.engines.connector.request_pins import PinBudget, PinLimits, RequestPins
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
@@ -23,12 +24,14 @@ class BlockKeys(NamedTuple):
         saved: every block that may be saved for these tokens; a prefix's blocks come first.
         restored: the blocks that a hit on all of these tokens needs.
         block_bytes: the size of the largest block.
+        contexts: finds the blocks of a shared context.
         last_tokens: tokens at the end of a prompt that no hit can include.
     """
 
     saved: KeysOf
     restored: KeysOf
     block_bytes: int
+    contexts: ContextBlocks
     last_tokens: int = 0
 
 
@@ -58,6 +61,10 @@ class RequestActions:
         self._keys = keys
         self._pins = RequestPins(prefixes, limits, keys.block_bytes)
         self._conversations = ConversationIndex(prefixes)
+        self.contexts: RequestContexts | None = None
+        if limits.has_contexts:
+            budget = PinBudget(prefixes, limits, keys.block_bytes)
+            self.contexts = RequestContexts(prefixes, keys.contexts, budget)
 
     def pin(self, request: Request, params: RequestParams, extras: Callable[[], KeyExtras]) -> None:
         """Pin the prefixes of a request whose prompt has been computed, once they are stored."""
@@ -91,6 +98,8 @@ class RequestActions:
 
     def close(self) -> None:
         """Finish the queued work and close the store."""
+        if self.contexts:
+            self.contexts.close()
         self._pins.close()
         self.filing.close()
         self._store.close()

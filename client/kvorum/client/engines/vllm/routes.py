@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 
 from kvorum.client import Fingerprint
 from kvorum.client.engines.connector.audit import AuditMode
+from kvorum.client.engines.connector.request_pins import PinLimits
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm import identity, ranks, releases
 from kvorum.core import limits
@@ -55,6 +56,7 @@ class Options:
     cpu_bytes_to_use: int | None
     canonical_layout: bool
     request_params: bool
+    shared_contexts: bool
     pin_ttl_max_s: float
     pin_bytes_max: int
     audit: AuditMode
@@ -80,6 +82,7 @@ class Options:
                 )
             route = TIER
         enabled = str(options.pop("request_params", None) or False)
+        has_contexts = str(options.pop("shared_contexts", None) or False)
         ttl, pinned = options.pop("pin_ttl_max_s", None), options.pop("pin_bytes_max", None)
         audit = _parse_audit(options.pop("audit", None))
         return cls(
@@ -90,10 +93,16 @@ class Options:
             parse_size(str(size), "cpu_bytes_to_use") if size else None,
             is_canonical,
             parse_boolean(enabled, "request_params"),
+            parse_boolean(has_contexts, "shared_contexts"),
             _PIN_TTL_S if ttl in (None, "") else parse_duration(str(ttl), "pin_ttl_max_s"),
             _PIN_BYTES if pinned in (None, "") else parse_size(str(pinned), "pin_bytes_max"),
             audit,
         )
+
+    @property
+    def pin_limits(self) -> PinLimits:
+        """What requests and shared contexts may pin."""
+        return PinLimits(self.pin_ttl_max_s, self.pin_bytes_max, self.shared_contexts)
 
 
 def _parse_audit(given: object) -> AuditMode:

@@ -28,6 +28,7 @@ from kvorum.client.engines.connector.audit_evidence import Part
 from kvorum.client.engines.connector.hit_blocks import HitBlocks, Placed
 from kvorum.client.engines.connector.kv_distance import merge_ranks
 from kvorum.client.engines.connector.load_queue import BYTES_PER_S_MIN
+from kvorum.client.engines.connector.request_contexts import ContextBlocks, StoredPrefix
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.sources import prompt_runs
 from kvorum.client.engines.vllm.interfaces import Request
@@ -234,7 +235,14 @@ class Scheduler(Planner[Hit]):
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
         block_bytes = self._page_bytes * self._block_pages * self._session.fingerprint.parts
-        return BlockKeys(self._keys_of, self._keys_of, block_bytes)
+        contexts = ContextBlocks(self._block_tokens, self._stored_prefix)
+        return BlockKeys(self._keys_of, self._keys_of, block_bytes, contexts)
+
+    def _stored_prefix(self, tokens: Sequence[int], extras: KeyExtras) -> StoredPrefix:
+        keys = self._keys_of(tokens, extras)
+        missing = (x.index for x in ChainOps(self.client).stat(keys) if x.reason is not None)
+        count = next(missing, len(keys))
+        return StoredPrefix(count * self._block_tokens, keys[:count], count == len(keys))
 
     def spans(self) -> Spans:
         """Return how full attention is stored."""

@@ -36,6 +36,7 @@ import numpy as np
 from kvorum.client import KeyExtras
 from kvorum.client.engines.connector.hit_blocks import Placed
 from kvorum.client.engines.connector.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
+from kvorum.client.engines.connector.request_contexts import StoredPrefix
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.keys import chain_of
@@ -373,6 +374,14 @@ class RowStore:
         runs.sort(key=lambda run: (self.groups[run.group].is_sparse, self._position(run)))
         return self._block_keys(self.names(tokens, extras), runs)
 
+    def stored_prefix(self, tokens: Sequence[int], extras: KeyExtras) -> StoredPrefix:
+        """Return the longest hit within the common prefix of some prompts."""
+        found = self.find(tokens, extras, limits.LOOKUP_BUDGET_S_CAP, is_counted=False)
+        end = found.restorable(self.hit_end(len(tokens)))
+        # A hit leaves diverging prompts at a pack, and equal ones before their last token.
+        is_complete = end >= self.pack_start(self.hit_end(len(tokens) - 1))
+        return StoredPrefix(end, [block.key for block in found.blocks_until(end)], is_complete)
+
     def pack_keys(self, index: int, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
         """Return the key of the first block of each pack that one group has for these tokens."""
         names, size = self.names(tokens, extras), self.pack_rows[index]
@@ -402,15 +411,18 @@ class RowStore:
         extras: KeyExtras,
         budget_s: float | None = None,
         capacity_tokens: int = limits.PROMPT_TOKENS_MAX,
+        *,
+        is_counted: bool = True,
     ) -> StoredRows:
         """Look up the full-attention prefix, and then the last windows within it.
 
-        The last window within `capacity_tokens` is among them.
+        The last window within `capacity_tokens` is among them. With `is_counted`, the client's
+        metrics count the tokens.
         """
         found = StoredRows(self.groups, self.names(tokens, extras))
         for index, group in self.groups.items():
             if not group.is_sparse:
-                self._find_leading(found, index, len(tokens), budget_s)
+                self._find_leading(found, index, len(tokens) if is_counted else 0, budget_s)
         sparse = [index for index, group in self.groups.items() if group.is_sparse]
         if not sparse:
             return found

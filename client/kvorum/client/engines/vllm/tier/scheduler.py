@@ -27,6 +27,7 @@ from kvorum.client import Fingerprint, KeyExtras
 from kvorum.client.engines.connector.audit_evidence import Part
 from kvorum.client.engines.connector.hit_blocks import HitBlocks
 from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.connector.request_contexts import ContextBlocks
 from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.connector.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
@@ -604,7 +605,9 @@ class TierScheduler(Planner[StoredRows]):
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
         rows = self._rows
-        return BlockKeys(rows.saved_keys, rows.restored_keys, rows.block_bytes_max(), last_tokens=1)
+        contexts = ContextBlocks(rows.round_up(1), rows.stored_prefix)
+        block_bytes = rows.block_bytes_max()
+        return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, contexts, last_tokens=1)
 
     def spans(self) -> Spans | None:
         """Return how the first group of full attention is stored."""

@@ -1,0 +1,227 @@
+"""The option `shared_contexts`, on both routes. Each engine checks all KV that it loads."""
+
+import itertools
+import threading
+
+import pytest
+
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client import KeyExtras, prompts
+from kvorum.client.engines.connector import request_contexts
+from kvorum.client.engines.connector.request_contexts import RequestContexts
+from kvorum.client.engines.vllm.weights import digest
+from kvorum.client.prompts import contexts
+from tests.integration.support.settling import eventually
+from tests.integration.vllm import both_routes
+from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm.fakes import lora
+
+SYSTEM = tokens(530, "system")
+PINNED = 512
+ROUTES = ["direct", "tier", "tier-full"]
+direct_route = pytest.mark.parametrize("start", ["direct"], indirect=True)
+_questions = itertools.count()
+
+
+@pytest.fixture(autouse=True)
+def short_gap(monkeypatch):
+    monkeypatch.setattr(RequestContexts, "_sync_gap_s", 0.02)
+
+
+@pytest.fixture(params=ROUTES[:2])
+def start(request, shared_cluster, tmp_path):
+    endpoints = shared_cluster.endpoints
+    with both_routes.engines(request.param, endpoints, tmp_path, shared_contexts=True) as start:
+        yield start
+
+
+def chat(system=SYSTEM):
+    return system + tokens(20, next(_questions))
+
+
+def ask(engine, count=10, system=SYSTEM, **fields):
+    """Serve similar requests, and wait until the engine has observed them."""
+    for _ in range(count):
+        engine.serve(chat(system), **fields)
+    engine.side.actions.contexts._observer.submit(lambda: None).result()
+
+
+def registry(engine):
+    """Return the registry after a sync."""
+    shared = engine.side.actions.contexts
+    shared.sync()
+    return shared._pins.read()
+
+
+def pinned_context(engine):
+    (pin,) = eventually(lambda: registry(engine), "a context").values()
+    chains = engine.side.actions.contexts._pins.chains
+    eventually(lambda: all(x.pinned and not x.single_copy for x in chains.stat(pin.keys)))
+    return pin
+
+
+@pytest.mark.parametrize("start", ROUTES, indirect=True)
+def test_the_tenth_similar_request_pins_all_that_a_hit_needs(start):
+    engine = start()
+    ask(engine, 9)
+    assert registry(engine) == {}
+    ask(engine, 1)
+    keys, chains = pinned_context(engine).keys, engine.side.actions.contexts._pins.chains
+    others = set(engine.side.block_keys().saved(SYSTEM, KeyExtras())) - set(keys)
+    chains.delete([*keys, *others], len(keys), set())
+    assert engine.serve(chat()) >= PINNED
+
+
+def test_a_context_is_pinned_once_its_late_saves_have_ended(start):
+    reader = start()
+    reader.side.may_save = False
+    ask(reader)
+    assert registry(reader) == {}
+    writer = start(shared_contexts=False)
+    for _ in range(2):
+        writer.serve(chat())
+    pinned_context(reader)
+
+
+def test_a_context_that_is_never_stored_is_given_up(start, monkeypatch, caplog):
+    monkeypatch.setattr(request_contexts, "_STORED_WAIT_S", 0.0)
+    engine = start()
+    engine.side.may_save = False
+    ask(engine)
+    assert registry(engine) == engine.side.actions.contexts._candidates == {}
+    assert "did not pin a shared context: it is not stored" in caplog.text
+
+
+def test_another_engines_request_renews_a_context(start):
+    first, other = start(), start()
+    ask(first)
+    pinned_context(first)
+    registry(other)
+    ask(other, 1, tokens(530, "other"))
+    assert not other.side.actions.contexts._used_at
+    ask(other, 1)
+    assert other.side.actions.contexts._used_at.keys() == registry(other).keys()
+
+
+def test_salts_stay_apart(start):
+    engine = start()
+    ask(engine, 5, cache_salt="b")
+    ask(engine, 5, cache_salt="a")
+    assert registry(engine) == {}
+    ask(engine, 5, cache_salt="a")
+    salted = engine.side.block_keys().saved(SYSTEM, KeyExtras(digest("a")))
+    assert set(pinned_context(engine).keys) <= set(salted)
+
+
+@pytest.mark.parametrize("start", ["tier"], indirect=True)
+def test_adapters_stay_apart(start):
+    engine = start()
+    ask(engine, 5)
+    ask(engine, 5, lora_request=lora())
+    assert registry(engine) == {}
+    ask(engine, 5, lora_request=lora())
+    adapted = engine.side.block_keys().saved(SYSTEM, KeyExtras(adapter="first"))
+    assert set(pinned_context(engine).keys) <= set(adapted)
+
+
+@direct_route
+@pytest.mark.parametrize("params", [{"kvorum": {"save": False}}, {"mrope_position_delta": 1}])
+def test_requests_that_are_not_saved_pin_nothing(start, params):
+    engine = start(request_params=True)
+    ask(engine, 1)
+    ask(engine, kv_transfer_params=params)
+    assert registry(engine) == {}
+
+
+def test_a_context_beyond_pin_bytes_max_is_refused(start, caplog):
+    engine = start(pin_bytes_max=1024)
+    ask(engine)
+    assert registry(engine) == {}
+    assert "did not pin a shared context: requests would pin" in caplog.text
+
+
+@direct_route
+def test_contexts_and_request_pins_share_the_limit(start, caplog):
+    engine = start(request_params=True, pin_bytes_max="40KiB")  # five blocks
+    ask(engine)
+    pinned_context(engine)
+    engine.serve(tokens(300, "marked"), kv_transfer_params={"kvorum": {"name": "a"}})
+    eventually(lambda: "pin or unpin failed: requests would pin" in caplog.text, "the refusal")
+
+
+@direct_route
+def test_it_does_not_let_requests_pin(start, caplog):
+    engine = start()
+    engine.serve(SYSTEM, kv_transfer_params={"kvorum": {"name": "a"}})
+    assert "request_params is off" in caplog.text
+
+
+@direct_route
+def test_a_blocked_observer_delays_no_request_and_its_backlog_is_bounded(start, monkeypatch):
+    monkeypatch.setattr(request_contexts, "_BACKLOG_MAX", 2)
+    engine, released, threads = start(), threading.Event(), []
+
+    def record(*_):
+        threads.append(threading.current_thread())
+        released.wait(60)
+
+    monkeypatch.setattr(engine.side.actions.contexts, "_record", record)
+    for _ in range(5):
+        engine.serve(chat())
+    released.set()
+    ask(engine, 0)
+    assert len(threads) == 2
+    assert threading.current_thread() not in threads
+
+
+def test_nothing_runs_by_default(start):
+    assert start(shared_contexts=None).side.actions is None
+    assert start(shared_contexts=None, request_params=True).side.actions.contexts is None
+
+
+@pytest.mark.slow
+def test_an_idle_context_is_released(start, monkeypatch):
+    engine = start()
+    ask(engine)
+    keys, shared = pinned_context(engine).keys, engine.side.actions.contexts
+    monkeypatch.setattr(shared, "_settings", contexts.ContextSettings(idle_s=0.01))
+    eventually(lambda: not registry(engine), "the release")
+    assert not any(stat.pinned for stat in shared._pins.chains.stat(keys))
+
+
+@pytest.mark.slow
+def test_an_engine_serves_and_stops_without_a_cluster(tmp_path):
+    with LocalCluster(LocalSettings(zones=1, memory_bytes=32 << 20)) as cluster:
+        options = {"shared_contexts": True, "host": None}
+        with both_routes.engines("direct", cluster.endpoints, tmp_path, **options) as start:
+            engine = start()
+            ask(engine, 9)
+            cluster.kill_zone("a")
+            ask(engine, 1)
+            shared = engine.side.actions.contexts
+            eventually(lambda: shared._pins.store.failures, "a failed sync")
+            assert engine.serve(chat()) == 0
+            assert shared._thread.is_alive()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ROUTES)
+def test_a_new_host_has_the_system_prompt_after_the_first_is_lost(route, tmp_path):
+    with (
+        LocalCluster(LocalSettings(zones=3, hosts=1, memory_bytes=32 << 20)) as cluster,
+        both_routes.engines(route, cluster.endpoints, tmp_path, shared_contexts=True) as start,
+        prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
+    ):
+        first, rare = start(ranks=2), tokens(530, "rare")
+        ask(first, 3, rare)
+        ask(first)
+        assert first.meta.home.name == "host-0"
+        pins = prompts.PinnedPrefixes(store, first.side.client)
+        eventually(pins.read, "the engine's own thread pins it")
+        pinned_context(first)
+        first.engine.close()
+        cluster.kill("host-0")
+        second = start(ranks=2, host=cluster.add_host())
+        assert second.meta.home.name == "host-1"
+        assert second.serve(chat()) >= PINNED
+        assert second.serve(chat(rare)) == 0
