@@ -106,6 +106,15 @@ def test_a_loaded_chunk_counts_once_for_all_ranks_and_groups(adapter, cluster, c
     assert grown == {"tokens": 256, "memory_tokens": 256, "prefetched_tokens": 256}
 
 
+def test_an_object_round_trips_on_the_strong_tier(options):
+    stored, target = memory_object(1), memory_object(2)
+    with open_adapter(options | {"tier": "strong"}) as adapter:
+        assert store(adapter, [KEY], [stored])
+        assert lookup(adapter, [KEY]) == load(adapter, [KEY], [target]) == [0]
+        assert adapter._store.client.core.operations.meta.strong
+    assert torch.equal(target.raw_data, stored.raw_data)
+
+
 def test_every_field_of_a_key_separates_objects(adapter):
     changes = {
         "chunk_hash": b"other",

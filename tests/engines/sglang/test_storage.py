@@ -91,6 +91,22 @@ def page(pool, number):
     return pool.get_data_page(indices(pool, number)[0])
 
 
+def test_pages_round_trip_on_the_strong_tier_until_they_are_cleared(cluster):
+    source, target = filled(mha_pool("page_first")), filled(mha_pool("page_first"))
+    options = {"endpoints": cluster.endpoints, "tier": "strong"}
+    with (
+        closing(attach(source, options, model_name="strong")) as writer,
+        closing(attach(target, options, model_name="strong")) as reader,
+    ):
+        assert all(writer.batch_set_v1(["a", "b"], indices(source, 0, 1)))
+        assert reader.batch_exists(["a", "b", "c"]) == 2
+        assert all(reader.batch_get_v1(["a", "b"], indices(target, 2, 3)))
+        assert reader._store.client.core.operations.meta.strong
+        writer.clear()
+        assert reader.batch_exists(["a", "b"]) == 0
+    assert torch.equal(page(target, 3), page(source, 1))
+
+
 def test_the_first_rank_counts_the_pages_before_a_gap(open_backend, cluster, capsys):
     pool, before = filled(mha_pool("page_first")), supplied(cluster, capsys)
     for rank in (1, 0):

@@ -2,6 +2,7 @@
 
 import itertools
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -172,6 +173,25 @@ def test_a_blocked_observer_delays_no_request_and_its_backlog_is_bounded(start, 
     ask(engine, 0)
     assert len(threads) == 2
     assert threading.current_thread() not in threads
+
+
+@direct_route
+def test_an_unexpected_error_does_not_end_the_thread(start, monkeypatch, caplog):
+    engine = start()
+    shared = engine.side.actions.contexts
+    with monkeypatch.context() as patch:
+        patch.setattr(shared, "_pin", lambda *_: 1 / 0)
+        ask(engine)
+        eventually(lambda: "ZeroDivisionError" in caplog.text, "the failure")
+    ask(engine)
+    eventually(shared._pins.read, "the thread pins it")
+
+
+def test_a_prefix_before_a_shared_image_is_pinned(start):
+    engine = start()
+    image = SimpleNamespace(mm_position=SimpleNamespace(offset=540, length=8), identifier="image")
+    ask(engine, mm_features=[image])
+    pinned_context(engine)
 
 
 def test_nothing_runs_by_default(start):

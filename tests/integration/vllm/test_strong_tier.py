@@ -11,6 +11,7 @@ from tests.integration.support.settling import eventually
 from tests.integration.vllm import both_routes
 from tests.integration.vllm.direct_engine import tokens
 from tests.integration.vllm.test_removals import stored
+from tests.integration.vllm.test_shared_contexts import ask, registry
 
 PROMPT = tokens(641, "prompt")
 HIT = 640
@@ -55,12 +56,20 @@ def test_a_request_pins_and_its_user_is_deleted(start, shared_cluster, caplog):
     assert "pin or unpin failed" not in caplog.text
 
 
+def test_a_shared_context_is_registered_without_errors(start, caplog):
+    engine = start(shared_contexts=True)
+    ask(engine)
+    eventually(lambda: registry(engine), "a context")
+    assert not engine.side.actions.contexts._pins.store.failures
+    assert "did not pin" not in caplog.text
+
+
 def test_an_audit_compares_with_the_stored_blocks(start, monkeypatch):
     start().serve(PROMPT)
     engine, results = start(), []
     policy = engine.side.auditor.policy
     monkeypatch.setattr(policy, "admit_whole", lambda *_, **__: True)
-    monkeypatch.setattr(policy, "observe_result", lambda differs: results.append(differs))
+    monkeypatch.setattr(policy, "observe_result", lambda *, differs: results.append(differs))
     assert engine.serve(PROMPT) == 0
     assert results == [False]
 
@@ -71,7 +80,9 @@ def test_a_block_that_audits_removed_is_deleted_with_those_after_it(start, monke
     engine.serve(PROMPT)
     blocks = stored(engine, PROMPT)
     at = blocks.index_at(256)
-    wrong = Opinion(Comparison.DIFFERS, int(blocks.ids[at]), 0, int(blocks.short_keys[at]), 256, 384)
+    wrong = Opinion(
+        Comparison.DIFFERS, int(blocks.ids[at]), 0, int(blocks.short_keys[at]), 256, 384
+    )
     reporter = Auditor(engine.side.client)
     for witness in (1, 2):
         reporter.report(witness)

@@ -138,10 +138,7 @@ class TierEngine:
         self.offloading = FakeOffloading(windows, slots, len(self.workers))
         self.host_cache = self.offloading.manager.primary
 
-        config = fake_config(has_adapters=True)
-        given = {"endpoints": endpoints, "host": host, **options}
-        config.kv_transfer_config = SimpleNamespace(kv_connector_extra_config=given)
-        parsed = Options.of(config)
+        config, parsed = _configured({"endpoints": endpoints, "host": host, **options})
         settings = parsed.settings
         store = KeyedStore(settings, keyed_fingerprint(model, "vllm rows"), PAGE_TOKENS)
         groups = {at: RowGroup(PAGE_TOKENS, bool(rows), 0) for at, rows in enumerate(windows)}
@@ -367,6 +364,13 @@ def engines(endpoints, **defaults):
             return stack.enter_context(contextlib.closing(engine))
 
         yield start
+
+
+def _configured(options):
+    """Return vLLM's configuration, and the parsed options of the connector."""
+    config = fake_config(has_adapters=True)
+    config.kv_transfer_config = SimpleNamespace(kv_connector_extra_config=options)
+    return config, Options.of(config)
 
 
 def _wait_until_published(endpoints, writer_host, reader_host):

@@ -70,11 +70,11 @@ class ContextMatch:
 
 
 class Candidate(NamedTuple):
-    """Internal: the common prefix of a run of similar requests, and the run's monotonic end."""
+    """Internal: the common prefix of a run of similar requests, and the Unix time of its end."""
 
     prefix: Ids
     extras: KeyExtras
-    found_s: float
+    found_at: float
 
 
 class SharedContexts:
@@ -187,14 +187,15 @@ class SharedContexts:
             return
         prefix = run.prefix[: run.prefix.size - run.prefix.size % self._block_tokens]
         if prefix.size:
-            self._propose(Candidate(prefix, extras, time.monotonic()))
+            self._propose(Candidate(prefix, extras, time.time()))
 
     def _propose(self, candidate: Candidate) -> None:
         """Queue a candidate for the next sync. The caller holds `_lock`."""
         if len(self._candidates) < CONTEXTS_MAX:
             name = self._name(candidate.prefix, candidate.extras)
             # A known context is pinned again, in case its blocks were stored late or replaced.
-            self._candidates.setdefault(name, candidate)
+            known = self._candidates.get(name, candidate)
+            self._candidates[name] = min(known, candidate, key=lambda one: one.found_at)
             if name not in self._sizes:
                 self._wakeup.set()
 

@@ -18,7 +18,7 @@ from kvorum.core.tokens import token_array
 
 _LOG: Final = logging.getLogger(__name__)
 
-_BACKLOG_MAX: Final = 256
+_BACKLOG_MAX: Final = 64
 """Prompts that wait to be observed. Further ones are skipped."""
 _STORED_WAIT_S: Final = 30.0
 """Time for a context's saves. After that, the leading part that is stored is pinned."""
@@ -68,6 +68,13 @@ class RequestContexts(SharedContexts):
             prompt = tokens[: min(count, self._settings.quota_tokens)]
             self._observer.submit(self._observe, prompt, extras)
 
+    def sync(self) -> None:
+        """Like the inherited method, but an error neither ends the thread nor stops the engine."""
+        try:
+            super().sync()
+        except Exception as error:  # noqa: BLE001  # later contexts must still be pinned and released
+            self._warn(repr(error))
+
     def close(self) -> None:
         """Try the waiting contexts once more, and stop."""
         self._observer.shutdown()
@@ -90,10 +97,10 @@ class RequestContexts(SharedContexts):
             self._room.release()
 
     def _pin_candidate(self, candidate: Candidate) -> None:
-        prefix, extras, found_s = candidate
+        prefix, extras, found_at = candidate
         try:
             stored = self._blocks.find(prefix.tolist(), extras)
-            if not stored.is_complete and time.monotonic() < found_s + _STORED_WAIT_S:
+            if not stored.is_complete and time.time() < found_at + _STORED_WAIT_S:
                 with self._lock:
                     self._propose(candidate)
             elif not stored.is_complete and not stored.keys:

@@ -51,7 +51,7 @@ _POLICY_FIELDS: Final = dotted_fields(NamespacePolicy)
 _STRONG_SUFFIX: Final = "-strong"
 
 
-def _policy_option(name: str) -> Any:
+def _policy_option(name: str) -> Any:  # noqa: ANN401  # a field, like `setting`
     """Declare an option as `NamespacePolicy` does. None means that it was not given."""
     declared = declaration(_POLICY_FIELDS[name])
     if declared.kind is TEXT:  # the policy checks the name, and also takes its enum

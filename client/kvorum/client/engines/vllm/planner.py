@@ -206,9 +206,9 @@ class Planner(ABC, Generic[Found]):
 
     def start_actions(self, pin_limits: PinLimits, *, accepts_params: bool) -> None:
         """Set `actions` for the present client, if the options need them."""
-        self._accepts_params = accepts_params
-        self._has_contexts = pin_limits.has_contexts
-        if self.actions is None and (accepts_params or self._has_contexts):
+        if self.actions is None and (accepts_params or pin_limits.has_contexts):
+            self._accepts_params = accepts_params
+            self._has_contexts = pin_limits.has_contexts
             store = self._settings.open_store()
             self.actions = RequestActions(store, self.client, self.block_keys(), pin_limits)
 

@@ -33,6 +33,11 @@ GUIDE = Path(__file__).parents[5] / "docs/guides/connector-options.md"
         ),
         ({"break_even": 0, "metrics_port": 9400}, {"break_even": False, "metrics_port": 9400}),
         ({"token_file": "~/token"}, {"token_file": Path.home() / "token"}),
+        ({"tier": "Strong", "codec": "RAW"}, {"tier": "strong", "codec": "raw"}),
+        (
+            {"ttl": "1h", "idle-ttl-s": "5m", "adaptive_ttl": "true"},
+            {"ttl_s": 3600, "idle_ttl_s": 300, "adaptive_ttl": True},
+        ),
     ],
 )
 def test_options_are_parsed_in_every_accepted_form(options, expected):
@@ -52,12 +57,44 @@ def test_options_are_parsed_in_every_accepted_form(options, expected):
         {"transfer_threads": 0},
         {"transport": "rdma"},
         {"bulk_channels_per_node": 65},
+        {"tier": "gold"},
+        {"codec": "zip"},
+        {"idle_ttl_s": 2**41},
+        {"adaptive_ttl": True},
     ],
 )
 def test_an_invalid_value_names_its_option(options):
     with pytest.raises(InvalidArgumentError) as caught:
         ConnectorSettings.parse(options)
-    assert caught.value.field.removeprefix("settings.") in options
+    assert caught.value.field.rpartition(".")[2] in options
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("idle_ttl_s", 60), ("replicas", 1), ("locality", "host"), ("locality", "local")],
+)
+def test_an_option_that_the_strong_tier_cannot_honour_is_refused(name, value):
+    with pytest.raises(InvalidArgumentError, match="strong tier") as caught:
+        ConnectorSettings.parse({"tier": "strong", name: value})
+    assert caught.value.field.endswith(name)
+
+
+@pytest.mark.parametrize("codec", ["int8", "mixed", "fp8"])
+def test_a_lossy_codec_is_refused_with_advice(codec):
+    with pytest.raises(InvalidArgumentError, match="--kv-cache-dtype fp8"):
+        ConnectorSettings.parse({"codec": codec})
+
+
+def test_shared_contexts_are_refused_by_connectors_that_cannot_pin_them():
+    with pytest.raises(InvalidArgumentError, match="shared_contexts"):
+        ConnectorSettings.parse({"shared_contexts": True})
+
+
+@pytest.mark.parametrize("tier", [None, "eventual", "strong"])
+def test_an_engine_chooses_its_route_by_the_namespaces_of_its_own_tier(tier):
+    names = [derived_namespace(build()), derived_namespace(build(), "strong")]
+    usable = list(filter(ConnectorSettings(tier=tier).may_use, names))
+    assert usable == [derived_namespace(build(), tier)]
 
 
 def test_transport_options_reach_the_client_and_the_data_path_is_logged(monkeypatch, caplog):
