@@ -62,10 +62,14 @@ class RequestContexts(SharedContexts):
         self._warn_at_s = 0.0
         super().__init__(pins)
 
-    def submit(self, tokens: Sequence[int], count: int, extras: Callable[[], KeyExtras]) -> None:
-        """Queue a prompt, which is the first `count` of `tokens`. `extras` may block."""
+    @property
+    def tokens_max(self) -> int:
+        """The leading tokens of a prompt that can be part of a context."""
+        return self._settings.quota_tokens
+
+    def submit(self, prompt: Sequence[int], extras: Callable[[], KeyExtras]) -> None:
+        """Queue up to `tokens_max` tokens of a request. `extras` may block."""
         if self._room.acquire(blocking=False):
-            prompt = tokens[: min(count, self._settings.quota_tokens)]
             self._observer.submit(self._observe, prompt, extras)
 
     def sync(self) -> None:

@@ -801,5 +801,6 @@ class Planner(ABC, Generic[Found]):
         if not state.params.save or state.unknown_param or state.is_disputed:
             return
         if self.actions and self.actions.contexts and (extras := self._extras(state)):
-            request = state.request
-            self.actions.contexts.submit(request.all_token_ids, request.num_prompt_tokens, extras)
+            request, contexts = state.request, self.actions.contexts
+            end = min(request.num_prompt_tokens, contexts.tokens_max)
+            contexts.submit(request.all_token_ids[:end], extras)
