@@ -70,6 +70,12 @@ def test_a_contradicted_option_warns_once_and_changes_nothing(
     assert policy_of(cluster, "n") == before
 
 
+def test_the_strong_tier_warns_unless_its_size_has_a_limit(connect):
+    (warning,) = connect(tier="strong")
+    assert "has no TTL or quota" in warning
+    assert connect(tier="strong", namespace="limited", ttl_s="1h") == []
+
+
 @pytest.mark.parametrize(("existing", "given"), [("eventual", "strong"), ("strong", "eventual")])
 def test_a_named_namespace_of_another_tier_is_refused(connect, existing, given):
     connect(tier=existing)
@@ -81,7 +87,7 @@ def test_a_named_namespace_of_another_tier_is_refused(connect, existing, given):
 def test_the_strong_tier_takes_a_codec_only_for_tensors(connect):
     with pytest.raises(InvalidArgumentError, match="does not compress"):
         connect(tier="strong", codec="lossless")
-    assert connect(TENSORS, tier="strong", codec="lossless") == []
+    assert connect(TENSORS, tier="strong", codec="lossless", ttl_s=60) == []
 
 
 def test_an_update_refuses_a_lossy_codec_and_warns_of_a_useless_one(connect, cluster, capsys):

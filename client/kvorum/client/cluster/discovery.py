@@ -262,7 +262,7 @@ class Bootstrap:
         self._checked_locality: Locality | None = None
         self._warned_of_zone = False
         self._placement_problem = ""
-        self._contradictions: list[str] = []
+        self._policy_warnings: list[str] = []
         self._found: _FoundMap | None = None
         self._older_since = math.inf
 
@@ -340,16 +340,18 @@ class Bootstrap:
                 _LOG.warning("%s: namespace=%s", warning, namespace.name)
 
     def _check_policy(self, namespace: namespace_pb2.Namespace) -> None:
-        """Warn about the stated options that the namespace contradicts, unless that is known."""
+        """Warn about stated options that the namespace contradicts or lacks, once each."""
         policy = self._target.policy
         if not (isinstance(policy, StatedPolicy) and policy.stated):
             return
-        contradictions = list(policy.compare(namespace))
-        for text in contradictions:
-            if text not in self._contradictions:
-                message = "option ignored: namespace=%s: %s; see `kvorum namespace update`"
-                _LOG.warning(message, namespace.name, text)
-        self._contradictions = contradictions
+        name, actual = namespace.name, namespace.policy
+        warnings = [f"option ignored: namespace={name}: {x}" for x in policy.compare(namespace)]
+        if is_strong(actual) and not (actual.ttl_ms or actual.quota_bytes):
+            warnings.append(f"the strong tier will fill up: namespace={name} has no TTL or quota")
+        for text in warnings:
+            if text not in self._policy_warnings:
+                _LOG.warning("%s; see `kvorum namespace update`", text)
+        self._policy_warnings = warnings
 
     async def find(self, known: ClusterMetadata | None) -> ClusterMetadata:
         """Fetch fresh metadata; `known` adds its members to the nodes that are queried.
