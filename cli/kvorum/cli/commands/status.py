@@ -391,7 +391,7 @@ def _compression_table(report: dict[str, Any]) -> Table:
         if (tier := found.get(name)) and (ratio := tier["ratio"])
     ]
     title = f"Compression on {format_count(found.get('nodes', 0), 'node')}"
-    return Table(title, ("tier", "used", "saved", "ratio"), rows, ("tier",))
+    return Table(title, ("compressed in", "used", "saved", "ratio"), rows, ("compressed in",))
 
 
 def tables(report: dict[str, Any]) -> list[Table]:
