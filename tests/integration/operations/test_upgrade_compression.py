@@ -80,6 +80,7 @@ def test_old_engines_read_every_block_and_only_lossless_is_lost_in_a_rollback(tm
                 cwd=REPOSITORY,
                 capture_output=True,
                 text=True,
+                check=False,
             )
             assert done.returncode == 0, done.stderr
             return done.stdout.split()

@@ -385,7 +385,7 @@ def _supply_table(report: dict[str, Any]) -> Table:
 
 def _compression_table(report: dict[str, Any]) -> Table:
     found = report["compression"] or {}
-    rows = [
+    rows: list[tuple[str, ...]] = [
         (name, format_size(tier["used_bytes"]), format_size(tier["saved_bytes"]), f"{ratio:.2f}")
         for name in ("memory", "disk")
         if (tier := found.get(name)) and (ratio := tier["ratio"])
