@@ -247,6 +247,11 @@ def remote_of(manager):
     return manager.storage_backends["RemoteBackend-kvorum"]
 
 
+def test_in_process_mode_tells_the_nodes_the_type_of_its_chunks(open_manager):
+    connection = remote_of(open_manager()).connection.getWrappedConnector()
+    assert connection._store._settings.element_type == "bfloat16"
+
+
 def test_in_process_mode_shares_full_and_partial_chunks(open_manager, cluster, capsys):
     before = supplied(cluster, capsys)["tokens"]
     keys, reader = [chunk_key(1), chunk_key(2)], open_manager()

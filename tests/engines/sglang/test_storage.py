@@ -91,6 +91,13 @@ def page(pool, number):
     return pool.get_data_page(indices(pool, number)[0])
 
 
+@pytest.mark.parametrize("name", ["bfloat16", "float16", "uint8"])
+def test_the_nodes_are_told_the_type_of_the_pool(cluster, name):
+    pool = mha_pool(dtype=getattr(torch, name))
+    with closing(attach(pool, {"endpoints": cluster.endpoints})) as storage:
+        assert storage._store._settings.element_type == name
+
+
 def test_pages_round_trip_on_the_strong_tier_until_they_are_cleared(cluster):
     source, target = filled(mha_pool("page_first")), filled(mha_pool("page_first"))
     options = {"endpoints": cluster.endpoints, "tier": "strong"}

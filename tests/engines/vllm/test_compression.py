@@ -28,6 +28,7 @@ def test_a_compressed_hit_gives_the_same_output(tmp_path, family, route):
         LocalCluster(LocalSettings(zones=1, hosts=1, memory_bytes=64 << 20)) as cluster,
         start(model, cluster, options, dtype="bfloat16") as engine,
     ):
+        assert engine.connector._process_settings(0).element_type == "bfloat16"
         cold = engine.generate(prompt)
         eventually(lambda: asyncio.run(ratio_on_host(cluster)), holds=lambda ratio: ratio > 1.4)
         warm = engine.generate(prompt)

@@ -130,6 +130,20 @@ def test_each_fingerprint_has_its_own_valid_namespace(model):
     assert name != derived_namespace(replace(fingerprint, weights_revision="other"))
 
 
+@pytest.mark.parametrize(
+    ("given", "dtype", "expected"),
+    [
+        ("", "torch.float16", "float16"),
+        ("", "fp8_e4m3", "uint8"),
+        ("", None, ""),
+        ("Float32", "torch.bfloat16", "float32"),
+    ],
+)
+def test_the_element_type_is_the_engines_unless_it_is_given(given, dtype, expected):
+    settings = ConnectorSettings.parse({"element_type": given})
+    assert settings.with_dtype(dtype).element_type == expected
+
+
 def test_the_guide_lists_every_option():
     assert [
         one.name for one in fields(ConnectorSettings) if f"`{one.name}`" not in GUIDE.read_text()
