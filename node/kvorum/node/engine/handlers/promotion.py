@@ -167,9 +167,8 @@ class PromotionHandler:
         try:
             self._retention.check_growth(grant.row, size - self._store.arena_bytes(grant.row))
             for part in self._parts.runs_of(self._rows.run[grant.row]):
-                runs.append(
-                    self._reservations.stage_like(grant.namespace, part)
-                )  # released after an error
+                run = self._reservations.stage_like(grant.namespace, part)
+                runs.append(run)  # one by one, so that an error releases the earlier ones
         except KvorumError:
             self._reservations.release(grant.namespace, runs)
             raise
