@@ -153,6 +153,7 @@ class ClusterMetadata:
     zone_only: bool = False
     cluster_incarnation: int = 0
     home: Member | None = None
+    has_idle_ttl: bool = False
     hot: frozenset[int] = field(default=frozenset(), compare=False)
     mirrors: MirrorPlan = field(default_factory=dict, compare=False)
     edges: Mapping[str, Member] = field(default_factory=dict, compare=False)

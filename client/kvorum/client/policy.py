@@ -210,6 +210,8 @@ class StatedPolicy(NamespacePolicy):
 
 
 def _text(value: object) -> str:
+    if isinstance(value, float):  # a TTL
+        return f"{value:.10g} s" if value else "none"
     return str(value.value if isinstance(value, enum.Enum) else value).lower()
 
 

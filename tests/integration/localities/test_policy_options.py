@@ -50,9 +50,9 @@ def test_options_that_are_not_given_or_leave_the_choice_do_not_warn(connect):
 @pytest.mark.parametrize(
     ("existing", "given", "text"),
     [
-        ({}, {"ttl_s": "1m"}, "ttl_s is 60.0, but the namespace has 0.0"),
-        ({"ttl_s": 60}, {"ttl_s": 0}, "ttl_s is 0.0, but the namespace has 60.0"),
-        ({}, {"idle_ttl_s": 60}, "idle_ttl_s is 60.0"),
+        ({}, {"ttl_s": "1m"}, "ttl_s is 60 s, but the namespace has none"),
+        ({"ttl_s": 60}, {"ttl_s": 0}, "ttl_s is none, but the namespace has 60 s"),
+        ({}, {"idle_ttl_s": 60}, "idle_ttl_s is 60 s"),
         (ADAPTIVE, {"adaptive_ttl": False}, "adaptive_ttl is false, but the namespace has true"),
         ({}, {"codec": "lossless"}, "codec is lossless, but the namespace has raw"),
         ({}, {"locality": "spread"}, "locality is spread, but the namespace has host"),
@@ -70,15 +70,21 @@ def test_a_contradicted_option_warns_once_and_changes_nothing(
     assert policy_of(cluster, "n") == before
 
 
+def test_a_codec_for_8_bit_kv_warns(connect):
+    (warning,) = connect(codec="lossless", element_type="uint8")
+    assert "do not compress KV of 8 bits" in warning
+
+
 def test_the_strong_tier_warns_unless_its_size_has_a_limit(connect):
     (warning,) = connect(tier="strong")
     assert "has no TTL or quota" in warning
+    assert connect() == [warning]
     assert connect(tier="strong", namespace="limited", ttl_s="1h") == []
 
 
 @pytest.mark.parametrize(("existing", "given"), [("eventual", "strong"), ("strong", "eventual")])
 def test_a_named_namespace_of_another_tier_is_refused(connect, existing, given):
-    connect(tier=existing)
+    connect(tier=existing, ttl_s=60)
     with pytest.raises(NamespaceConflictError, match=f"exists with tier {existing}"):
         connect(tier=given)
     assert connect() == []

@@ -342,7 +342,7 @@ class Bootstrap:
     def _check_policy(self, namespace: namespace_pb2.Namespace) -> None:
         """Warn about stated options that the namespace contradicts or lacks, once each."""
         policy = self._target.policy
-        if not (isinstance(policy, StatedPolicy) and policy.stated):
+        if not isinstance(policy, StatedPolicy):
             return
         name, actual = namespace.name, namespace.policy
         warnings = [f"option ignored: namespace={name}: {x}" for x in policy.compare(namespace)]
@@ -391,6 +391,7 @@ class Bootstrap:
             zone_only=namespace.zone_only and self._target.zone in cluster_map.zones,
             cluster_incarnation=incarnation,
             home=home,
+            has_idle_ttl=namespace.policy.idle_ttl_ms > 0,
         )
 
     async def _open_namespace(

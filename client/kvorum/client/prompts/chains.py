@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -21,6 +22,8 @@ from kvorum.core.tokens import Tokens, token_array
 
 T = TypeVar("T")
 
+_LOG: Final = logging.getLogger(__name__)
+
 _WINDOW_BYTES: Final = 64 << 20
 
 
@@ -35,6 +38,7 @@ class ChainOps:
         self._client = client
         self.namespace = client.namespace
         self.block_tokens = client.fingerprint.block_tokens
+        self._has_warned = False
 
     def keys(self, tokens: Tokens, extras: KeyExtras | str | bytes | None) -> list[bytes]:
         """Return the keys of a prompt's full blocks."""
@@ -64,6 +68,7 @@ class ChainOps:
 
     def pin(self, keys: Sequence[bytes], first_block: int = 0, ttl_s: float = math.inf) -> int:
         """Pin the blocks from `first_block` on for `ttl_s`, and return how many are present."""
+        self._warn_of_idle_ttl()
         known = self._known(keys)
         is_endless = ttl_s * 1000 > limits.PIN_TTL_MS_MAX
         ttl_ms = 0 if is_endless else max(math.ceil(ttl_s * 1000), 1)
@@ -86,6 +91,16 @@ class ChainOps:
         """Delete the blocks from `first_block` on; see `BlockOps.delete`."""
         known = self._known(keys)
         return self._run(lambda driver: driver.delete(known, None, first_block, unconfirmed))
+
+    def _warn_of_idle_ttl(self) -> None:
+        meta = self._client.core.operations.meta
+        if meta and meta.home and meta.has_idle_ttl and not self._has_warned:
+            self._has_warned = True
+            _LOG.warning(
+                "pins will not outlast their host, because the idle TTL removes the members' "
+                "copies: namespace=%s; see `kvorum namespace update --idle-ttl 0`",
+                self.namespace,
+            )
 
     def _run(self, call: Callable[[AsyncDriver], Awaitable[T]]) -> T:
         async def run() -> T:

@@ -74,8 +74,9 @@ def codec_policy_of(value: object, field: str) -> CodecPolicy:
     if isinstance(value, CodecPolicy):
         return value
     number = value if type(value) is int else None
+    name = value.strip().lower() if isinstance(value, str) else None
     for policy in CodecPolicy:
-        if value == policy.value or policy.number == (1 if number == 0 else number):
+        if name == policy.value or policy.number == (1 if number == 0 else number):
             return policy
     raise InvalidArgumentError(
         f"unknown codec {shown(value)}",

@@ -77,7 +77,7 @@ class Declaration(NamedTuple):
     def limit(self) -> str:
         """Describe the allowed values for an error."""
         if self.choices:
-            return "one of " + ", ".join(self.choices)
+            return "one of " + ", ".join(filter(None, self.choices))
         unit = "characters" if self.kind.type is str else self.kind.unit
         bounds = {
             "at least": self.low,

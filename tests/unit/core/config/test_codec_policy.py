@@ -15,6 +15,7 @@ def test_policy_numbers_match_the_wire_enum() -> None:
         assert policy.number == namespace_pb2.CodecPolicy.Value(f"CODEC_POLICY_{policy.name}")
         assert codec_policy_of(policy.number, "codec") is policy
         assert codec_policy_of(policy.value, "codec") is policy
+        assert codec_policy_of(policy.name, "codec") is policy
         assert codec_policy_of(policy, "codec") is policy
     assert len(namespace_pb2.CodecPolicy.keys()) == len(CodecPolicy) + 1
     assert codec_policy_of(0, "codec") is CodecPolicy.RAW

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from kvorum.core.config.codec_policy import CodecPolicy
-from kvorum.node.engine.events import Miss, Policy
+from kvorum.node.engine.events import BeginDemote, EndRead, Miss, Policy
 from kvorum.node.tiers.cold import format as segment_format
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from tests.integration.support.settling import eventually_async
@@ -66,9 +66,8 @@ async def test_lossless_blocks_are_written_compressed_and_restored(tmp_path, is_
 
 async def test_other_policies_write_only_records_that_earlier_releases_read(tmp_path):
     async with running(tmp_path, CodecPolicy.AUTO) as (node, warm):
-        node.tiers.demoter.recoding = lambda: [
-            tiered_driver.SPACE
-        ]  # so that it is compressed first
+        # The writer waits, so that the block is compressed first.
+        node.tiers.demoter.recoding = lambda: [tiered_driver.SPACE]
         await store(node, warm, [0])
         assert node.driver.engine.saved_bytes
         assert (node.count("written_bytes"), node.driver.engine.saved_disk_bytes) == (SIZE, 0)
@@ -76,6 +75,19 @@ async def test_other_policies_write_only_records_that_earlier_releases_read(tmp_
     assert not segment_format.read_header(memoryview(segment.read_bytes())).recoded
     async with running(tmp_path) as (node, _):
         await assert_intact(node, [0])
+
+
+async def test_corrupt_compressed_block_is_not_written_uncompressed(tmp_path):
+    async with running(tmp_path, CodecPolicy.AUTO) as (node, warm):
+        node.tiers.demoter.recoding = lambda: [tiered_driver.SPACE]
+        node.put(0)
+        assert await warm.run_once()
+        batch = node.driver.apply(BeginDemote(MIB))
+        node.driver.view(batch.blocks[0].extents[0])[-1] ^= 1  # no frame's checksum covers it
+        node.driver.apply(EndRead(batch.grant_id))
+        node.tiers.demoter.wake()
+        await eventually_async(lambda: not node.is_present(0), deadline_s=10)
+        assert not node.count("demotion_copied_blocks")
 
 
 async def test_blocks_are_written_uncompressed_if_the_encoder_is_far_behind(tmp_path):

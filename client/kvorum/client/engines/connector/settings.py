@@ -208,6 +208,8 @@ class ConnectorSettings:
         if self.tier == Tier.STRONG and fingerprint.layout == "opaque":
             limit = "raw on the strong tier, which does not compress an engine's blocks"
             require(self, "codec", self._codec() is CodecPolicy.RAW, limit)
+        if self.element_type == "uint8" and self._codec() is not CodecPolicy.RAW:
+            _LOG.warning("option ignored: codec: nodes do not compress KV of 8 bits")
         endpoints, zone = self.endpoints, self.zone
         if endpoints is None:
             zone = zone or environment.preferred_zone()

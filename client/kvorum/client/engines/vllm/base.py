@@ -57,6 +57,14 @@ _LOG: Final = logging.getLogger("vllm.kvorum")  # vLLM prints only its own at th
 SchedulerSide = TypeVar("SchedulerSide", bound=Planner[Any])
 
 
+def _log_like_vllm() -> None:
+    """Give the client's warnings vLLM's level and time. Python would print only their text."""
+    logger = logging.getLogger("kvorum")
+    if not logger.hasHandlers():
+        for handler in logging.getLogger("vllm").handlers:
+            logger.addHandler(handler)
+
+
 class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  # type: ignore[misc]  # vLLM is untyped here
     """A connector whose scheduler side starts once every worker has described its pages.
 
@@ -77,6 +85,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         KVConnectorMetadata.register(Transfers)
         KVConnectorWorkerMetadata.register(Handshake)
         KVConnectorWorkerMetadata.register(Results)
+        _log_like_vllm()
         super().__init__(*args, **kwargs)
 
     @abstractmethod

@@ -482,7 +482,7 @@ _CACHE: Final = (
     _counter("warm_raw_bytes_total", "Bytes that the warm tier compressed.", "warm_recoded_bytes"),
     _counter("warm_saved_bytes_total", "Bytes that this saved.", "warm_saved_bytes"),
     _counter(
-        "warm_decoded_bytes_total", "Bytes that it decoded for readers.", "warm_decoded_bytes"
+        "warm_decoded_bytes_total", "Bytes that it decoded from the arena.", "warm_decoded_bytes"
     ),
     _counters(
         "warm_saving_bytes",

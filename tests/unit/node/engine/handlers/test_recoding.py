@@ -25,6 +25,7 @@ from kvorum.node.engine.events import (
     Lookup,
     Miss,
     NamespaceId,
+    Pin,
     Recodable,
     RecodedPart,
     SetCold,
@@ -297,6 +298,13 @@ def test_block_changed_during_recoding_is_not_replaced(when: str, how: str) -> N
     assert engine.status().open_writes == engine.status().staged_bytes == 0
     used = {"delete": 0, "overwrite": 3 * PAGE, "lease": 4 * PAGE}
     assert engine.status().used_bytes == used[how]
+
+
+def test_pinned_block_is_not_recoded():
+    engine = engine_of()
+    put(engine, "chat", "a", pages=4)
+    assert engine.handle(Pin(SPACE, DIGEST, (key_of("a"),), pinned=True), 0)[0] == (None,)
+    assert begin(engine) == ()
 
 
 def test_futile_recode_is_not_retried() -> None:
