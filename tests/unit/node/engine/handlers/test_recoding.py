@@ -304,7 +304,9 @@ def test_pinned_block_is_not_recoded():
     engine = engine_of()
     put(engine, "chat", "a", pages=4)
     assert engine.handle(Pin(SPACE, DIGEST, (key_of("a"),), pinned=True), 0)[0] == (None,)
-    assert begin(engine) == ()
+    put(engine, "chat", "b", pages=4)
+    new_blocks = begin(engine, BeginRecode([SPACE], 1 << 30, 100, idle_ms=1, new_ms=0))
+    assert [one.key for one in new_blocks] == [key_of("b")]
 
 
 def test_futile_recode_is_not_retried() -> None:
