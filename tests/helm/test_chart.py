@@ -144,7 +144,7 @@ def test_the_arena_takes_what_the_limit_leaves(quantity, limit, settings):
     buffers = 3_000_000 * (config.concurrent_gets_max + config.concurrent_puts_max)
     page_tables, processes = config.memory // 256, 250_000_000
     used = config.memory + index + config.staging_max + buffers + page_tables + processes
-    others = BUFFER_BYTES + RESIDENT_BYTES
+    others = BUFFER_BYTES + config.decode_buffer_bytes + RESIDENT_BYTES
     rest = min(others + (config.memory + others) // 63, config.memory // 3)
     # The index and the page tables are sized before the arena is reduced by `rest`.
     assert limit - 2 * MIB - rest * 17 // 256 < used + rest <= limit + 2 * MIB

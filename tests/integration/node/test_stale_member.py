@@ -24,6 +24,7 @@ from kvorum.client import (
     ClientSettings,
     NamespacePolicy,
 )
+from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.vllm.identity import stored_fingerprints
 from kvorum.client.prompts import PromptStore, delete_user
 from kvorum.core.errors import NamespaceNotFoundError, UnavailableError
@@ -243,10 +244,7 @@ def test_without_a_quorum_engines_find_their_namespace_but_nothing_is_called_com
             client.connect(30.0)
         local.kill("kvorum-b-0")
         local.kill("kvorum-c-0")
-        settings = SimpleNamespace(
-            namespace=None,
-            open_admin=lambda limit_s: AsyncAdmin(local.endpoints, timeout_s=limit_s),
-        )
+        settings = ConnectorSettings(endpoints=tuple(local.endpoints))
         assert stored_fingerprints(config, settings, model.weights_revision, "1.0") == [model]
         with PromptStore(local.endpoints) as store:
             store.connect()

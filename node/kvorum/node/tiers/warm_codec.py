@@ -16,7 +16,7 @@ from kvorum.core.errors import ChecksumError, InvalidArgumentError, TooLargeErro
 from kvorum.core.fingerprint import DTYPE_BYTES, Fingerprint
 from kvorum.core.layout import BlockLayout
 from kvorum.node.engine.events import Extent, RecodedPart
-from kvorum.node.tiers.cold.io import check_part, copy
+from kvorum.node.tiers.parts import check_part, copy
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader

@@ -28,8 +28,9 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
-from kvorum.node.tiers.cold.io import DecodingSource, check_part
+from kvorum.node.tiers.cold.io import DecodingSource
 from kvorum.node.tiers.cold.store import WriteItem
+from kvorum.node.tiers.parts import check_part
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.system import periodic
 

@@ -12,7 +12,6 @@ import importlib
 import mmap
 import os
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +19,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import numpy as np
 
-from kvorum import native
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.engine.events import ReplicaBlock
@@ -34,6 +32,7 @@ from kvorum.node.runtime.storage.files import (
 from kvorum.node.tiers.cold.format import Record, header_length, padded, read_header
 from kvorum.node.tiers.cold.threads import report_progress, transfer
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
+from kvorum.node.tiers.parts import check_part, copy, verify_sums
 from kvorum.node.tiers.settings import GRANULE_BYTES
 
 if TYPE_CHECKING:
@@ -43,7 +42,6 @@ SCRATCH_BYTES: Final = 1 << 20
 _DIRECT: Final = getattr(os, "O_DIRECT", 0)
 _MEMORY_ALIGNMENT: Final = 512
 """Alignment of direct I/O buffers: arena blocks are 512-byte aligned, not page aligned."""
-_CHECK_BYTES: Final = 1 << 20
 _local: Final = threading.local()
 LOCK_FILE: Final = "lock"
 _PROBE_FILE: Final = "direct.probe"
@@ -172,41 +170,9 @@ def is_aligned(view: memoryview) -> bool:
     return address % _MEMORY_ALIGNMENT == 0
 
 
-def copy(target: memoryview, source: memoryview) -> None:
-    """Copy bytes without the GIL."""
-    np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
-
-
-def check_part(
-    data: memoryview,
-    sizes: Sequence[int],
-    checksums: Sequence[int],
-    offloader: Offloader | None = None,
-) -> None:
-    """Verify every frame of a part; raise `ChecksumError` on a mismatch or truncation."""
-    if offloader is not None and offloader.is_intact(data, sizes, checksums):
-        return
-    sums = FrameSums(sizes)
-    step = max(data.nbytes, 1) if native.ENABLED else _CHECK_BYTES
-    for at in range(0, data.nbytes, step):
-        if at:
-            time.sleep(0)  # the Python code holds the GIL, so let the event loop run
-        sums.update(data[at : at + step])
-    _verify(sums, checksums)
-
-
 def decode(data: memoryview, raw: memoryview, offloader: Offloader | None) -> None:
     """See `warm_codec.decode`, which is imported only now because the codecs take memory."""
     importlib.import_module("kvorum.node.tiers.warm_codec").decode(data, raw, offloader)
-
-
-def _verify(sums: FrameSums, checksums: Sequence[int]) -> None:
-    sums.verify(checksums)
-    if len(sums.values) != len(checksums):
-        raise ChecksumError(
-            f"truncated part: expected {len(checksums)} frames, got {len(sums.values)}",
-            field="cold_dir",
-        )
 
 
 class AlignedWriter:
@@ -393,7 +359,7 @@ class FileSource:
                 data = run[max(skip - at, 0) : min(run.nbytes, skip + size - at)]
                 actual.update(data)
                 target.put(data)
-            _verify(actual, sums)
+            verify_sums(actual, sums)
             if not record.is_inline:
                 target.pad()
 

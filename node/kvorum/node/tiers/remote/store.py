@@ -22,8 +22,8 @@ from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.pacing.circuit_breaker import CircuitBreaker
 from kvorum.node.engine.events import NamespaceId, ReplicaBlock
 from kvorum.node.tiers.cold.format import pack_record
-from kvorum.node.tiers.cold.io import check_part
 from kvorum.node.tiers.errors import ColdStoreError
+from kvorum.node.tiers.parts import check_part
 from kvorum.node.tiers.remote.base import ColdName, ColdValue, Lifetime
 from kvorum.node.tiers.settings import RemoteSettings
 from kvorum.v1 import cold_pb2

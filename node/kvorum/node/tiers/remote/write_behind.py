@@ -33,8 +33,8 @@ from kvorum.node.engine.events import (
 )
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.cold.drives import Drives
-from kvorum.node.tiers.cold.io import copy
 from kvorum.node.tiers.errors import ColdStoreError
+from kvorum.node.tiers.parts import copy
 from kvorum.node.tiers.remote.base import ColdName, ColdStore, ColdValue
 from kvorum.node.tiers.remote.watermark import DeleteWatermark
 from kvorum.node.tiers.settings import RemoteSettings
