@@ -19,7 +19,7 @@ from kvorum.client import Client
 from kvorum.client.engines.connector.break_even import BreakEven
 from kvorum.client.engines.connector.settings import process_metrics
 from tests.engines.vllm.models import save_model, tokens
-from tests.engines.vllm.server import kvorum_config
+from tests.engines.vllm.server import plugin_config
 from tests.integration.support.usage import billed, flush
 
 __all__ = ["Engine", "intercept", "metric", "sampling", "save_model", "start", "tokens"]
@@ -173,7 +173,7 @@ def _scheduling(is_asynchronous):
 @contextlib.contextmanager
 def start(model, cluster, options=None, kv_role="kv_both", **arguments):
     options = {"endpoints": cluster.endpoints[0]} | (options or {})
-    transfer = KVTransferConfig(**kvorum_config(**options) | {"kv_role": kv_role})
+    transfer = KVTransferConfig(**plugin_config(**options) | {"kv_role": kv_role})
     with plain_llm(model, **{"kv_transfer_config": transfer} | arguments) as llm:
         yield Engine(llm, cluster)
 

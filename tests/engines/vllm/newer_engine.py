@@ -11,7 +11,7 @@ import sys
 from kvorum.core import limits
 from tests.engines.vllm import newer_release
 from tests.engines.vllm.models import tokens
-from tests.engines.vllm.server import kvorum_config
+from tests.engines.vllm.server import plugin_config
 
 PROMPT_TOKENS = 700
 
@@ -26,7 +26,7 @@ def run(vllm, role, endpoint, model):
         max_num_seqs=1,
         disable_log_stats=False,
         kv_cache_memory_bytes=64 << 20,
-        kv_transfer_config=vllm.config.KVTransferConfig(**kvorum_config(endpoints=endpoint)),
+        kv_transfer_config=vllm.config.KVTransferConfig(**plugin_config(endpoints=endpoint)),
     )
     core = llm.llm_engine.engine_core.engine_core
     greedy = vllm.SamplingParams(temperature=0, max_tokens=8, ignore_eos=True, logprobs=0)

@@ -8,9 +8,16 @@ from kvorum.cli.engine.server import Completion, Server, kvorum_config
 from tests.engines.environments import MODEL, engine_environment, python_of
 from tests.integration.support.settling import eventually
 
-__all__ = ["START_S", "Completion", "VllmServer", "kvorum_config", "read_url"]
+__all__ = ["START_S", "Completion", "VllmServer", "kvorum_config", "plugin_config", "read_url"]
 
 START_S = 600
+
+
+def plugin_config(**options):
+    """Return the guide's `--kv-transfer-config`, which has no module path."""
+    config = kvorum_config(**options)
+    del config["kv_connector_module_path"]
+    return config
 
 
 class VllmServer(Server):

@@ -6,6 +6,7 @@ import zlib
 
 import pytest
 from safetensors.torch import load_file, save_file
+from vllm.config import KVTransferConfig
 from vllm.v1.engine.core import EngineCore
 
 from kvorum.client import Client, prompts
@@ -87,7 +88,9 @@ def test_only_engines_with_equal_weights_share(cluster, old, new, update):
         update(engine, old)
         assert [cached(engine, prompt) for prompt in (EARLIER, LATER)] == [HIT, 0]
         assert namespace(engine) == engine.client.namespace
-    with start(new if update is reload else old, cluster) as other:
+    # The flag with a module path shares KV with the one without.
+    config = KVTransferConfig(**kvorum_config(endpoints=cluster.endpoints[0]))
+    with start(new if update is reload else old, cluster, kv_transfer_config=config) as other:
         if update is not reload:
             update(other, new)
         assert cached(other, LATER) == HIT

@@ -69,7 +69,10 @@ class Description(NamedTuple):
 
 
 def kvorum_config(**options: object) -> dict[str, Any]:
-    """Return the `--kv-transfer-config` of the guide."""
+    """Return a `--kv-transfer-config` that needs no plug-in.
+
+    vLLM's environment may have a release of Kvorum without one, or `VLLM_PLUGINS` may exclude it.
+    """
     return {
         "kv_connector": CONNECTOR,
         "kv_connector_module_path": "kvorum.client.engines.vllm",

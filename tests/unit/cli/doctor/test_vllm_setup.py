@@ -40,6 +40,12 @@ def test_the_connectors_cluster_gets_no_credentials_of_another(read):
     assert read(kv_transfer_config=config, has_endpoint_flag=True).connection == DEFAULT
 
 
+@pytest.mark.parametrize("module_path", [None, "kvorum.client.engines.vllm"])
+def test_the_connector_is_recognized_with_and_without_a_module_path(read, module_path):
+    config = kvorum_config(route="tier") | {"kv_connector_module_path": module_path}
+    assert read(kv_transfer_config=config).options == {"route": "tier"}
+
+
 def test_other_connectors_are_left_out_with_a_warning(read):
     connectors = [{"kv_connector": "NixlConnector"}, kvorum_config(**{"transfer-threads": 5})]
     options = {"connectors": connectors}
