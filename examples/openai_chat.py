@@ -96,7 +96,6 @@ def vllm(endpoints: str) -> tuple[str, ...]:
     """Return the command of a vLLM server whose requests may pin."""
     connector = {
         "kv_connector": "KvorumConnector",
-        "kv_connector_module_path": "kvorum.client.engines.vllm",
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"endpoints": endpoints, "request_params": True},
     }

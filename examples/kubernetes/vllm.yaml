@@ -31,7 +31,6 @@ spec:
             - --kv-transfer-config
             - >-
               {"kv_connector": "KvorumConnector",
-              "kv_connector_module_path": "kvorum.client.engines.vllm",
               "kv_role": "kv_both",
               "kv_connector_extra_config": {"metrics_host": "0.0.0.0", "metrics_port": 9400}}
           # The endpoints, and the paths of the certificates in the volume.
