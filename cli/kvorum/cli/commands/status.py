@@ -397,7 +397,7 @@ def _compression_table(report: dict[str, Any]) -> Table:
 def tables(report: dict[str, Any]) -> list[Table]:
     """Return the non-empty tables of a report."""
     nodes = Table(
-        "Nodes",
+        "Members",
         (
             *("node", "zone", "shard", "address", "state", "up for", "fill", "arena", "blocks"),
             *("lookup hits", "memory", "latency", "behind"),
@@ -406,20 +406,20 @@ def tables(report: dict[str, Any]) -> list[Table]:
         _LEFT,
     )
     disks = Table(
-        "Disks",
+        "Members' disks",
         ("node", "disk", "drives", "size", "fill", "blocks", "unwritten", "read", "written"),
         [_disk_row(node["name"], node["disk"]) for node in report["nodes"] if node.get("disk")],
         ("node", "disk"),
     )
     zones = Table(
-        "Zones",
-        ("zone", "up", "blocks", "used", "lookup hits"),
+        "Members by zone",
+        ("zone", "members up", "blocks", "used", "lookup hits"),
         [(zone["zone"], *_sum_cells(zone)) for zone in report["zones"]],
         _LEFT,
     )
     shards = Table(
-        "Shards",
-        ("shard", "slots", "hot", "up", "blocks", "used", "lookup hits"),
+        "Members by shard",
+        ("shard", "slots", "hot", "members up", "blocks", "used", "lookup hits"),
         [
             (str(item["shard"]), str(item["slots"]), str(item["hot_slots"]), *_sum_cells(item))
             for item in report["shards"]
@@ -455,9 +455,9 @@ def tables(report: dict[str, Any]) -> list[Table]:
         _supply_table(report),
         _compression_table(report),
         *audit_tables(report["audits"]),
+        *host_tables(report["hosts"], report["absent_hosts"]),
         nodes,
         disks,
-        *host_tables(report["hosts"], report["absent_hosts"]),
         *_disk_notes([*report["nodes"], *shown_hosts(report["hosts"])]),
         edges,
         zones,

@@ -269,6 +269,8 @@ def test_hundreds_of_hosts_take_a_few_rows_with_the_faulty_ones_first() -> None:
     text = plain(value)
     assert "499 of 500 hosts serving, lookup hit ratio 80.0%, health ok" in text
     assert len(value["hosts"]) == 500
+    titles = [table.title for table in tables(value)]
+    assert titles.index("Host nodes") < titles.index("Members")
     (rows,) = (table.rows for table in tables(value) if table.title == "Host nodes")
     assert [row[:2] for row in rows[:2]] == [("gpu-400", "drive fault"), ("gpu-300", "down")]
     assert rows[12][0] == "488 more in --json"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from kvorum.core.status.histogram import BOUNDS_S, Histogram
 from kvorum.core.status.host_status import (
     USAGE,
     by_urgency,
@@ -20,24 +21,40 @@ _COUNT_MAX: Final = 2**64 - 1
 _SAMPLED: Final = ("local_hit_blocks", "remote_hit_blocks", "missed_blocks", *SUPPLY_COUNTS)
 
 
+class _Totals(NamedTuple):
+    """A host's `_SAMPLED` counters, and its requests by duration, since it started."""
+
+    counts: list[int]
+    durations: list[int]
+
+
 class HostActivity:
     """Describes the hosts of a registry, and their traffic from one sample to the next."""
 
     def __init__(self, registry: HostRegistry) -> None:
         self._registry = registry
-        self._counted: dict[HostEntry, Counter[str]] = {}
+        self._counted: dict[HostEntry, _Totals] = {}
 
     def sample(self, unix_s: int) -> cluster_pb2.TrafficSample:
-        """Return the traffic since the last call. That of a new entry may be of any age."""
-        added, before = Counter[str](), self._counted
-        self._counted = {entry: _sampled(entry) for entry in self._registry.hosts.values()}
-        for entry, counts in self._counted.items():
-            added += counts - before.get(entry, counts)
+        """Return the traffic since the last call, with the latencies of the slowest host."""
+        before = self._counted
+        self._counted = {entry: _totals(entry) for entry in self._registry.hosts.values()}
+        added, durations = Counter[str](), list[Histogram]()
+        for entry, totals in self._counted.items():
+            earlier = before.get(entry, totals)  # the traffic of a new entry may be of any age
+            if totals == earlier:
+                continue
+            added.update(dict(zip(_SAMPLED, _growth(totals.counts, earlier.counts), strict=True)))
+            if len(totals.durations) == len(earlier.durations) == len(BOUNDS_S) + 1:
+                durations.append(Histogram(_growth(totals.durations, earlier.durations)))
         hits = added["local_hit_blocks"] + added["remote_hit_blocks"]
         return cluster_pb2.TrafficSample(
             unix_s=unix_s,
             lookup_hits=min(hits, _COUNT_MAX),
             lookup_misses=min(added["missed_blocks"], _COUNT_MAX),
+            requests=min(sum(sum(one.counts) for one in durations), _COUNT_MAX),
+            p50_s=max((one.quantile_s(0.5) for one in durations), default=0.0),
+            p99_s=max((one.quantile_s(0.99) for one in durations), default=0.0),
             supply={name: min(added[name], _COUNT_MAX) for name in SUPPLY_COUNTS if added[name]},
         )
 
@@ -75,5 +92,10 @@ class HostActivity:
         }
 
 
-def _sampled(entry: HostEntry) -> Counter[str]:
-    return Counter({name: entry.report.counters.get(name, 0) for name in _SAMPLED})
+def _totals(entry: HostEntry) -> _Totals:
+    counters = entry.report.counters
+    return _Totals([counters.get(name, 0) for name in _SAMPLED], list(entry.report.load.durations))
+
+
+def _growth(counts: list[int], earlier: list[int]) -> list[int]:
+    return [max(now - then, 0) for now, then in zip(counts, earlier, strict=True)]

@@ -185,16 +185,19 @@ function showSupplied({ supplied, samples }) {
 
 function totals({ nodes, samples, supplied, host_total: hosts }) {
   const recent = samples.slice(-RECENT_SAMPLES);
-  const [used, arena] = ["used_bytes", "arena_bytes"].map((key) => sum([...nodes, hosts ?? {}], key));
   const hasHosts = Boolean(hosts?.hosts);
+  // Beside hosts, the members' arenas are nearly empty, and a sum would hide that the hosts are full.
+  const memory = hasHosts
+    ? ["Hosts' memory used", portion(hosts.used_bytes, hosts.arena_bytes)]
+    : [`Memory used, of ${size(sum(nodes, "arena_bytes"))}`, size(sum(nodes, "used_bytes"))];
   const up = nodes.filter((node) => node.state !== "down").length;
   return [
     recentSupply(recent, supplied),
-    ["Nodes responding", `${up} of ${nodes.length}`],
+    ["Members responding", `${up} of ${nodes.length}`],
     ...(hasHosts ? [["Hosts serving", `${hosts.serving} of ${hosts.hosts}`]] : []),
-    [`Memory used, of ${size(arena)}`, size(used)],
-    [hasHosts ? "Members' data requests/s" : "Requests per second", recent.length ? count(sum(recent, "requests_per_s") / recent.length) : "–"],
-    [hasHosts ? "Members' highest p99" : "Highest p99, last minute", duration(Math.max(0, ...recent.map((sample) => sample.p99_s)) || null)],
+    memory,
+    ["Requests per second", recent.length ? count(sum(recent, "requests_per_s") / recent.length) : "–"],
+    ["Highest p99, last minute", duration(Math.max(0, ...recent.map((sample) => sample.p99_s)) || null)],
   ].map(([name, value]) => el("div", "card", el("span", "muted", name), el("strong", "", value)));
 }
 
@@ -241,7 +244,7 @@ function disks(nodes) {
   ]);
   const heads = ["node", "state", "drives", "size", "fill", "blocks", "unwritten", "read", "written", "notes"];
   return [
-    el("h2", "", "Disks ", el("small", "", "read and written since each node started")),
+    el("h2", "", "Members' disks ", el("small", "", "read and written since each node started")),
     el("div", "scroll", table(heads, rows, "")),
   ];
 }
