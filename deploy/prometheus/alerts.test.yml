@@ -274,6 +274,31 @@ tests:
         eval_time: 32m
         exp_samples: [{value: 1}]
 
+  - name: KvorumDiskAlmostFull beside the full cold tier of a host node
+    interval: 1m
+    input_series:
+      - series: kvorum_filesystem_free_bytes{cluster="c",member="a-0",instance="gpu-1:9411",directory="state_dir"}
+        values: 5x100
+      - series: kvorum_filesystem_size_bytes{cluster="c",member="a-0",instance="gpu-1:9411",directory="state_dir"}
+        values: 100x100
+      - series: kvorum_cold_beside_state_bytes{cluster="c",member="a-0",instance="gpu-1:9411"}
+        values: 0x100
+      - series: kvorum_filesystem_free_bytes{cluster="c",member="b-0",instance="gpu-2:9411",directory="state_dir"}
+        values: 5x100
+      - series: kvorum_filesystem_size_bytes{cluster="c",member="b-0",instance="gpu-2:9411",directory="state_dir"}
+        values: 100x100
+      - series: kvorum_cold_beside_state_bytes{cluster="c",member="b-0",instance="gpu-2:9411"}
+        values: 0x100
+      - series: kvorum_cold_beside_state_bytes{cluster="c",host="gpu-1",instance="gpu-1:9421"}
+        values: 60x20 2x80
+    promql_expr_test:
+      - expr: count by (member) (ALERTS{alertname="KvorumDiskAlmostFull", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{member="b-0"}', value: 1}]
+      - expr: count(ALERTS{alertname="KvorumDiskAlmostFull", alertstate="firing"})
+        eval_time: 32m
+        exp_samples: [{value: 2}]
+
   - name: KvorumDiskAlmostFull
     interval: 1m
     input_series:

@@ -120,10 +120,16 @@ groups:
           runbook_url: docs/guides/runbooks.md#kvorumdriveoutofuse
 
       # A full cold tier is normal, and its space on the file system of state_dir counts as free.
+      # So does that of a host node which is scraped at the member's address, on another port.
       - alert: KvorumDiskAlmostFull
         expr: |
           kvorum_filesystem_free_bytes{directory="state_dir"} / kvorum_filesystem_size_bytes < 0.1
           unless (kvorum_filesystem_free_bytes + ignoring (directory) group_left () kvorum_cold_beside_state_bytes) / kvorum_filesystem_size_bytes >= 0.1
+          unless on (cluster, member) (
+            label_replace(0.1 * kvorum_filesystem_size_bytes - kvorum_filesystem_free_bytes{directory="state_dir"}, "machine", "$1", "instance", "(.*):.*")
+            <= on (cluster, machine) group_left ()
+            sum by (cluster, machine) (label_replace(kvorum_cold_beside_state_bytes{member=""}, "machine", "$1", "instance", "(.*):.*"))
+          )
           or kvorum_disk_used_bytes{tier="strong"} / ignoring (tier) kvorum_strong_capacity_bytes > 0.9
         for: 10m
         labels: {severity: warning}
