@@ -42,7 +42,14 @@ def test_every_alert_has_a_test_and_a_runbook():
 
 
 @pytest.mark.parametrize(
-    "path", ["deploy/prometheus/alerts.yml", "docs/guides/runbooks.md", "deploy/grafana/hosts.json"]
+    "path",
+    [
+        *("deploy/prometheus/alerts.yml", "docs/guides/runbooks.md"),
+        *(
+            f"deploy/grafana/{name}.json"
+            for name in ("cache", "hosts", "infrastructure", "service")
+        ),
+    ],
 )
 def test_only_existing_metrics_are_named(path):
     known = {

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -29,9 +30,19 @@ AUTOSCALER_STALE_S: Final = 300
 NODES: Final = 'cluster=~"$cluster"'
 CLIENTS: Final = 'job=~"$job"'
 MEMBERS: Final = 'member!=""'
-HOSTS: Final = 'member="", host=~"$host"'
+ALL_HOSTS: Final = 'member=""'
 """With `MEMBERS`, it separates the series of the metrics that both kinds of node export."""
+HOSTS: Final = f'{ALL_HOSTS}, host=~"$host"'
 HOSTS_SHOWN: Final = 10
+HOST_PREFIXED: Final = (
+    *("ready", "resident_memory_bytes", "evicted_blocks_total"),
+    *("arena_used_bytes", "arena_size_bytes"),
+)
+"""Metrics of members that host nodes export under `kvorum_host_`."""
+
+NO_AUTOSCALER: Final = "No autoscaler is running"
+NO_EDGES: Final = "No edge node serves requests"
+NO_REPLICATION: Final = "Nothing is replicated between zones"
 
 Panel = timeseries.Panel | stat.Panel | heatmap.Panel
 Steps = Sequence[tuple[float | None, str]]
@@ -40,6 +51,8 @@ Steps = Sequence[tuple[float | None, str]]
 def series(name: str, extra: str = "") -> str:
     """Return the selector of a Kvorum metric, limited by the dashboard's variable."""
     scope = CLIENTS if name.startswith("client_") else NODES
+    if name in HOST_PREFIXED and extra.startswith(ALL_HOSTS):
+        name = f"host_{name}"
     return f"kvorum_{name}{{{scope}{', ' if extra else ''}{extra}}}"
 
 
@@ -56,6 +69,28 @@ def rate(name: str, by: str = "", extra: str = "") -> str:
 def quantile(share: float, name: str, by: str = "", extra: str = "") -> str:
     """Return a quantile of a histogram."""
     return f"histogram_quantile({share}, {rate(f'{name}_bucket', f'le, {by}'.strip(', '), extra)})"
+
+
+def or_zero(expression: str) -> str:
+    """Return 0 in place of an empty result, unless no member is scraped."""
+    return f"({expression} or 0 * {total('node_info')})"
+
+
+def per_node(expression: Callable[[str, str], str], label: str = "") -> dict[str, str]:
+    """Return the queries of the members and of the highest hosts, by legend.
+
+    `expression` takes the labels to group by, and the filter of one kind of node.
+    """
+    by, legend = (f", {label}", f" {{{{{label}}}}}") if label else ("", "")
+    return {
+        "{{host}}" + legend: f"topk({HOSTS_SHOWN}, {expression(f'host{by}', ALL_HOSTS)})",
+        "{{member}}" + legend: expression(f"member{by}", MEMBERS),
+    }
+
+
+def arena_fill(by: str, extra: str) -> str:
+    """Return the used share of some nodes' arenas."""
+    return f"{total('arena_used_bytes', by, extra)} / {total('arena_size_bytes', by, extra)}"
 
 
 def at_most(limit: float) -> Steps:
@@ -104,6 +139,15 @@ def number(title: str, unit: str, expression: str, steps: Steps = ((None, "blue"
     panel = stat.Panel().title(title).datasource(SOURCE).unit(unit).span(6).height(4)
     panel.reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
     return panel.thresholds(thresholds(steps)).with_target(query(0, title, expression).instant())
+
+
+def numbers(
+    title: str, unit: str, of_hosts: str, of_members: str, steps: Steps = ((None, "blue"),)
+) -> stat.Panel:
+    """Return a panel with a value for each kind of node. A sum would hide that hosts are full."""
+    targets = [query(0, "hosts", of_hosts).instant(), query(1, "members", of_members).instant()]
+    panel = number(title, unit, of_hosts, steps).targets([*targets])
+    return panel.text_mode(common_model.BigValueTextMode.VALUE_AND_NAME)
 
 
 def heat(title: str, rows: Sequence[prometheus.Dataquery], axis: str, cell: str) -> heatmap.Panel:
@@ -171,16 +215,21 @@ def infrastructure() -> dashboard.Dashboard:
     """Return the dashboard of machines, replication and consensus."""
     gpu = "DCGM_FI_DEV_FB_USED / (DCGM_FI_DEV_FB_USED + DCGM_FI_DEV_FB_FREE)"
     down = series("members", 'state="down"')
-    disks = f"1 - {series('filesystem_free_bytes', MEMBERS)} / {series('filesystem_size_bytes')}"
     leaderless = f"max by (cluster, group) ({series('raft_has_leader')}) == bool 0"
+
+    def disk_fill(by: str, extra: str) -> str:
+        free = total("filesystem_free_bytes", by, extra)
+        return f"1 - {free} / {total('filesystem_size_bytes', by, extra)}"
+
+    ready = total("ready", extra=ALL_HOSTS), f"{total('ready')} or vector(0)"
+    members_down = f"sum(min by (cluster, member_zone) ({down}))"
+    crossed = rate("zone_traffic_bytes_total", "zone, caller_zone")
     rows: dict[str, Sequence[Panel]] = {
         "Health": [
-            number("Nodes ready", "none", f"{total('ready')} or vector(0)", at_least(1)),
-            number(
-                "Nodes down", "none", f"sum(min by (cluster, member_zone) ({down}))", at_most(1)
-            ),
+            numbers("Nodes ready", "none", *ready, at_least(1)),
+            number("Members down", "none", members_down, at_most(1)),
             number("Groups without a leader", "none", f"sum({leaderless})", at_most(1)),
-            number("Nodes safe to stop", "none", total("safe_to_stop")),
+            number("Members safe to stop", "none", total("safe_to_stop")),
         ],
         "Resources": [
             graph(
@@ -189,33 +238,29 @@ def infrastructure() -> dashboard.Dashboard:
                 {"{{Hostname}} GPU {{gpu}}": gpu},
                 at_most(GPU_MEMORY_MAX),
                 "Of the inference workers, from NVIDIA's DCGM exporter. The line is at 85 %.",
-            ),
+            ).no_value("NVIDIA's DCGM exporter is not scraped"),
             graph(
                 "CPU",
                 "percentunit",
-                {"{{member}} {{process}}": rate("cpu_seconds_total", "member, process", MEMBERS)},
+                per_node(partial(rate, "cpu_seconds_total"), "process"),
                 note="Of one core, which is about all that a process can use.",
             ),
-            graph("Memory", "bytes", {"{{member}}": series("resident_memory_bytes")}),
-            graph("Disk used", "percentunit", {"{{member}} {{directory}}": disks}, at_most(0.9)),
+            graph("Memory", "bytes", per_node(partial(total, "resident_memory_bytes"))),
+            graph("Disk used", "percentunit", per_node(disk_fill, "directory"), at_most(0.9)),
             graph(
                 "Bulk network traffic",
                 "Bps",
-                {"{{member}} {{direction}}": rate("bulk_network_bytes_total", "member, direction")},
+                per_node(partial(rate, "bulk_network_bytes_total"), "direction"),
             ),
             graph(
-                "Event-loop delay, p90",
+                "Event-loop delay of members, p90",
                 "s",
                 {"{{member}}": quantile(0.9, "event_loop_delay_seconds", "member")},
                 note="A node that is paused, throttled or overloaded stands out here.",
             ),
         ],
         "Requests": [
-            graph(
-                "Requests",
-                "reqps",
-                {"{{member}}": rate("request_duration_seconds_count", "member", MEMBERS)},
-            ),
+            graph("Requests", "reqps", per_node(partial(rate, "request_duration_seconds_count"))),
             graph(
                 "Refused requests and blocks",
                 "ops",
@@ -224,28 +269,22 @@ def infrastructure() -> dashboard.Dashboard:
             graph(
                 "Calls and block transfers in progress",
                 "none",
-                {"{{member}}": total("requests_in_progress", "member")},
+                per_node(partial(total, "requests_in_progress")),
             ),
         ],
-        "Replication": [
+        "Replication and zones": [
             graph(
                 "Replication lag",
                 "s",
                 {"{{member}} to {{peer_zone}}": series("replication_lag_seconds")},
-            ),
+            ).no_value(NO_REPLICATION),
             graph(
                 "Under-replicated blocks",
                 "none",
                 {"{{tier}}": total("under_replicated_blocks", "tier")},
             ),
-            graph(
-                "Cross-zone traffic",
-                "Bps",
-                {
-                    "{{zone}} and {{caller_zone}}": rate(
-                        "zone_traffic_bytes_total", "zone, caller_zone"
-                    )
-                },
+            graph("Cross-zone traffic", "Bps", {"{{zone}} and {{caller_zone}}": crossed}).no_value(
+                "No node was called from another zone"
             ),
         ],
         "Consensus": [
@@ -268,7 +307,7 @@ def infrastructure() -> dashboard.Dashboard:
                 "s",
                 {"{{kind}}": f"min by (kind) ({series('tls_expiry_timestamp_seconds')}) - time()"},
                 at_least(EXPIRY_S_MIN),
-            ),
+            ).no_value("No node uses TLS"),
         ],
         **scaling(),
     }
@@ -293,26 +332,31 @@ def scaling() -> dict[str, Sequence[Panel]]:
                 {"level": decided("level")},
                 note="1 tunes the nodes, 2 adds shards, and 3 offloads reads to edge nodes.",
             )
+            .no_value(NO_AUTOSCALER)
             .max(3)
             .decimals(0),
             graph("Shards", "none", {"desired": decided("desired_shards"), "with slots": shards}),
-            graph("Offloaded slots", "percentunit", {"share": decided("offload_ratio")}),
+            graph("Offloaded slots", "percentunit", {"share": decided("offload_ratio")}).no_value(
+                NO_AUTOSCALER
+            ),
         ],
         "Edge nodes": [
             graph(
-                "Edges", "none", {"desired": decided("desired_edges"), "ready": total("edge_ready")}
+                "Edges",
+                "none",
+                {"desired": decided("desired_edges"), "ready": or_zero(total("edge_ready"))},
             ),
             graph(
                 "Hit ratio of edges",
                 "percentunit",
                 {"{{edge}}": f"{hits} / ({hits} + {rate('edge_missed_blocks_total', 'edge')})"},
-            ),
+            ).no_value(NO_EDGES),
             graph(
                 "Traffic of edges",
                 "Bps",
                 {
-                    "to clients": rate("edge_restored_bytes_total"),
-                    "from the core": rate("edge_filled_bytes_total"),
+                    "to clients": or_zero(rate("edge_restored_bytes_total")),
+                    "from the core": or_zero(rate("edge_filled_bytes_total")),
                 },
             ),
         ],
@@ -323,7 +367,8 @@ def cost() -> list[Panel]:
     """Return the panels that compare the GPU time saved with the traffic between zones."""
 
     def with_edges(name: str, extra: str = "") -> str:
-        return f"({rate(name, extra=extra)} + ({rate(f'edge_{name}', extra=extra)} or vector(0)))"
+        of_edges = rate(f"edge_{name}", extra=extra)
+        return f"({or_zero(rate(name, extra=extra))} + ({of_edges} or vector(0)))"
 
     def highest(name: str) -> str:
         return f"max({series(name)})"
@@ -347,19 +392,20 @@ def cost() -> list[Panel]:
 
 def disk() -> list[Panel]:
     """Return the panels of the cold tier."""
-    used = total("disk_used_bytes", "member", 'tier="cold"')
-    fill = f"{used} / ({total('cold_capacity_bytes', 'member', MEMBERS)} > 0)"
+
+    def fill(by: str, extra: str) -> str:
+        used = total("disk_used_bytes", by, f'{extra}, tier="cold"')
+        return f"{used} / ({total('cold_capacity_bytes', by, extra)} > 0)"
+
     return [
-        graph("Cold tier fill", "percentunit", {"{{member}}": fill}, note="Full is normal."),
-        graph(
-            "Disk traffic",
-            "Bps",
-            {"{{member}} {{direction}}": rate("cold_io_bytes_total", "member, direction", MEMBERS)},
+        graph("Cold tier fill", "percentunit", per_node(fill), note="Full is normal.").no_value(
+            "No node has a working drive"
         ),
+        graph("Disk traffic", "Bps", per_node(partial(rate, "cold_io_bytes_total"), "direction")),
         graph(
             "Blocks not on disk",
             "short",
-            {"{{member}}": series("cold_unwritten_blocks", MEMBERS)},
+            per_node(partial(total, "cold_unwritten_blocks")),
             note="It grows while stores outpace the drives or cold_daily_max. A crash loses these.",
         ),
         graph(
@@ -368,12 +414,7 @@ def disk() -> list[Panel]:
             {"into {{target}}": rate("cold_read_blocks_total", "target")},
             note="Buffers take peers' reads, and those for which the arena has no room.",
         ),
-        graph(
-            "Failed drives",
-            "none",
-            {"{{member}}": series("cold_failed_drives", MEMBERS)},
-            at_most(1),
-        ),
+        graph("Failed drives", "none", per_node(partial(total, "cold_failed_drives")), at_most(1)),
         graph("Nodes at their write budget", "none", {"nodes": total("cold_over_budget")}),
     ]
 
@@ -415,24 +456,20 @@ def cache() -> dashboard.Dashboard:
         hits = rate("namespace_hit_tokens_total", by)
         return f"{hits} / ({hits} + {rate('namespace_missed_tokens_total', by)})"
 
-    def with_hosts(name: str) -> str:
-        # With "+", a cluster without host nodes would have no result.
-        both = [series(name), series(f"host_{name}")]
-        if name.endswith("_total"):
-            both = [f"rate({one}[$__rate_interval])" for one in both]
-        return f"sum({' or '.join(both)})"
-
-    fill = f"{with_hosts('arena_used_bytes')} / {with_hosts('arena_size_bytes')}"
-    member_fill = f"{total('arena_used_bytes', 'member')} / {total('arena_size_bytes', 'member')}"
+    fill = arena_fill("", ALL_HOSTS), arena_fill("", MEMBERS)
+    # A host without namespaces has no series of their blocks.
+    blocks = f"{total('namespace_blocks', extra=ALL_HOSTS)} or 0 * {total('host_ready')}"
+    evicted = partial(rate, "evicted_blocks_total")
     target, spaces = at_least(CACHED_SHARE_MIN), "tenant, cache_namespace"
     space = "{{tenant}}/{{cache_namespace}}"
-    gain = f"{rate('replication_raw_bytes_total')} / {rate('replication_sent_bytes_total')}"
+    sent = rate("replication_sent_bytes_total")
+    gain = f"{rate('replication_raw_bytes_total')} / ({sent} > 0)"
     rows: dict[str, Sequence[Panel]] = {
         "Summary": [
             number("Supplied, of prompt tokens", "percentunit", supplied_share()),
-            number("Arena fill", "percentunit", fill),
-            number("Blocks on members, all copies", "short", total("blocks")),
-            number("Evicted blocks", "ops", with_hosts("evicted_blocks_total")),
+            numbers("Arena fill", "percentunit", *fill),
+            numbers("Blocks, all copies", "short", blocks, total("blocks")),
+            numbers("Evicted blocks", "ops", evicted("", ALL_HOSTS), evicted("", MEMBERS)),
         ],
         "Supplied to engines": supplied(),
         "Lookups, including hits that no engine loaded": [
@@ -463,11 +500,7 @@ def cache() -> dashboard.Dashboard:
                 "ops",
                 {"{{reason}}": rate("missed_blocks_total", "reason")},
             ),
-            graph(
-                "Evicted blocks per member",
-                "ops",
-                {"{{member}}": rate("evicted_blocks_total", "member")},
-            ),
+            graph("Evicted blocks per node", "ops", per_node(evicted)),
             graph(
                 "Other removed blocks",
                 "ops",
@@ -475,7 +508,7 @@ def cache() -> dashboard.Dashboard:
             ),
         ],
         "Capacity": [
-            graph("Arena fill per member", "percentunit", {"{{member}}": member_fill}),
+            graph("Arena fill per node", "percentunit", per_node(arena_fill)),
             graph(
                 "Size per namespace, without the cold tier",
                 "bytes",
@@ -492,11 +525,13 @@ def cache() -> dashboard.Dashboard:
                 {"{{operation}}": quantile(0.99, "request_duration_seconds", "operation")},
             ),
             graph(
-                "Cross-zone traffic per namespace",
+                "Replication to other zones, per namespace",
                 "Bps",
                 {space: rate("namespace_cross_zone_bytes_total", spaces)},
             ),
-            graph("Compression ratio of replication", "none", {"raw / sent": gain}),
+            graph("Compression ratio of replication", "none", {"raw / sent": gain}).no_value(
+                NO_REPLICATION
+            ),
         ],
     }
     return board("cache", rows, cluster_variable(), job_variable())

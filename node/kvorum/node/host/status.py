@@ -152,6 +152,9 @@ class HostStatus(BaseStatus):
         admission, uses = self._node.admission, engine.namespaces
         status.counters.update(
             index_bytes=engine.index_bytes,
+            open_calls=int(admission.calls.active),
+            open_reads=engine.open_reads,
+            open_writes=engine.open_writes,
             refused_calls=admission.calls.refused,
             refused_gets=admission.gets.refused,
             refused_puts=admission.puts.refused,

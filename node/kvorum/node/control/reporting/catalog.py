@@ -703,7 +703,7 @@ _ALSO_OF_HOSTS: Final = (
     *("uptime_", "condition", "tls_", "cpu_", "index_", "filesystem_", "disk_", "cold_"),
     *("request_", "refused_", "missed_", "removed_", "corrupt_", "namespace_"),
     *("zone_traffic_", "restored_", "warm_", "tuning", "eviction_policy_"),
-    *("supplied_", "prefetched_", "prompt_"),
+    *("supplied_", "prefetched_", "prompt_", "bulk_network_", "requests_in_progress"),
 )
 SHARED_METRICS: Final = tuple(
     metric for metric in METRICS if metric.name.removeprefix("kvorum_").startswith(_ALSO_OF_HOSTS)
