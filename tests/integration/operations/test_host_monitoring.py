@@ -8,9 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum.cli.errors import ExitCode
 from kvorum.cli.main import run
-from kvorum.core.status.supply import Source
 from tests.integration.operations.observed import http_get, observed_cluster
-from tests.integration.operations.test_monitoring import WAIT_S, dashboard_queries, prometheus
 from tests.integration.support.prompts import Prompt, load
 from tests.integration.support.settling import eventually
 
@@ -112,21 +110,3 @@ def test_explain_finds_another_hosts_blocks_and_is_uncertain_of_a_miss(observed,
         eventually(lambda: kvorum(*command)["blocks_found"] == 2, "the other host is found")
         client.delete(prompt.tokens)
     assert kvorum(*command)["blocks_found"] == 0
-
-
-def test_every_query_of_the_dashboard_has_data(observed, kvorum):
-    address = kvorum("status")["hosts"][0]["http_url"].removeprefix("http://")
-    with (
-        prometheus(observed, address) as query,
-        observed.client("chat", host="host-0", locality="host") as client,
-    ):
-
-        def serve():
-            client.core.operations.tallies.record_supply({Source.MEMORY: 32}, 64)
-            return load(client, PROMPT.tokens)
-
-        eventually(lambda: query("count(up == 1) == 4"), "all are scraped", deadline_s=WAIT_S)
-        for text in dashboard_queries("hosts"):
-            if "drive_condition" not in text:  # a healthy drive has none
-                eventually(lambda text=text: serve() and query(text), text)
-        assert query('ALERTS{host!=""}') == []

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import html
 import itertools
 import json
 import os
 import re
-import shutil
 import subprocess
 import threading
-from pathlib import Path
-from urllib.parse import urlencode
 
 import prometheus_client
 import pytest
@@ -29,22 +25,15 @@ from kvorum.node.member.reporting.status_page import STATIC_ROUTES, summary
 from kvorum.placement import ClusterFile
 from kvorum.v1 import cluster_pb2, shard_pb2
 from tests.integration.operations.observed import http_get, observed_cluster
+from tests.integration.operations.prometheus import DEPLOY, WAIT_S, panels, program, prometheus
 from tests.integration.support.clusters import new_file
 from tests.integration.support.prompts import Prompt, load
 from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.slow
 
-DEPLOY = Path(__file__).parents[3] / "deploy"
-WAIT_S = 120
-
-
-SCALING = re.compile(r"kvorum_autoscaler_|^sum by \(\w*\) \((rate\()?kvorum_edge_")
-"""Queries that have data only with an autoscaler or edges."""
-
-
-def program(name):
-    return shutil.which(name) or pytest.skip(f"{name} is not installed")
+NO_DATA = {"GPU memory", "Load level", "Offloaded slots", "Hit ratio of edges"}
+"""Panels that need a GPU, an autoscaler or edges."""
 
 
 @pytest.fixture(scope="module")
@@ -89,48 +78,6 @@ def worker(observed):
         server.server_close()
 
 
-@contextlib.contextmanager
-def prometheus(observed, worker):
-    """Run Prometheus with the guide's configuration; yield a function that evaluates a query."""
-    guide = (DEPLOY.parent / "docs/guides/monitoring.md").read_text()
-    targets = [url.removeprefix("http://") for url in observed.urls()]
-    config = re.search(r"```yaml\n(.*?)```", guide, re.DOTALL)[1]
-    config = re.sub(r"targets: .*", f"targets: {targets}", config)
-    config += f"  - job_name: workers\n    static_configs: [targets: ['{worker}']]\n"
-    config += "global: {scrape_interval: 2s, evaluation_interval: 2s}\n"
-    directory, address = observed.directory, f"127.0.0.1:{free_ports(1)[0]}"
-    (directory / "prometheus.yml").write_text(config)
-    shutil.copy(DEPLOY / "prometheus/alerts.yml", directory)
-    flags = {
-        "config.file": directory / "prometheus.yml",
-        "storage.tsdb.path": directory / "tsdb",
-        "web.listen-address": address,
-        "log.level": "warn",
-    }
-
-    def query(expression):
-        try:
-            response = http_get(f"http://{address}/api/v1/query?{urlencode({'query': expression})}")
-        except OSError:  # still starting
-            return []
-        return [one for one in json.loads(response)["data"]["result"] if one["value"][1] != "NaN"]
-
-    command = [program("prometheus"), *(f"--{name}={value}" for name, value in flags.items())]
-    with subprocess.Popen(command) as process:
-        try:
-            yield query
-        finally:
-            process.kill()
-
-
-def dashboard_queries(*names):
-    for path in (DEPLOY / f"grafana/{name}.json" for name in names):
-        for panel in json.loads(path.read_text())["panels"]:
-            for target in panel.get("targets", ()):
-                if "kvorum_" in target["expr"] and not SCALING.search(target["expr"]):
-                    yield re.sub(r"\$\w+", ".*", target["expr"].replace("$__rate_interval", "1m"))
-
-
 def browse(url, profile):
     """Return the page's DOM after its scripts have run."""
     off = ("gpu", "quic", "background-networking", "component-update", "sync")
@@ -171,8 +118,8 @@ def test_a_browser_shows_the_cluster_with_the_admin_token(observed, tmp_path):
     url = observed.urls()[1]
     eventually(
         lambda: json.loads(http_get(f"{url}/status.json"))["samples"],
-        "a sample with traffic",
-        holds=lambda samples: any(one["lookup_hits"] for one in samples),
+        "two samples with traffic, since one is drawn as a dot",
+        holds=lambda samples: sum(bool(one["supplied"] and one["p50_s"]) for one in samples) > 1,
     )
     # The browser resolves this name to loopback, as after DNS rebinding.
     named = url.replace("127.0.0.1", "rebound.localhost")
@@ -219,11 +166,16 @@ async def test_a_browser_shows_hostile_names_as_text(tmp_path):
     assert (page.count("<img "), page.count("<script")) == (1, 1)
 
 
-def test_every_dashboard_query_has_data_and_a_killed_zone_fires_its_alert(observed, worker):
-    with prometheus(observed, worker) as query:
-        eventually(lambda: query("count(up == 1) == 4"), "all are scraped", deadline_s=WAIT_S)
-        for expression in dashboard_queries("cache", "infrastructure", "service"):
-            eventually(lambda expression=expression: query(expression), expression)
+def test_the_panels_have_data_without_host_nodes_and_a_killed_zone_fires_its_alert(
+    observed, worker
+):
+    targets = {"members": observed.urls(), "hosts": [], "engines": [worker]}
+    with prometheus(observed.directory, targets, has_tls=True) as query:
+        for panel in panels("cache", "infrastructure", "service"):
+            if panel.title not in NO_DATA:
+                eventually(lambda panel=panel: panel.values(query), panel.title)
+        (fill,) = (panel for panel in panels("cache") if panel.title == "Arena fill")
+        assert fill.values(query).keys() == {"members"}
         assert query('ALERTS{alertname="KvorumZoneDown"}') == []
         observed.cluster.kill_zone("c")
         firing = 'ALERTS{alertname="KvorumZoneDown", alertstate="firing"}'
