@@ -34,8 +34,8 @@ __all__ = [
     "connection_options",
 ]
 
-PORT_DEFAULT: Final = 7411
-ENDPOINTS_DEFAULT: Final = ",".join(f"127.0.0.1:{PORT_DEFAULT + zone}" for zone in range(3))
+PORT_DEFAULT: Final = environment.LOCAL_PORT
+ENDPOINTS_DEFAULT: Final = ",".join(environment.LOCAL_ENDPOINTS)
 """The default endpoints of `kvorum up`."""
 
 _DISCOVERY_LOG: Final = logging.getLogger("kvorum.client.cluster.discovery")
@@ -157,7 +157,8 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
         default=None if optional else ENDPOINTS_DEFAULT,
         show_default=True,
         metavar="HOST:PORT,...",
-        help="One or more nodes of the cluster.",
+        help="One or more nodes of the cluster. The bundle in KVORUM_BUNDLE provides these, the "
+        "tokens and the certificates.",
     )
     @click.option(
         "--token",
@@ -196,13 +197,17 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
         flags["token"] = tenant_token(token)
         own = {name: flags.pop(name) for name in _CONNECTION_FLAGS}
         connection = ConnectionOptions(endpoints=endpoints, **own)  # type: ignore[arg-type]  # click's types
+        connection = _with_bundle(connection)
         try:
             result: object = function(connection=connection, **flags)
         except UnavailableError as error:
-            if ",".join(endpoints) != ENDPOINTS_DEFAULT or any(map(_listens, endpoints)):
+            is_local = ",".join(connection.endpoints) == ENDPOINTS_DEFAULT
+            if not is_local or any(map(_listens, endpoints)):
                 raise
             raise UnavailableError(
-                error.message, hint="start a local cluster with `kvorum up`, or pass --endpoints"
+                error.message,
+                hint="start a local cluster with `kvorum up`, pass --endpoints, or set "
+                + environment.BUNDLE,
             ) from error
         except UnauthenticatedError as error:
             raise UnauthenticatedError(
@@ -214,6 +219,29 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
         return result
 
     return wrapped  # type: ignore[return-value]  # click calls it with the flags' names
+
+
+def _with_bundle(connection: ConnectionOptions) -> ConnectionOptions:
+    """Take what no flag or other variable gives from the bundle in the environment."""
+    if (bundle := environment.bundle()) is None:
+        return connection
+    if _is_default("endpoints"):
+        connection = replace(connection, endpoints=bundle.endpoints)
+    if not (connection.tls_cert or connection.tls_key):
+        if expiry := bundle.expiry():
+            raise expiry
+        connection = replace(connection, tls_cert=bundle.path, tls_key=bundle.path)
+    token = connection.token or bundle.client.token or None
+    return replace(connection, token=token, tls_ca=connection.tls_ca or bundle.path)
+
+
+def _bundled_admin_token() -> str | None:
+    bundle = environment.bundle()
+    return (bundle.client.admin_token or None) if bundle else None
+
+
+def _is_default(parameter: str) -> bool:
+    return click.get_current_context().get_parameter_source(parameter) is ParameterSource.DEFAULT
 
 
 def tenant_token(token: str | None) -> str | None:
@@ -291,7 +319,12 @@ def acting_options(function: FunctionT) -> FunctionT:
 
 
 def _token_options(function: FunctionT, *, required: bool, tenant_first: bool = False) -> FunctionT:
-    @click.option("--admin-token", envvar="KVORUM_ADMIN_TOKEN", help="The admin token.")
+    @click.option(
+        "--admin-token",
+        envvar="KVORUM_ADMIN_TOKEN",
+        default=_bundled_admin_token,
+        help="The admin token.",
+    )
     @click.option(
         "--cluster",
         envvar="KVORUM_CLUSTER",
@@ -308,6 +341,8 @@ def _token_options(function: FunctionT, *, required: bool, tenant_first: bool = 
     ) -> object:
         source = click.get_current_context().get_parameter_source
         given = {x for x in ("token", "admin_token", "cluster") if source(x) is _COMMAND_LINE}
+        if cluster and _is_default("admin_token"):
+            admin_token = None  # the cluster file takes precedence over a bundle
         if given == {"token"} and not required and not tenant_first:
             admin_token = cluster = None  # a flag takes precedence over the environment
         if tenant_first:
@@ -327,8 +362,9 @@ def _token_of(cluster: Path | None) -> str:
     if cluster is None:
         raise UsageError(
             "this command needs the admin token",
-            hint="pass --admin-token, or --cluster FILE as written by `kvorum init` or "
-            "`kvorum up --cluster-file FILE`",
+            hint="set KVORUM_BUNDLE to clients/admin.bundle, or pass --admin-token, or --cluster "
+            "FILE as written by `kvorum init`, `kvorum up --cluster-file FILE` or, as "
+            "cluster.toml, by `kvorum up --state-dir`",
             field="--admin-token",
         )
     return read_cluster_file(cluster).admin_token

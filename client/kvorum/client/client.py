@@ -49,7 +49,8 @@ class AsyncClient:
     Args:
         endpoints: host:port of one or more nodes; the others are discovered. None reads
             KVORUM_ENDPOINTS, and the defaults of `zone`, `token` and `tls` from KVORUM_ZONE,
-            KVORUM_TOKEN or KVORUM_TOKEN_FILE, and KVORUM_TLS_CA, _CERT and _KEY.
+            KVORUM_TOKEN or KVORUM_TOKEN_FILE, and KVORUM_TLS_CA, _CERT and _KEY. KVORUM_BUNDLE
+            provides those that are unset. Without any, it is the cluster on this machine.
         namespace: name of the namespace.
         fingerprint: identity of the computation whose KV this client reads and writes.
         zone: the client's zone, whose nodes are preferred.

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.client.settings import Tls
 from kvorum.core import limits
+from kvorum.core.config.bundle import Bundle, ClientIdentity
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.documents import read_bytes, read_text
 from kvorum.core.parsing.values import parse_addresses, parse_token
 from kvorum.core.validation import check_name
 
+_LOG: Final = logging.getLogger(__name__)
+
+LOCAL_PORT: Final = 7411
+LOCAL_ENDPOINTS: Final = tuple(f"127.0.0.1:{LOCAL_PORT + zone}" for zone in range(3))
+"""The members of `kvorum up`. One host has only the first."""
+
+BUNDLE: Final = "KVORUM_BUNDLE"
 ENDPOINTS: Final = "KVORUM_ENDPOINTS"
 ZONE: Final = "KVORUM_ZONE"
 HOST: Final = "KVORUM_HOST"
@@ -24,26 +34,67 @@ TLS_CERT: Final = "KVORUM_TLS_CERT"
 TLS_KEY: Final = "KVORUM_TLS_KEY"
 
 
+class ClientBundle(NamedTuple):
+    """The bundle that `KVORUM_BUNDLE` names."""
+
+    path: Path
+    endpoints: tuple[str, ...]
+    client: ClientIdentity
+
+    def expiry(self) -> InvalidArgumentError | None:
+        """Return an error if its certificate has expired."""
+        if time.time() < self.client.expires_s:
+            return None
+        ended = time.strftime("%F %R", time.gmtime(self.client.expires_s))
+        return InvalidArgumentError(
+            f"the bundle's certificate expired at {ended} UTC",
+            field=BUNDLE,
+            hint="run `kvorum certs renew`, and replace the bundle",
+        )
+
+
 def complete(
     endpoints: str | Sequence[str] | None, token: str | Path | None, tls: Tls | None
 ) -> tuple[str | Sequence[str], str | Path | None, Tls | None]:
     """Return the arguments; without `endpoints`, the missing ones come from the environment.
 
     With `endpoints` no variable is read: they may hold the credentials of another cluster.
+    Without any variable or credential, the cluster is the one on this machine.
 
     Raises:
         InvalidArgumentError: a variable is missing or invalid, or its file cannot be read.
     """
     if endpoints is not None:
         return endpoints, token, tls
-    if not (listed := _variable(ENDPOINTS)):
+    found = bundle()
+    if token is None:
+        token = _token() or (found.path if found and found.client.token else None)
+    if found and tls is None and (expiry := found.expiry()):
+        _LOG.warning("%s", expiry)  # an engine starts anyway, and reads the new file later
+    tls = tls or tls_files()
+    if listed := _variable(ENDPOINTS):
+        return parse_addresses(listed, ENDPOINTS), token, tls
+    if found:
+        return found.endpoints, token, tls
+    if token is not None or tls is not None:  # they may belong to another cluster
         raise InvalidArgumentError(
-            f"no endpoints were given and {ENDPOINTS} is not set",
+            f"credentials but no endpoints were given, and {ENDPOINTS} is not set",
             field=ENDPOINTS,
             limit="HOST:PORT,...",
         )
-    endpoints = parse_addresses(listed, ENDPOINTS)
-    return endpoints, _token() if token is None else token, tls or tls_files()
+    return LOCAL_ENDPOINTS, None, None
+
+
+def bundle() -> ClientBundle | None:
+    """Return the bundle in the environment, if any; raises `InvalidArgumentError`."""
+    if not (text := _variable(BUNDLE)):
+        return None
+    try:
+        data = read_bytes(Path(text), limits.PEM_FILE_BYTES_MAX, BUNDLE)
+    except OSError as error:
+        raise unreadable_file(BUNDLE, error) from None
+    parsed = Bundle.parse(data, BUNDLE)
+    return ClientBundle(Path(text), parsed.endpoints, parsed.require_client(BUNDLE))
 
 
 def preferred_zone() -> str | None:
@@ -90,11 +141,13 @@ def tls_files() -> Tls | None:
             field=TLS_KEY if cert else TLS_CERT,
             limit="both, or neither",
         )
+    if found := bundle():
+        ca, cert, key = (file or found.path for file in (ca, cert, key))
     if not (ca or cert):
         return None
     tls = Tls.from_files(ca=ca, cert=cert, key=key)
     if defect := tls.current().defect():
-        names = ", ".join(name for name in (TLS_CA, TLS_CERT, TLS_KEY) if _variable(name))
+        names = ", ".join(filter(_variable, (BUNDLE, TLS_CA, TLS_CERT, TLS_KEY)))
         raise InvalidArgumentError(f"invalid TLS files: {defect}", field=names)
     return tls
 

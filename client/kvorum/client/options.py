@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from kvorum.core import limits
+from kvorum.core.config.bundle import client_credential
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import parse_token
@@ -119,5 +120,6 @@ def call_metadata(token: str | Path | None) -> Sequence[tuple[str, str]]:
     if token is None:
         return ()
     if isinstance(token, Path):
-        token = read_text(token, limits.SETTINGS_FILE_BYTES_MAX, "token")
+        text = read_text(token, limits.SETTINGS_FILE_BYTES_MAX, "token")
+        token = client_credential(text.encode(), "token", "token").decode()
     return (("authorization", f"Bearer {parse_token(token)}"),)

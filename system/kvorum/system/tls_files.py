@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core import limits
+from kvorum.core.config.bundle import client_credential
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.documents import read_bytes
 from kvorum.system import memfd
@@ -114,6 +115,7 @@ class TlsFiles:
 
     Args:
         paths: the files by `TlsMaterial` attribute; those not configured are None or empty.
+            A client's bundle can be given for each.
         veto: a further condition on replacements.
 
     Raises:
@@ -170,10 +172,11 @@ class TlsFiles:
 
 
 def _read(paths: Mapping[str, Path]) -> dict[str, bytes]:
-    return {
-        name: read_bytes(path, limits.PEM_FILE_BYTES_MAX, f"tls.{name}")
-        for name, path in paths.items()
-    }
+    contents = {}
+    for name, path in paths.items():
+        data = read_bytes(path, limits.PEM_FILE_BYTES_MAX, f"tls.{name}")
+        contents[name] = client_credential(data, name, f"tls.{name}")
+    return contents
 
 
 @contextlib.contextmanager

@@ -50,6 +50,10 @@ def test_a_client_with_endpoints_reads_no_variable(variables):
         target("")
 
 
+def test_without_variables_the_cluster_is_that_of_kvorum_up():
+    assert target().endpoints[0] == "127.0.0.1:7411"
+
+
 def test_tls_files_are_reloaded(variables):
     trustme.CA().cert_pem.write_to_path("ca.crt")
     variables(TLS_CA="ca.crt", TLS_CERT="", TLS_KEY=" ")
@@ -62,7 +66,9 @@ def test_tls_files_are_reloaded(variables):
 @pytest.mark.parametrize(
     ("values", "field"),
     [
-        ({"ENDPOINTS": ""}, "ENDPOINTS"),
+        ({"ENDPOINTS": "", "TOKEN": "secret"}, "ENDPOINTS"),
+        ({"BUNDLE": "secret"}, "BUNDLE"),
+        ({"BUNDLE": "text"}, "BUNDLE"),
         ({"ENDPOINTS": "no-port"}, "ENDPOINTS"),
         ({"ENDPOINTS": ","}, "ENDPOINTS"),
         ({"ZONE": "Zone A"}, "ZONE"),

@@ -25,6 +25,7 @@ from kvorum.cli.output import print_result
 from kvorum.client import ClientSettings, Tls
 from kvorum.client.admin.hosts import HostInfo, list_hosts
 from kvorum.client.cluster.discovery import MapDiscovery
+from kvorum.client.environment import LOCAL_ENDPOINTS
 from kvorum.client.options import call_metadata
 from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
@@ -177,6 +178,8 @@ async def _check_cluster(
     seeds = await asyncio.gather(
         *(reach("endpoints", x, tls, timeout_s) for x in connection.endpoints)
     )
+    if connection.endpoints == LOCAL_ENDPOINTS and seeds[0].status != "fail":
+        del seeds[1:]  # one host has only the first; the others are checked below if they exist
     found += seeds
     if all(one.status == "fail" for one in seeds):
         return 0

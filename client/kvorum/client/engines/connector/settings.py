@@ -64,8 +64,9 @@ class ConnectorSettings:
     """Options of an engine connector.
 
     Attributes:
-        endpoints: host:port of one or more nodes. None reads KVORUM_ENDPOINTS, and the defaults of
-            the zone, token and certificates from the other client variables.
+        endpoints: host:port of one or more nodes. None reads them, the zone, the token and the
+            certificates from KVORUM_BUNDLE or the other client variables. Without those, it is the
+            cluster on this machine.
         zone: the worker's zone, whose nodes are preferred.
         namespace: name of the namespace; None derives one from the model's fingerprint.
         tier: see `NamespacePolicy`. An existing namespace of another tier is an error.
