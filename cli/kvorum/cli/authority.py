@@ -5,6 +5,8 @@
     nodes/NAME.pem   a member's certificate, with its key in NAME.key
     clients/NAME.pem likewise for a client
 
+`kvorum.cli.machine.bundles` packs these files for each machine.
+
 Only the commands that need it import this module, because `cryptography` is slow to load.
 """
 
@@ -78,6 +80,11 @@ class Authority:
         names = [x509.UniformResourceIdentifier(f"urn:kvorum:client:{name}")]
         path = self._directory / CLIENTS / f"{name}.pem"
         return self._issue(path, names, lifetime_s, replace=False)
+
+    def covers(self, name: str, host: str) -> bool:
+        """Return whether a node has a certificate that names `host`."""
+        path = self._directory / NODES / f"{name}.pem"
+        return path.exists() and _host_name(host) in _names(_load_certificates(path)[0])
 
     def renew(
         self, wanted: Iterable[str], hosts: Iterable[str], lifetime_s: float
@@ -177,6 +184,11 @@ class Authority:
         files = {path.with_suffix(".key"): _key_pem(key), path: _pem([certificate])}
         write_files(files, replace=replace)
         return _info(path, certificate)
+
+
+def expiry_s(path: Path) -> int:
+    """Return the Unix time at which the certificate in a file ends."""
+    return int(_load_certificates(path)[0].not_valid_after_utc.timestamp())
 
 
 def write_files(files: Mapping[Path, bytes], *, replace: bool) -> None:

@@ -18,8 +18,13 @@ from kvorum.cli.parameters import quoting_inputs
 
 # Imported lazily, so that a node does not load torch and `version` does not load gRPC.
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
-    "up": ("kvorum.cli.commands.up", "Run a cluster on this machine"),
-    "init": ("kvorum.cli.commands.init", "Write a cluster file, a CA and certificates"),
+    "up": ("kvorum.cli.commands.up", "Run a cluster on this machine, for one GPU host or a trial"),
+    "init": (
+        "kvorum.cli.commands.init",
+        "Write a new cluster's files, and a bundle for each machine",
+    ),
+    "install": ("kvorum.cli.machine.install", "Install a bundle as systemd services"),
+    "uninstall": ("kvorum.cli.machine.uninstall", "Remove those services, and keep their data"),
     "certs": (
         "kvorum.cli.commands.security.certs",
         "Issue and renew certificates, and replace the CA",
@@ -74,7 +79,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
 
 _SECTIONS: Final = {
     "Get started": "up demo plan analyze doctor version",
-    "Set up a cluster": "init certs node host edge tenant token",
+    "Set up a cluster": "init install uninstall certs node host edge tenant token",
     "Inspect": "status health selftest explain usage",
     "Read and write data": "put get lookup named",
     "Administer": "namespace quota prices shards edges drain readmit backup restore",

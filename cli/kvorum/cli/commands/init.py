@@ -1,4 +1,4 @@
-"""`kvorum init`: writes the cluster file, certificates and tokens of a new cluster."""
+"""`kvorum init`: writes the cluster file, certificates, tokens and bundles of a new cluster."""
 
 from __future__ import annotations
 
@@ -15,15 +15,23 @@ from typing import Any, Final
 
 import click
 
-from kvorum.cli.commands.security.certs import hosts_option, lifetime_option, open_authority
+from kvorum.cli.commands.security.certs import (
+    gpu_hosts_option,
+    hosts_option,
+    lifetime_option,
+    open_authority,
+    open_bundles,
+)
 from kvorum.cli.errors import FileError, UsageError
+from kvorum.cli.machine.inventory import Inventory, Node, address_of, parse_gpu_hosts, parse_member
 from kvorum.cli.options import read_cluster_file
 from kvorum.cli.output import common_options, format_count, print_result
 from kvorum.cli.parameters import GB_PRICE
 from kvorum.core import limits
+from kvorum.core.config.bundle import Bundle
 from kvorum.core.errors import shown
 from kvorum.core.keys import SECRET_BYTES
-from kvorum.core.parsing.values import split_address, split_list
+from kvorum.core.parsing.values import is_loopback_host, split_address, split_list
 from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, Tenant
 from kvorum.placement.credentials import initial_host_token
 
@@ -108,6 +116,7 @@ it costs more than the cache saves: see `kvorum plan`, and set it with `kvorum p
     default=0.0,
     help="Price of 1 GB between zones, such as 0.02. KV then stays in the zone that computed it.",
 )
+@gpu_hosts_option
 @hosts_option
 @lifetime_option
 @common_options
@@ -117,6 +126,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     name: str,
     listed: tuple[str, ...],
     tenants: tuple[str, ...],
+    gpu_hosts: tuple[str, ...],
     hosts: tuple[str, ...],
     old_file: Path | None,
     old_directory: Path | None,
@@ -125,22 +135,22 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     as_json: bool,
     **grid: Any,  # noqa: ANN401  # the arguments of `_grid`
 ) -> None:
-    """Write a cluster file, a CA, certificates and tokens to a new or empty DIRECTORY.
+    """Write a new cluster's files to a new or empty DIRECTORY, with a bundle for each machine.
 
+    Without --address or --member, the members run on the first GPU hosts, one on each.
     Without --tenant, every client that has a certificate is the tenant "default".
     """
-    for flag in filter(_is_given, grid if listed else ()):
-        raise UsageError(f"--member and --{flag} are mutually exclusive", field="--member")
-    if old_directory and (tenants or old_file):
-        raise UsageError(
-            "--recover-from excludes --tenant and --key-secret-from", field="--recover-from"
-        )
+    _check_exclusions(grid)
     old = old_directory and read_cluster_file(old_directory / "cluster.toml")
     name = old.map.cluster if old and not _is_given("name") else name
-    members = tuple(map(_member, listed)) or _grid(name, **grid)
-    keeps_members = old is not None and not any(map(_is_given, ("listed", "hosts", *grid)))
-    if old and not any(map(_is_given, ("listed", *grid))):
+    machines = parse_gpu_hosts(gpu_hosts)
+    members = tuple(map(parse_member, listed)) or _grid(name, **grid)
+    describes_members = any(map(_is_given, ("listed", "gpu_hosts", *grid)))
+    keeps_members = old is not None and not describes_members and not hosts
+    if old and not describes_members:
         members = old.map.members
+    elif machines and not listed and not _is_given("address"):
+        members = _on_gpu_hosts(members, machines, grid["port"])
     names = [tenant for text in tenants for tenant in split_list(text)]
     tokens = {tenant: _new_token() for tenant in names}
     cluster = ClusterFile(
@@ -163,16 +173,29 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         if old_directory:
             _copy_credentials(old_directory, directory, with_nodes=keeps_members)
         _write(directory, cluster, tokens, hosts, lifetime_s)
+        kept = Inventory.read(old_directory).hosts if old_directory and not machines else ()
+        bundles = _write_bundles(directory, cluster, machines, kept, lifetime_s)
     except BaseException:
         for path in directory.iterdir():  # leave it empty, so that the command can be repeated
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         raise
-    result = _result(directory, cluster)
-    print_result(as_json, result, _instructions(result) + (_RECOVERED if old else ""))
+    result = _result(directory, cluster) | {"bundles": [str(one.absolute()) for one in bundles]}
+    is_local = all(is_loopback_host(Node.of(member).machine) for member in members)
+    text = _instructions(result) if is_local and not machines else _bundle_steps(directory, bundles)
+    print_result(as_json, result, text + (_RECOVERED if old else ""))
     if len(cluster.map.zones) < _ZONES_MIN:
         click.echo(_FEW_ZONES, err=True)
     if len(cluster.map.zones) > 1 and not cluster.cross_zone_price and not as_json:
         click.echo(_UNPRICED, err=True)
+
+
+def _check_exclusions(grid: Mapping[str, Any]) -> None:
+    for flag in filter(_is_given, grid if _is_given("listed") else ()):
+        raise UsageError(f"--member and --{flag} are mutually exclusive", field="--member")
+    if _is_given("old_directory") and (_is_given("tenants") or _is_given("old_file")):
+        raise UsageError(
+            "--recover-from excludes --tenant and --key-secret-from", field="--recover-from"
+        )
 
 
 def _is_given(flag: str) -> bool:
@@ -184,14 +207,17 @@ def _new_token() -> str:
     return secrets.token_hex(24)  # never starts with "-", which a command line would misread
 
 
-def _member(text: str) -> Member:
-    match split_list(text):
-        case (name, zone, shard, address) if shard.isdecimal() and len(shard) < 10:
-            return Member(name, zone, int(shard), address)
-        case _:
-            raise UsageError(
-                f"invalid member {shown(text)}", field="--member", limit="NAME,ZONE,SHARD,HOST:PORT"
-            )
+def _on_gpu_hosts(
+    members: Sequence[Member], machines: Sequence[str], port: int
+) -> tuple[Member, ...]:
+    if len(machines) < len(members):
+        raise UsageError(
+            f"{len(members)} members need as many GPU hosts, but --gpu-host names {len(machines)}",
+            field="--gpu-host",
+            hint="name more, give the members other machines with --address, or pass --zones 1",
+        )
+    pairs = zip(members, machines, strict=False)
+    return tuple(replace(member, address=address_of(machine, port)) for member, machine in pairs)
 
 
 def _grid(cluster: str, zones: str, shards: int, address: str, port: int) -> tuple[Member, ...]:
@@ -236,7 +262,9 @@ def _create_empty(directory: Path) -> None:
 
 def _copy_credentials(source: Path, target: Path, *, with_nodes: bool) -> None:
     """Copy the CA, the clients' certificates and tokens, and optionally the nodes' certificates."""
-    patterns = ("ca.*", "clients/*", "tenants/*", *(("nodes/*",) if with_nodes else ()))
+    patterns = ["ca.*", "metrics.token", "clients/*.pem", "clients/*.key", "tenants/*"]
+    if with_nodes:
+        patterns.append("nodes/*")
     try:
         for name in ("ca.pem",) if with_nodes else ("ca.pem", "ca.key"):
             (source / name).stat()
@@ -277,6 +305,46 @@ def _write(
         **{f"tenants/{tenant}.token": f"{token}\n" for tenant, token in tokens.items()},
     }
     write_files({directory / name: text.encode() for name, text in texts.items()}, replace=False)
+
+
+def _write_bundles(
+    directory: Path,
+    cluster: ClusterFile,
+    machines: Sequence[str],
+    recovered: Sequence[Node],
+    lifetime_s: float,
+) -> dict[Path, Bundle]:
+    bundles = open_bundles(directory)
+    # A host's zone matters only for the price of its traffic.
+    priced = cluster.map.members if cluster.cross_zone_price else ()
+    zones = {Node.of(member).machine: member.zone for member in priced}
+    for machine in machines:
+        bundles.add_host(machine, "", zones.get(machine, ""), lifetime_s)
+    for host in recovered:
+        bundles.add_host(host.machine, host.name, host.zone, lifetime_s)
+    return bundles.write()
+
+
+def _bundle_steps(directory: Path, bundles: Mapping[Path, Bundle]) -> str:
+    rows = []
+    for path, bundle in bundles.items():
+        nodes = {"member": bundle.member, "host node": bundle.host}
+        if found := [(role, node) for role, node in nodes.items() if node]:
+            machine, _ = split_address(found[0][1].address)
+            roles = " and ".join(f"{role} {node.name}" for role, node in found)
+            rows.append(f"  {path}  for {machine}: {roles}")
+    if len(rows) > _NODES_SHOWN_MAX:
+        rows[_NODES_SHOWN_MAX:] = [f"  and {len(rows) - _NODES_SHOWN_MAX} more"]
+    admin = shlex.quote(str(directory.absolute() / f"clients/{_ADMIN}.bundle"))
+    lines = [
+        f"Wrote the cluster to {directory.absolute()}. Keep that private, and off the nodes.",
+        "\nCopy each bundle to its machine, and there run `kvorum install BUNDLE` as root:",
+        *rows,
+        "\nThen connect:",
+        f"  export KVORUM_BUNDLE={admin}",
+        "  kvorum status",
+    ]
+    return "\n".join(lines)
 
 
 def _result(directory: Path, cluster: ClusterFile) -> dict[str, Any]:

@@ -18,9 +18,11 @@ from kvorum.cli.autoscale.options import read_settings, settings_flags
 from kvorum.cli.errors import ExitCode, UsageError
 from kvorum.cli.local.cluster import DRAIN_S_DEFAULT, PROCESSES_MAX, LocalCluster, LocalSettings
 from kvorum.cli.local.node_process import CancelledError
+from kvorum.cli.local.single_host import SingleHost
 from kvorum.cli.local.supervisor import Supervisor
+from kvorum.cli.machine.node_settings import Resources, drives_option
 from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options
-from kvorum.cli.output import format_count, format_size, print_json
+from kvorum.cli.output import format_count, format_size, print_json, print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.core.errors import UnavailableError
@@ -30,6 +32,17 @@ from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
 
 _POLL_S: Final = 0.2
 _RESP_PORT_DEFAULT: Final = 6379
+_TRIAL_FLAGS: Final = {
+    "zones": "--zones",
+    "shards": "--shards",
+    "hosts": "--hosts",
+    "resp_port": "--resp",
+    "cluster_file": "--cluster-file",
+    "log_dir": "--log-dir",
+    "autoscale": "--autoscale",
+    "settings_file": "--settings",
+    "assignments": "--set",
+}
 
 
 class StopSignals:
@@ -62,6 +75,14 @@ class StopSignals:
 
 
 @click.command("up")
+@click.option(
+    "--state-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="Serve this GPU host: run one member and one host node, restart them if they exit, and "
+    "keep their state and settings here.",
+)
+@drives_option
 @click.option("--zones", type=int, default=3, show_default=True, help="Zones.")
 @click.option("--shards", type=int, default=1, show_default=True, help="Nodes in each zone.")
 @click.option(
@@ -75,12 +96,14 @@ class StopSignals:
     type=SIZE.with_field("memory"),
     default="512MiB",
     show_default=True,
-    help="Arena size of each node.",
+    help="Arena size of each node. With --state-dir, that of the host node: by default as before, "
+    "or half of the machine's memory.",
 )
 @click.option(
     "--disk",
     type=SIZE.with_field("disk"),
-    help="Give each node a cold tier of this size, in --log-dir or a temporary directory.",
+    help="Give each node a cold tier of this size, in --log-dir or a temporary directory. With "
+    "--state-dir, its size on all drives together, or in that directory if there are none.",
 )
 @click.option(
     "--port",
@@ -128,6 +151,8 @@ class StopSignals:
 @common_options
 def command(  # noqa: PLR0913  # click gives each flag as an argument
     *,
+    state_dir: Path | None,
+    drives: tuple[str, ...],
     zones: int,
     shards: int,
     hosts: int,
@@ -143,8 +168,25 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     assignments: Sequence[str],
     as_json: bool,
 ) -> int:
-    """Run a cluster on this machine, one process per node, until Ctrl-C or SIGTERM."""
+    """Run a cluster on this machine, one process per node, until Ctrl-C or SIGTERM.
+
+    With --state-dir it is the deployment for one GPU host, and keeps its data. Without, it is a
+    trial of several zones, which starts empty.
+    """
     check_range(memory, MEMORY_MIN, CAPACITY_BYTES_MAX, "memory", "bytes")
+    if state_dir is not None:
+        for flag in filter(_is_given, _TRIAL_FLAGS):
+            raise UsageError(f"--state-dir excludes {_TRIAL_FLAGS[flag]}", field=_TRIAL_FLAGS[flag])
+        single = SingleHost(
+            state_dir,
+            Resources.parse(memory if _is_given("memory") else None, drives, disk),
+            port=port if _is_given("port") else None,
+            drain_s=drain_s if _is_given("drain_s") else None,
+        )
+        _serve_single_host(single, as_json)
+        return ExitCode.OK
+    if drives:
+        raise UsageError("--drive needs --state-dir", field="--drive")
     settings = LocalSettings(
         zones=zones,
         shards=shards,
@@ -179,6 +221,24 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
                 print("stopping; Ctrl-C again to stop at once", file=sys.stderr, flush=True)
             cluster.stop(requests.second)
     return ExitCode.OK
+
+
+def _is_given(parameter: str) -> bool:
+    source = click.get_current_context().get_parameter_source(parameter)
+    return source is not click.core.ParameterSource.DEFAULT
+
+
+def _serve_single_host(single: SingleHost, as_json: bool) -> None:
+    requests = StopSignals()
+    with requests.counted(), contextlib.suppress(CancelledError):  # interrupted during startup
+        try:
+            single.start(requests.first)
+            print_result(as_json, *single.announcement())
+            single.supervise(requests.first)
+        finally:
+            if requests.first() and not as_json:
+                print("stopping; Ctrl-C again to stop at once", file=sys.stderr, flush=True)
+            single.stop(requests.second)
 
 
 def _autoscaler_flags(

@@ -93,7 +93,13 @@ class Supervisor:
             _LOG.error("restarting the autoscaler: status=%d", self._process.returncode)
         self._restart_at_s = time.monotonic() + _RESTART_S
         # These describe some other cluster, if they are set.
-        other = ("KVORUM_ADMIN_TOKEN", "KVORUM_TLS_", "KVORUM_TOKEN", "KVORUM_ZONE")
+        other = (
+            "KVORUM_ADMIN_TOKEN",
+            "KVORUM_BUNDLE",
+            "KVORUM_TLS_",
+            "KVORUM_TOKEN",
+            "KVORUM_ZONE",
+        )
         self._process = subprocess.Popen(  # noqa: S603  # our own command
             self._command,
             stdin=subprocess.DEVNULL,

@@ -67,7 +67,7 @@ def _mapped_bytes(config: NodeConfig) -> int:
     return (config.capacity_bytes + config.read_buffer_bytes) * 257 // 256
 
 
-def _fixed_bytes(config: NodeConfig) -> int:
+def fixed_bytes(config: NodeConfig) -> int:
     """Return the processes, the mapped memory with its page tables, the index, staging and RESP."""
     resp = RESP_BYTES + config.resp_connections_max * RESP_CONNECTION_BYTES
     total = PROCESSES_BYTES + _mapped_bytes(config) + config.index_bytes_max + config.staging_max
@@ -86,7 +86,7 @@ def _call_bytes(config: NodeConfig) -> int:
 def bound_bytes(config: NodeConfig, clients: int = 0, strong_state_bytes: int = 0) -> int:
     """Return the most memory that a node uses with that many clients and that much strong state."""
     resident = clients * CLIENT_BYTES + STATE_COPIES * strong_state_bytes
-    return _fixed_bytes(config) + _buffer_bytes(config) + resident
+    return fixed_bytes(config) + _buffer_bytes(config) + resident
 
 
 def limits_of(config: NodeConfig) -> Limits:
@@ -96,7 +96,7 @@ def limits_of(config: NodeConfig) -> Limits:
     """
     if not config.memory_limit:
         return Limits(math.inf, math.inf)
-    left = config.memory_limit - _fixed_bytes(config)
+    left = config.memory_limit - fixed_bytes(config)
     resident = max(
         left - _buffer_bytes(config), min(left // 2, RESIDENT_BYTES), _RESIDENT_BYTES_MIN
     )

@@ -49,7 +49,7 @@ def test_the_files_fit_together_and_secrets_stay_private(capsys) -> None:
     for path in contents():
         assert path.stat().st_mode & 0o777 == (0o644 if path.suffix == ".pem" else 0o600)
     output = capsys.readouterr().out
-    assert "kvorum node --cluster" in output
+    assert "c/bundles/kvorum-x-0.bundle" in output
     assert not any(secret in output for secret in (token, cluster.admin_token, cluster.peer_token))
 
 

@@ -1,4 +1,4 @@
-"""`kvorum certs`: issues and renews certificates, and replaces the CA."""
+"""`kvorum certs`: issues and renews certificates with their bundles, and replaces the CA."""
 
 from __future__ import annotations
 
@@ -9,16 +9,20 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvorum.cli.errors import UsageError
+from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.groups import Group
+from kvorum.cli.machine.inventory import Node, parse_gpu_hosts, parse_member
 from kvorum.cli.output import Table, common_options, print_result
 from kvorum.cli.parameters import HOST, duration
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.validation import check_name
 
 if TYPE_CHECKING:
     from kvorum.cli.authority import Authority, CertificateInfo
+    from kvorum.cli.machine.bundles import Bundles
 
 _LIFETIME_S_MAX: Final = 3_650 * 86_400
+_DISTRIBUTE_CA: Final = "Give every node and client its new bundle, or ca.pem."
 
 lifetime_option: Final = click.option(
     "--valid-for",
@@ -35,6 +39,13 @@ hosts_option: Final = click.option(
     multiple=True,
     help="A DNS name or IP address to add to the node certificates; repeatable.",
 )
+gpu_hosts_option: Final = click.option(
+    "--gpu-host",
+    "gpu_hosts",
+    multiple=True,
+    metavar="HOST,...",
+    help="DNS names or IP addresses of machines that get a host node; repeatable.",
+)
 _directory: Final = click.argument(
     "directory", type=click.Path(path_type=Path, exists=True, file_okay=False)
 )
@@ -47,9 +58,16 @@ def open_authority(directory: Path) -> Authority:
     return Authority(directory)
 
 
+def open_bundles(directory: Path) -> Bundles:
+    """Return the bundles in `directory`."""
+    from kvorum.cli.machine.bundles import Bundles  # noqa: PLC0415  # loads cryptography
+
+    return Bundles(directory)
+
+
 @click.group("certs", cls=Group)
 def command() -> None:
-    """Manage the certificates in a directory that `kvorum init` wrote."""
+    """Manage the certificates and bundles in a directory that `kvorum init` wrote."""
 
 
 @command.command("list")
@@ -62,32 +80,104 @@ def list_all(*, directory: Path, as_json: bool) -> None:
 
 @command.command("issue")
 @_directory
-@click.option("--node", metavar="NAME", help="Issue nodes/NAME.pem for a member; needs --host.")
-@click.option("--client", metavar="NAME", help="Issue clients/NAME.pem for a client.")
+@gpu_hosts_option
+@click.option("--zone", help="With --gpu-host: their zone, if traffic between zones has a price.")
+@click.option(
+    "--member", metavar="NAME,ZONE,SHARD,HOST:PORT", help="Issue the bundle of a new member."
+)
+@click.option(
+    "--client",
+    metavar="NAME",
+    help="Issue clients/NAME.pem and its bundle, which has tenants/NAME.token if that exists.",
+)
+@click.option(
+    "--node",
+    metavar="NAME",
+    help="With --host: issue only nodes/NAME.pem. With one --gpu-host: its host node's name.",
+)
 @hosts_option
 @lifetime_option
 @common_options
-def issue(
+def issue(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     directory: Path,
+    gpu_hosts: tuple[str, ...],
+    zone: str | None,
+    member: str | None,
     node: str | None,
     client: str | None,
     hosts: tuple[str, ...],
     lifetime_s: float,
     as_json: bool,
 ) -> None:
-    """Issue a certificate and a key for a new member or client."""
+    """Issue the certificates and the bundle of a new GPU host, member or client."""
     authority = open_authority(directory)
+    if zone and not gpu_hosts:
+        raise UsageError("--zone needs --gpu-host", field="--zone")
+    if gpu_hosts or member:
+        if client or hosts or (member and (gpu_hosts or node)):
+            raise UsageError(
+                "--gpu-host and --member exclude each other, --client and --host", field="--member"
+            )
+        bundles = open_bundles(directory)
+        if member:
+            added = [Node.of(parse_member(member))]
+            bundles.add_member(added[0], lifetime_s)
+        else:
+            added = _add_hosts(bundles, parse_gpu_hosts(gpu_hosts), node, zone, lifetime_s)
+        _print_added(authority, bundles, {one.name for one in added}, as_json)
+        return
     if node is not None and client is None and hosts:
         issued = authority.issue_node(check_name(node, "--node"), hosts, lifetime_s)
     elif client is not None and node is None and not hosts:
         issued = authority.issue_client(check_name(client, "--client"), lifetime_s)
     else:
         raise UsageError(
-            "pass either --node NAME with --host HOST, the host of its address, or --client NAME",
+            "pass --gpu-host HOST, --member, --client NAME, or --node NAME with --host HOST, the "
+            "host of its address",
             field="--node",
         )
+    _update_bundles(directory)
     _print([issued], as_json, f"The key is {issued.path.removesuffix('.pem')}.key.")
+
+
+def _add_hosts(
+    bundles: Bundles, machines: Sequence[str], name: str | None, zone: str | None, lifetime_s: float
+) -> list[Node]:
+    if not machines or (name and len(machines) > 1):
+        limit = "one with --node" if name else "at least one"
+        raise UsageError(f"got {len(machines)} GPU hosts", field="--gpu-host", limit=limit)
+    name = check_name(name, "--node") if name else ""
+    zone = check_name(zone, "--zone") if zone else ""
+    return [bundles.add_host(machine, name, zone, lifetime_s) for machine in machines]
+
+
+def _print_added(authority: Authority, bundles: Bundles, names: set[str], as_json: bool) -> None:
+    paths = [
+        str(path)
+        for path, bundle in bundles.write().items()
+        if any(node and node.name in names for node in (bundle.member, bundle.host))
+    ]
+    issued = [asdict(one) for one in authority.certificates() if Path(one.path).stem in names]
+    lines = ["Copy each bundle to its machine, and there run `kvorum install BUNDLE` as root:"]
+    lines += [f"  {path}" for path in paths]
+    print_result(as_json, {"certificates": issued, "bundles": paths}, "\n".join(lines))
+
+
+def _update_bundles(directory: Path) -> None:
+    """Write the bundles again. A directory that is used only as a CA has none."""
+    if not (directory / "cluster.toml").exists():
+        return
+    try:
+        open_bundles(directory).write()
+    except (FileError, InvalidArgumentError) as error:
+        if (directory / "bundles").exists():
+            raise FileError(
+                f"the certificates were changed, but not the bundles: {error.message}",
+                field="DIRECTORY",
+                hint="correct that, and run `kvorum certs renew`",
+            ) from error
+        click.echo(f"warning: no bundles were written: {error.message}", err=True)
 
 
 @command.command("renew")
@@ -104,12 +194,13 @@ def renew(
     lifetime_s: float,
     as_json: bool,
 ) -> None:
-    """Replace the named certificates, or all, and their keys.
+    """Replace the named certificates, or all, and their keys, and update all bundles.
 
     Running nodes and clients reload their files without a restart.
     """
     renewed = open_authority(directory).renew(names, hosts, lifetime_s)
-    _print(renewed, as_json, "Copy each certificate and its key over the ones in use.")
+    _update_bundles(directory)
+    _print(renewed, as_json, "Install the new bundles, or copy each certificate and its key.")
 
 
 @command.command("add-ca")
@@ -117,11 +208,9 @@ def renew(
 @common_options
 def add_ca(*, directory: Path, as_json: bool) -> None:
     """Start replacing the CA: add a new one to ca.pem and sign with it from now on."""
-    _print(
-        [open_authority(directory).add_ca()],
-        as_json,
-        "Copy ca.pem to every node and client, then run `kvorum certs renew`.",
-    )
+    added = open_authority(directory).add_ca()
+    _update_bundles(directory)
+    _print([added], as_json, f"{_DISTRIBUTE_CA} Then run `kvorum certs renew`.")
 
 
 @command.command("drop-ca")
@@ -129,11 +218,9 @@ def add_ca(*, directory: Path, as_json: bool) -> None:
 @common_options
 def drop_ca(*, directory: Path, as_json: bool) -> None:
     """Finish replacing the CA: remove the previous one from ca.pem and delete its key."""
-    _print(
-        [open_authority(directory).drop_ca()],
-        as_json,
-        "This CA was removed. Copy ca.pem to every node and client.",
-    )
+    dropped = open_authority(directory).drop_ca()
+    _update_bundles(directory)
+    _print([dropped], as_json, f"This CA was removed. {_DISTRIBUTE_CA}")
 
 
 def _print(certificates: Sequence[CertificateInfo], as_json: bool, *notes: str) -> None:

@@ -1,0 +1,89 @@
+"""The commands of the guides to one host and to systemd give hits in vLLM, from a wheel.
+
+`vllm serve` does not work in vLLM's CPU build, so `vllm` here starts the same server with a small
+model, and passes the guides' flags on.
+"""
+
+import contextlib
+import json
+import re
+from pathlib import Path
+
+import pytest
+from huggingface_hub import snapshot_download
+
+from tests.engines.environments import MODEL
+from tests.integration.machines.containers import (
+    HOME,
+    build_wheel,
+    guide_commands,
+    machines,
+    needs_containers,
+)
+from tests.integration.machines.deployment import (
+    CHECK_COMMANDS,
+    GPU_HOSTS,
+    HOST_COMMANDS,
+    deploy,
+    give_wheel,
+)
+from tests.integration.support.settling import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_containers]
+
+READY = "Application startup complete"
+CACHED = 1024
+VLLM = """#!/bin/sh
+shift 2
+exec python -m vllm.entrypoints.openai.api_server --model /opt/model/snapshots/{revision} \\
+  --max-model-len 2048 --kv-cache-memory-bytes 200M --gpu-memory-utilization 0.2 \\
+  --enforce-eager "$@"
+"""
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory):
+    return build_wheel(tmp_path_factory.mktemp("wheel"))
+
+
+@contextlib.contextmanager
+def with_vllm(directory, names):
+    model = Path(snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"]))
+    with machines(directory, names, [f"--bind-ro={model.parents[1]}:/opt/model"]) as site:
+        for machine in site.values():
+            machine.path(f"{HOME}/env/bin/vllm").write_text(VLLM.format(revision=model.name))
+            machine.path(f"{HOME}/env/bin/vllm").chmod(0o755)
+        yield site
+
+
+def cached_tokens(output):
+    return [int(count) for count in re.findall(r'"cached_tokens":(\d+)', output)]
+
+
+def supplied(machine, setup=""):
+    return json.loads(machine.run(f"{setup}\nkvorum status --json"))["supplied"]
+
+
+def test_one_host_gives_a_hit_from_its_drive_after_both_have_restarted(tmp_path, wheel):
+    (up,), (serve,) = guide_commands("single-host.md", "Start it")
+    ((request,),) = guide_commands("single-host.md", "See a hit")
+    with with_vllm(tmp_path, ["gpu-1"]) as site:
+        machine = site["gpu-1"]
+        give_wheel(machine, wheel)
+        machine.run("pip install kvorum-*.whl; sudo chown $USER /mnt/nvme0")
+        with machine.running(up, "start vLLM"), machine.running(serve, READY):
+            assert cached_tokens(machine.run(request)) == [0]
+        with machine.running(up, "start vLLM"), machine.running(serve, READY) as log:
+            assert cached_tokens(machine.run(request)) == [CACHED]
+            eventually(lambda: supplied(machine)["disk_tokens"] == CACHED)
+            assert not re.search(r"(?i)WARNING.*kvorum", log.read_text())
+
+
+def test_three_hosts_give_a_remote_hit(tmp_path, wheel):
+    with with_vllm(tmp_path, ["operator", *GPU_HOSTS]) as site, contextlib.ExitStack() as engines:
+        deploy(site, wheel)
+        for name in GPU_HOSTS[:2]:
+            engines.enter_context(site[name].running(HOST_COMMANDS[-1], READY))
+        operator = site["operator"]
+        assert cached_tokens(operator.run("\n".join(CHECK_COMMANDS))) == [0, CACHED]
+        eventually(lambda: supplied(operator, CHECK_COMMANDS[0])["remote_tokens"] == CACHED)

@@ -1,0 +1,149 @@
+"""`kvorum up --state-dir` keeps its data and its sizes, and restarts its nodes."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+
+import pytest
+
+from kvorum.cli.local.ports import free_ports
+from kvorum.client import Client
+from tests.integration.cli.commands import call, command, environment, gone
+from tests.integration.support.prompts import Prompt, load, same_kv, store
+from tests.integration.support.settling import eventually
+from tests.integration.support.values import TENSORS
+
+FIRST = ("--memory", "64MiB", "--drive", "drive", "--disk", "256MiB", "--port", "0")
+PINNED, OTHER = Prompt.draw(4, 1), Prompt.draw(4, 2)
+
+
+@pytest.fixture(autouse=True)
+def _in_scratch_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "drive").mkdir()
+
+
+@contextlib.contextmanager
+def up(*flags):
+    with subprocess.Popen(
+        command("up", "--state-dir", "state", "--json", *flags),
+        stdout=subprocess.PIPE,
+        env=environment() | {"KVORUM_NODE_UNIX_DIR": ""},
+    ) as process:
+        try:
+            value = json.loads(process.stdout.readline())
+            assert value.get("ready"), value
+            yield value | {"process": process}
+        finally:
+            process.terminate()
+
+
+def connect(running):
+    return Client(running["endpoints"], namespace="kept", fingerprint=TENSORS)
+
+
+def has(client, prompt):
+    fetched = load(client, prompt.tokens)
+    return fetched.tokens == len(prompt.tokens) and same_kv(fetched, prompt)
+
+
+def fill(running):
+    with connect(running) as client:
+        store(client, PINNED)
+        store(client, OTHER)
+        assert client.pin(PINNED.tokens) == 4
+
+
+def check(running):
+    with connect(running) as client:
+        assert has(client, PINNED)
+        assert has(client, OTHER)
+        eventually(lambda: all(block.pinned for block in client.stat(PINNED.tokens)))
+
+
+def pids(running):
+    return [node["pid"] for node in (*running["members"], *running["hosts"])]
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_kv_pins_and_sizes_survive_a_restart_on_another_port(tmp_path):
+    with up(*FIRST) as running:
+        fill(running)
+        second = call("up", "--state-dir", "state", "--json")
+        assert "another `kvorum up`" in second.value["error"]["message"]
+    assert running["process"].returncode == 0
+    assert all(map(gone, pids(running)))
+    assert any((tmp_path / "drive/kvorum").iterdir())
+    with up("--port", str(free_ports(11)[0])) as running:
+        check(running)
+        status = call("status", "--json", "--check", endpoints=running["endpoints"])
+        assert status.code == 0
+        assert status.value["host_total"]["arena_bytes"] == 64 << 20
+
+
+@pytest.mark.slow
+def test_nodes_that_die_are_restarted_and_a_running_client_continues():
+    with up(*FIRST) as running, connect(running) as client:
+        fill(running)
+        eventually(
+            lambda: (
+                call(
+                    "drain",
+                    "host-0",
+                    "--cluster",
+                    "state/cluster.toml",
+                    endpoints=running["endpoints"],
+                ).code
+                == 0
+            )
+        )
+        for pid in pids(running):
+            os.killpg(pid, signal.SIGKILL)
+        ready = ("health", "host-0", "--ready", "--wait", "50s")
+        assert call(*ready, endpoints=running["endpoints"]).code == 0
+        eventually(lambda: has(client, OTHER))
+        check(running)
+
+
+@pytest.mark.slow
+def test_it_starts_again_at_once_after_it_was_killed():
+    with up(*FIRST) as running:
+        fill(running)
+        running["process"].kill()
+    with up() as again:
+        assert all(map(gone, pids(running)))
+        check(again)
+
+
+@pytest.mark.slow
+def test_it_runs_without_a_drive_that_has_disappeared(tmp_path, capfd):
+    with up(*FIRST) as running:
+        fill(running)
+    shutil.rmtree(tmp_path / "drive")
+    with up(*FIRST) as running, connect(running) as client:
+        store(client, OTHER)
+        assert has(client, OTHER)
+    assert "does not exist, so the node runs without it" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        (["--drive", "absent"], "absent does not exist"),
+        (["--drive", "/dev/null"], "is not a directory"),
+        (["--memory", "1TiB"], "too little memory"),
+        (["--disk", "1KiB"], "cold_max"),
+        (["--hosts", "2"], "excludes --hosts"),
+        (["--port", "80"], "port"),
+        (["--state-dir", "."], "has other files"),
+    ],
+)
+def test_a_refusal_creates_nothing(here, tmp_path, flags, message):
+    refused = here("up", "--state-dir", "state", "--port", "0", *flags)
+    assert (refused.code, refused.out) == (2, "")
+    assert message in refused.err
+    assert [path.name for path in tmp_path.rglob("*")] == ["drive"]

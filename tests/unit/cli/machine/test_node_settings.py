@@ -1,0 +1,83 @@
+"""The sizes follow from the machine, and stay once they are stored."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.errors import FileError, UsageError
+from kvorum.cli.machine import node_settings, systemd
+from kvorum.cli.machine.node_settings import HOST, MEMBER, MachineSettings, Resources
+from kvorum.core.config.setting_scopes import locality_warnings, role_warnings
+from kvorum.node.tiers.cold import space
+from kvorum.system.free_memory import FreeMemory
+
+GIB = 1 << 30
+
+
+@pytest.fixture
+def size(tmp_path, monkeypatch):
+    def sized(total_gib, available_gib, wanted=None, *, has_host=True):
+        memory = FreeMemory("machine", total_gib * GIB, available_gib * GIB, 0)
+        monkeypatch.setattr(node_settings, "free_memory", lambda: [memory])
+        settings = MachineSettings.read(tmp_path)
+        node_settings.add_single_host(settings, tmp_path, 7411, 7421)
+        if not has_host:
+            del settings.values[HOST]
+        settings.size(wanted or Resources(), has_hosts=True)
+        for path, text in settings.changed_files().items():
+            path.write_text(text)
+        return settings
+
+    return sized
+
+
+@pytest.mark.parametrize(
+    ("total", "available", "host", "member"),
+    [(4096, 4000, 1024, 6), (1024, 1000, 512, 6), (1024, 64, 48, 3), (4, 3, 1, 0.25)],
+)
+def test_default_arenas(size, total, available, host, member):
+    settings = size(total, available)
+    assert (settings.config(HOST).memory, settings.config(MEMBER).memory) == (
+        host * GIB,
+        member * GIB,
+    )
+    for role, scope in ((HOST, "host"), (MEMBER, "member")):
+        config = settings.config(role)
+        assert [*role_warnings(config, scope), *locality_warnings(config, "host", scope)] == []
+
+
+def test_a_member_of_10_gib_holds_the_pins_that_the_guide_names(size):
+    assert size(10, 9.5, has_host=False).config(MEMBER).pinned_max == 4.5 * GIB
+
+
+def test_only_the_growth_of_a_running_node_must_be_available(size):
+    size(64, 60)
+    assert size(64, 2).changed_files() == {}
+    assert size(64, 2, Resources(33 * GIB)).config(HOST).memory == 33 * GIB
+    with pytest.raises(UsageError, match=r"7\.0 GiB more, but only 2\.0 GiB"):
+        size(64, 2, Resources(40 * GIB))
+
+
+def test_a_drive_that_is_not_mounted_is_refused(size, tmp_path, monkeypatch):
+    (tmp_path / "nvme").mkdir()
+    (tmp_path / "fstab").write_text(f"/dev/nvme0n1 {tmp_path}/nvme xfs nofail 0 0\n")
+    monkeypatch.setattr(space, "FSTAB", tmp_path / "fstab")
+    with pytest.raises(FileError, match="is not mounted"):
+        size(64, 60, Resources.parse(None, [f"{tmp_path}/nvme"], None))
+
+
+def test_ordinary_spellings_name_one_drive():
+    wanted = Resources.parse(None, ["/mnt/a/, /mnt/a/kvorum", "/mnt/b/../a"], None)
+    assert wanted.directories == (Path("/mnt/a/kvorum"),)
+
+
+@pytest.mark.skipif(not shutil.which("systemd-escape"), reason="needs systemd-escape")
+def test_a_unit_waits_for_the_mount_of_a_drive_with_any_name(size, tmp_path):
+    drive = tmp_path / ".local-ssd 1%é"
+    drive.mkdir()
+    config = size(64, 60, Resources.parse(None, [str(drive)], None)).config(HOST)
+    mount = subprocess.check_output(["systemd-escape", "-p", "--suffix=mount", drive], text=True)
+    lines = systemd.render_unit(HOST, config, []).splitlines()
+    assert [line.split("=")[0] for line in lines if mount.strip() in line] == ["Wants", "After"]
