@@ -1,4 +1,8 @@
-"""The node's only time source, created in `main` and injected everywhere else."""
+"""The clock for a node's timestamps, leases and TTLs, and for the stalls of its event loop.
+
+Each process creates one in its `main` and injects it. Local timeouts and measurements of latency
+may read `time.monotonic` directly.
+"""
 
 from __future__ import annotations
 
