@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 
 import pytest
@@ -215,9 +216,19 @@ def test_the_notes_name_the_security_level_and_what_an_own_certificate_needs(tmp
     assert "OpenShift" not in text
 
 
-def openshift_values():
+def test_the_guides_helm_commands_keep_the_values_of_the_installation():
+    """An upgrade without values-host-nodes.yaml would drop the host nodes' values."""
     guide = (DEPLOY.parent / "docs/guides/kubernetes.md").read_text()
-    section = guide.partition("### OpenShift and SELinux")[2]
+    with_hosts = guide.partition("## Without host nodes")[0]
+    commands = re.findall(r"helm (?:install|upgrade) kvorum .*", with_hosts)
+    assert len(commands) > 1
+    files = " -f deploy/helm/kvorum/values-host-nodes.yaml -f values.yaml"
+    assert [command for command in commands if files not in command] == []
+
+
+def openshift_values():
+    guide = (DEPLOY.parent / "docs/reference/kubernetes.md").read_text()
+    section = guide.partition("## OpenShift and SELinux")[2]
     values = yaml.safe_load(section.partition("```yaml")[2].partition("```")[0])
     return {f"{name}.{key}": value for name in values for key, value in values[name].items()}
 

@@ -70,7 +70,7 @@ class AuditResult(StrEnum):
 
 
 class Unloaded(StrEnum):
-    """Internal: why an engine computed tokens that the cluster had; see docs/guides/vllm.md."""
+    """Internal: why an engine computed tokens that the cluster had; see docs/reference/vllm.md."""
 
     AUDIT = "audit"
     BREAK_EVEN = "break_even"

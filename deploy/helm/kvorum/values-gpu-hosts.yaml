@@ -1,5 +1,5 @@
 # One zone, in the spare memory and on the local drives of three or more GPU hosts.
-# Put your own values file after this one; see docs/guides/kubernetes.md#a-single-zone-on-gpu-hosts.
+# Put your own values file after this one; see docs/reference/kubernetes.md#cache-pods-on-gpu-hosts.
 # For a new installation, prefer values-host-nodes.yaml, whose GPU hosts can come and go.
 
 # Names for the three members of a shard, which `antiAffinity` keeps on different hosts.

@@ -1,5 +1,5 @@
 # A host node on every GPU host, and three small members on other machines.
-# Put your own values file after this one; see docs/guides/kubernetes.md#host-nodes.
+# Put your own values file after this one; see docs/guides/kubernetes.md#install.
 
 # Names for the three members, which `antiAffinity` keeps on different machines.
 # With three zones, list them here and set `zoneLabel` to topology.kubernetes.io/zone.

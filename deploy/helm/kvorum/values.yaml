@@ -46,7 +46,7 @@ node:
     requests:
       cpu: 2
     limits:
-      # Also the request. The arena gets what the other uses leave; see docs/guides/kubernetes.md#size.
+      # Also the request. The arena gets what the other uses leave; see docs/reference/kubernetes.md#size.
       memory: 8Gi
   # Node settings by their names in docs/reference/configuration.md, such as {eviction: prefix-lru}.
   # If your cloud charges for traffic between zones, set {cross_zone_price: 0.02}; see docs/guides/sizing.md.
@@ -59,7 +59,7 @@ node:
     # Empty for the default class.
     storageClass: ""
   # Further volumes, which hold the blocks beyond the arena and across restarts. Enabled after the first
-  # install, it takes up to half of `persistence`; see docs/guides/kubernetes.md#add-a-cold-tier.
+  # install, it takes up to half of `persistence`; see docs/reference/kubernetes.md#add-a-cold-tier.
   coldTier:
     enabled: false
     # One per local drive. Each has this size.
@@ -117,7 +117,7 @@ host:
     # mounted do not fill the system disk.
     requireMountPoints: true
   # On hosts with SELinux, as on OpenShift, set {type: spc_t}: a confined container cannot write to
-  # these directories. See docs/guides/kubernetes.md#openshift-and-selinux.
+  # these directories. See docs/reference/kubernetes.md#openshift-and-selinux.
   seLinuxOptions: {}
   # Pods that a rollout restarts at once: a number or a percentage.
   maxUnavailable: 10%

@@ -65,7 +65,7 @@
 {{- end -}}
 
 {{/*
-The bytes of three arenas, as JSON; see "Size" in docs/guides/kubernetes.md. Also takes settings.
+The bytes of three arenas, as JSON; see "Size" in docs/reference/kubernetes.md. Also takes settings.
   largest   the memory limit without everything else that always counts against it
   usual     what also leaves room for a peak load
   needed    what the settings require

@@ -53,7 +53,7 @@ def test_a_disk_adds_its_index_and_its_read_buffers():
 
 def test_the_guides_state_the_figures_of_the_formula():
     configs = [in_pod(limit) for limit in (640, 2_048, 8_192, 65_536)]
-    guide = (GUIDES / "kubernetes.md").read_text()
+    guide = (GUIDES / "../reference/kubernetes.md").read_text()
     assert " | ".join(f"{one.memory // MIB:,} MiB" for one in configs) in guide
     assert " | ".join(f"{limits_of(one).clients:,}" for one in configs) in guide
     assert " | ".join(f"{limits_of(one).strong_state_bytes // MIB} MiB" for one in configs) in guide

@@ -40,7 +40,7 @@ class Cause:
     """One reason why requests do not share a prefix.
 
     Attributes:
-        kind: what varies; see docs/guides/analyze.md.
+        kind: what varies; see docs/reference/request-logs.md.
         place: where it is in the first example.
         fixed_by_reordering: whether its tokens are included in `Report.reordered`.
         lost_tokens: in whole blocks.
