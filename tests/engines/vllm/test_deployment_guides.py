@@ -60,8 +60,13 @@ def cached_tokens(output):
     return [int(count) for count in re.findall(r'"cached_tokens":(\d+)', output)]
 
 
+def status(machine, setup=""):
+    return json.loads(machine.run(f"{setup}\nkvorum status --json"))
+
+
 def supplied(machine, setup=""):
-    return json.loads(machine.run(f"{setup}\nkvorum status --json"))["supplied"]
+    """Return the supplied tokens by source, or nothing before an engine's first report."""
+    return status(machine, setup)["supplied"] or {}
 
 
 def test_one_host_gives_a_hit_from_its_drive_after_both_have_restarted(tmp_path, wheel):
@@ -70,12 +75,14 @@ def test_one_host_gives_a_hit_from_its_drive_after_both_have_restarted(tmp_path,
     with with_vllm(tmp_path, ["gpu-1"]) as site:
         machine = site["gpu-1"]
         give_wheel(machine, wheel)
-        machine.run("pip install kvorum-*.whl; sudo chown $USER /mnt/nvme0")
+        machine.run("pip install kvorum-*.whl; sudo install -d -o $USER /mnt/nvme0/kvorum")
         with machine.running(up, "start vLLM"), machine.running(serve, READY):
             assert cached_tokens(machine.run(request)) == [0]
+            # Saves follow the response, and vLLM kills its workers at Ctrl-C.
+            eventually(lambda: status(machine)["host_total"]["blocks"] == CACHED // 128)
         with machine.running(up, "start vLLM"), machine.running(serve, READY) as log:
             assert cached_tokens(machine.run(request)) == [CACHED]
-            eventually(lambda: supplied(machine)["disk_tokens"] == CACHED)
+            eventually(lambda: supplied(machine).get("disk_tokens") == CACHED)
             assert not re.search(r"(?i)WARNING.*kvorum", log.read_text())
 
 
@@ -86,4 +93,4 @@ def test_three_hosts_give_a_remote_hit(tmp_path, wheel):
             engines.enter_context(site[name].running(HOST_COMMANDS[-1], READY))
         operator = site["operator"]
         assert cached_tokens(operator.run("\n".join(CHECK_COMMANDS))) == [0, CACHED]
-        eventually(lambda: supplied(operator, CHECK_COMMANDS[0])["remote_tokens"] == CACHED)
+        eventually(lambda: supplied(operator, CHECK_COMMANDS[0]).get("remote_tokens") == CACHED)

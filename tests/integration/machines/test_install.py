@@ -133,8 +133,10 @@ def test_refusals_and_dry_runs_change_nothing(site):
         cp new/bundles/gpu-4.bundle good; cp prod/bundles/gpu-2.bundle neighbour
         head -c 2000 good >short; sed s/7421/7422/ good >changed
         cp prod/clients/admin.bundle client
+        kvorum certs issue other --gpu-host gpu-4.example.com
+        cp other/bundles/gpu-4.bundle stranger
         for to in gpu-1 gpu-4; do
-          scp foreign expired good neighbour short changed client $to:
+          scp foreign stranger expired good neighbour short changed client $to:
         done
         sleep 1
         """
@@ -148,6 +150,7 @@ def test_refusals_and_dry_runs_change_nothing(site):
             "--single": "belongs to a cluster",
         },
         "gpu-4": {
+            "stranger": "another cluster than the member that runs at gpu-1.example.com",
             "short": "damaged",
             "changed": "damaged",
             "expired": "has expired",
@@ -166,6 +169,7 @@ def test_refusals_and_dry_runs_change_nothing(site):
             assert (done.returncode, done.stdout) == (2, ""), arguments
             assert message in done.stderr
         assert installed(machine) == before
+    assert "with sudo" in site["gpu-1"].call("kvorum install gpu-1.bundle --dry-run").stderr
     assert "needs root" in machine.call("kvorum install good").stderr
     plan = machine.run("kvorum install good --dry-run --drive /mnt/nvme0")
     assert "would start kvorum@host.service" in plan

@@ -16,6 +16,7 @@ from typing import Any, Final
 import click
 
 from kvorum.cli.commands.security.certs import (
+    INSTALL_ADVICE,
     gpu_hosts_option,
     hosts_option,
     lifetime_option,
@@ -212,7 +213,8 @@ def _on_gpu_hosts(
 ) -> tuple[Member, ...]:
     if len(machines) < len(members):
         raise UsageError(
-            f"{len(members)} members need as many GPU hosts, but --gpu-host names {len(machines)}",
+            f"{len(members)} members need as many GPU hosts, but --gpu-host names "
+            f"{format_count(len(machines), 'distinct machine')}",
             field="--gpu-host",
             hint="name more, give the members other machines with --address, or pass --zones 1",
         )
@@ -338,7 +340,7 @@ def _bundle_steps(directory: Path, bundles: Mapping[Path, Bundle]) -> str:
     admin = shlex.quote(str(directory.absolute() / f"clients/{_ADMIN}.bundle"))
     lines = [
         f"Wrote the cluster to {directory.absolute()}. Keep that private, and off the nodes.",
-        "\nCopy each bundle to its machine, and there run `kvorum install BUNDLE` as root:",
+        f"\n{INSTALL_ADVICE}",
         *rows,
         "\nThen connect:",
         f"  export KVORUM_BUNDLE={admin}",

@@ -84,7 +84,8 @@ def check_ports(config: NodeConfig, settings_path: Path) -> None:
                 raise UnavailableError(
                     f"the port {address[1]} of {config.name} is already in use",
                     field="port",
-                    hint=f"stop its program, or choose another port in {settings_path}",
+                    hint="stop its program, such as `kvorum up`, or choose another port in "
+                    f"{settings_path}",
                 ) from error
 
 

@@ -46,12 +46,30 @@ def is_on_system_disk(directory: Path) -> bool:
     return file_system(directory).device == file_system(Path("/")).device
 
 
+def capacity_bytes(directories: Sequence[Path], known: Sequence[Path]) -> int:
+    """Return an upper limit of what the directories can hold. Known ones may have KV already."""
+    used = {file_system(directory).device for directory in directories if directory in known}
+    size_bytes = 0
+    for device, path in _existing_paths(directories).items():
+        usage = shutil.disk_usage(path)
+        size_bytes += usage.total if device in used else usage.free
+    return size_bytes
+
+
 def default_size_bytes(directories: Sequence[Path], state_dir: Path) -> int:
     """Return most of each drive, but only half of the free space beside the system or the state."""
     shared = {file_system(path).device for path in (Path("/"), state_dir)}
-    sizes = {}
+    size_bytes = 0
+    for device, path in _existing_paths(directories).items():
+        usage = shutil.disk_usage(path)
+        size_bytes += usage.free // 2 if device in shared else chart_cold_max(usage.total)
+    return size_bytes
+
+
+def _existing_paths(directories: Sequence[Path]) -> dict[int, Path]:
+    """Return an existing path on each of the directories' file systems."""
+    paths = {}
     for directory in directories:
-        device = file_system(directory).device
-        usage = shutil.disk_usage(directory if directory.exists() else directory.parent)
-        sizes[device] = usage.free // 2 if device in shared else chart_cold_max(usage.total)
-    return sum(sizes.values())
+        nearest = next(path for path in (directory, *directory.parents) if path.exists())
+        paths[file_system(directory).device] = nearest
+    return paths

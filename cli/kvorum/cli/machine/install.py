@@ -84,7 +84,8 @@ _READY_S: Final = 900.0
 @click.option(
     "--skip-address-check",
     is_flag=True,
-    help="Accept a bundle for an address that this machine does not have, as behind NAT.",
+    help="Accept a bundle for an address that this machine does not have, as behind NAT, or whose "
+    "members' addresses another cluster still uses.",
 )
 @dry_run_option
 @common_options
@@ -309,7 +310,7 @@ def _summary(
         if role == settings.cache_role:
             line += f", with {settings.describe()}"
         if role in ready:
-            line += ": ready" if ready[role] else ": started, and ready once the members have met"
+            line += ": ready" if ready[role] else ": started, and waiting for the members"
         lines.append(line)
     if ready and HOST in settings.values:
         if bundle is not None:

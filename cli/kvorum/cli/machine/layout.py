@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+import ssl
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -45,6 +46,9 @@ TMPFILES: Final = Path("/etc/tmpfiles.d/kvorum.conf")
 METRICS_TOKEN: Final = CONFIG / "metrics.token"
 TOKENS: Final = {MEMBER: CONFIG / "peer.token", HOST: CONFIG / HOST_TOKEN_FILE}
 
+_PROBE_S: Final = 2.0
+_FOREIGN_ISSUER: Final = frozenset({2, 7, 18, 19, 20, 21})
+"""OpenSSL's verification errors for a certificate that no trusted CA has signed."""
 _START_AGAIN: Final = (
     f"to reuse the machine, run `kvorum uninstall`, and delete {CONFIG} and {STATE} with their data"
 )
@@ -116,6 +120,8 @@ def of_bundle(bundle: Bundle, engine_user: str, *, checks_address: bool) -> Layo
         if checks_address and "name" not in settings.stored.get(role, {}):
             _check_address(node)
         _add_node(layout, role, node, bundle)
+    if checks_address and not CA.exists():
+        _check_members(bundle)
     if bundle.client:
         layout.files.append(File(ENGINE_BUNDLE, bundle.for_client().render(), engine_user))
     return layout
@@ -187,6 +193,27 @@ def _check_cluster(bundle: Bundle) -> None:
                 field="BUNDLE",
                 hint=f"to join it, stop kvorum@{MEMBER} and move {STATE / MEMBER} away",
             )
+
+
+def _check_members(bundle: Bundle) -> None:
+    """A new machine has no CA to compare, but members that already run show theirs."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(cadata=bundle.ca)
+    context.check_hostname = False  # only the issuer matters here
+    context.set_alpn_protocols(["h2"])
+    for endpoint in bundle.endpoints:
+        try:
+            with socket.create_connection(split_address(endpoint), _PROBE_S) as connection:
+                context.wrap_socket(connection).close()
+        except ssl.SSLCertVerificationError as error:
+            if error.verify_code in _FOREIGN_ISSUER:
+                raise UsageError(
+                    f"the bundle is from another cluster than the member that runs at {endpoint}",
+                    field="BUNDLE",
+                    hint="install a bundle of that cluster, or uninstall its members first",
+                ) from None
+        except OSError:
+            continue  # machines are installed in any order
 
 
 def _check_names(nodes: dict[str, NodeIdentity], settings: MachineSettings) -> None:

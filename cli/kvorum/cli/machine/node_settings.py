@@ -137,7 +137,9 @@ class MachineSettings:
         if not config.cold_dirs:
             return f"{memory} and no drive"
         count = format_count(len(config.cold_dirs), "drive")
-        return f"{memory} and {format_size(config.cold_max)} on {count}"
+        missing = len(config.cold_dirs) - len(self._usable(self.cold_directories()))
+        text = f"{memory} and {format_size(config.cold_max)} on {count}"
+        return f"{text} ({missing} missing)" if missing else text
 
     def size(self, wanted: Resources, *, has_hosts: bool) -> None:
         """Set the drives and the sizes, and check that the machine has them.
@@ -171,8 +173,9 @@ class MachineSettings:
         try:
             return (host_config if role == HOST else load_config)({}, {}, tomli_w.dumps(values))
         except InvalidArgumentError as error:
-            if role in self.stored and not error.hint:
-                error.hint = f"check {self.path(role)}"
+            if role in self.stored:
+                where = f"check the flags and {self.path(role)}"
+                error.hint = f"{error.hint}; {where}" if error.hint else where
             raise
 
     def _stored_arena_bytes(self) -> int | None:
@@ -203,17 +206,41 @@ class MachineSettings:
         if wanted.disk_bytes and not directories:
             directories = [state_dir / "cold"]
         self._check_drives(directories, known, state_dir)
-        if directories != known:
-            cache["cold_dir"] = [str(one) for one in directories]
         if wanted.disk_bytes:
             cache["cold_max"] = _size_text(wanted.disk_bytes)
         elif set(directories) != set(known):
-            usable = [one for one in directories if not drives.defect(one)]
-            size_bytes = drives.default_size_bytes(usable, state_dir)
-            cache["cold_max"] = _size_text(_rounded(max(size_bytes, _MIB)))
+            cache["cold_max"] = _size_text(self._disk_bytes_after_change(directories, known))
+        if directories != known:
+            cache["cold_dir"] = [str(one) for one in directories]
         if directories:
-            size_bytes = self.config(self.cache_role).cold_max
-            check_share(size_bytes // len(directories), size_bytes)
+            self._check_disk_size(directories, known)
+
+    def _usable(self, directories: list[Path]) -> list[Path]:
+        state_dir = self.config(self.cache_role).state_folder
+        return [one for one in directories if one.parent == state_dir or not drives.defect(one)]
+
+    def _disk_bytes_after_change(self, directories: list[Path], known: list[Path]) -> int:
+        """The default size follows the drives. One that is clearly lower was chosen, and stays."""
+        config = self.config(self.cache_role)
+        earlier_bytes = drives.default_size_bytes(self._usable(known), config.state_folder)
+        if known and config.cold_max < earlier_bytes * 3 // 4:
+            self.warnings.append(
+                f"the drives keep their total of {format_size(config.cold_max)}; --disk changes it"
+            )
+            return config.cold_max
+        size_bytes = drives.default_size_bytes(self._usable(directories), config.state_folder)
+        return _rounded(max(size_bytes, _MIB))
+
+    def _check_disk_size(self, directories: list[Path], known: list[Path]) -> None:
+        size_bytes = self.config(self.cache_role).cold_max
+        check_share(size_bytes // len(directories), size_bytes)
+        if self._usable(directories) != directories:
+            return  # that has its own warning
+        if size_bytes > (room_bytes := drives.capacity_bytes(directories, known)):
+            self.warnings.append(
+                f"the drives have room for only {format_size(room_bytes)} of the KV's "
+                f"{format_size(size_bytes)}, so the node will keep less"
+            )
 
     def _default_arena_bytes(self, total_bytes: int, available_bytes: int, has_hosts: bool) -> int:
         if self.cache_role == HOST:  # the other half is for the engines and their model files
@@ -242,11 +269,12 @@ class MachineSettings:
         arena = format_size(self.config(self.cache_role).memory)
         need = f"too little memory: with an arena of {arena}, the nodes need"
         if needed_bytes > total_bytes:
+            also = ", or --disk, whose index needs memory too" if self.cold_directories() else ""
             raise UsageError(
                 f"{need} {format_size(needed_bytes)}, but the machine has "
                 f"{format_size(total_bytes)}",
                 field="--memory",
-                hint="lower --memory",
+                hint=f"lower --memory{also}",
             )
         # Only the growth must be free: the nodes may be running, or their engines may still map
         # the last arena.

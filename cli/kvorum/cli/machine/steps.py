@@ -20,6 +20,8 @@ from kvorum.cli.errors import CommandError, FileError, UnsupportedError, UsageEr
 from kvorum.cli.machine import systemd
 from kvorum.node.runtime.storage.files import AtomicFiles
 
+_AS_ROOT: Final = 'run it with sudo "$(command -v kvorum)"'
+
 dry_run_option: Final = click.option(
     "--dry-run", is_flag=True, help="Print the changes, and make none."
 )
@@ -100,9 +102,7 @@ def changing_machine(*, dry_run: bool) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         if not dry_run:
             if os.geteuid() != 0:
-                raise UsageError(
-                    "this command needs root", hint='run it with sudo "$(command -v kvorum)"'
-                )
+                raise UsageError("this command needs root", hint=_AS_ROOT)
             if not systemd.is_booted():
                 raise UnsupportedError(
                     "systemd is not running on this machine",
@@ -118,8 +118,12 @@ def changing_machine(*, dry_run: bool) -> Iterator[None]:
             yield
         except (BrokenPipeError, InterruptedError):
             raise
+        except FileError as error:
+            if os.geteuid() != 0 and isinstance(error.__cause__, PermissionError):
+                raise FileError(error.message, hint=_AS_ROOT) from error
+            raise
         except OSError as error:
-            hint = "correct that, and repeat the command" if os.geteuid() == 0 else "run it as root"
+            hint = "correct that, and repeat the command" if os.geteuid() == 0 else _AS_ROOT
             raise FileError(f"{error.filename}: {error.strerror}", hint=hint) from error
 
 

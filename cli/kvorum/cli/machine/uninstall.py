@@ -20,7 +20,7 @@ def command(*, dry_run: bool, as_json: bool) -> None:
     """Stop and remove the services of `kvorum install`, with their keys and tokens. Needs root.
 
     The settings, the state, the KV on the drives and their user stay. So installing again continues
-    with them.
+    with them. A single host also keeps its tokens, because no bundle has a copy.
     """
     with changing_machine(dry_run=dry_run):
         roles = [role for role in (HOST, MEMBER) if systemd.unit_path(role).exists()]

@@ -385,7 +385,8 @@ def _member(members: Sequence[Member], name: str) -> Member:
         f"unknown node {name!r}",
         field=error_fields.NODE,
         limit=names,
-        hint="check the name; if the node runs but has not joined, its log gives the reason",
+        hint="check the name; a node joins only while most members are up, and its log says "
+        "why it has not",
     )
 
 

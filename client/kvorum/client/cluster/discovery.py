@@ -55,7 +55,8 @@ _CLOSED_BY_PEER: Final = re.compile(
     r"socket closed|connection reset|broken pipe|end of tcp stream", re.IGNORECASE
 )
 _PLAIN_TEXT_HINT: Final = (
-    "the cluster may require TLS: pass `tls`, or --tls-ca, --tls-cert and --tls-key"
+    "the cluster may require TLS: set KVORUM_BUNDLE, on a GPU host to /etc/kvorum/engine/bundle, "
+    "or pass `tls`, or --tls-ca, --tls-cert and --tls-key"
 )
 _REJECTED_HINT: Final = (
     "the node may have rejected the TLS client certificate: check that there is one, that it has "

@@ -3,6 +3,7 @@
 import shutil
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -66,6 +67,43 @@ def test_a_drive_that_is_not_mounted_is_refused(size, tmp_path, monkeypatch):
     monkeypatch.setattr(space, "FSTAB", tmp_path / "fstab")
     with pytest.raises(FileError, match="is not mounted"):
         size(64, 60, Resources.parse(None, [f"{tmp_path}/nvme"], None))
+
+
+@pytest.fixture
+def drives(tmp_path, monkeypatch):
+    """Return flags for some empty drives of 1,000 GiB each."""
+
+    def file_system(path):
+        return SimpleNamespace(device=str(path), lacks_mount=False)
+
+    usage = SimpleNamespace(total=1000 * GIB, free=1000 * GIB)
+    monkeypatch.setattr("kvorum.cli.machine.drives.file_system", file_system)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    return lambda names, disk=None: Resources.parse(None, [f"{tmp_path}/{x}" for x in names], disk)
+
+
+def test_the_default_disk_size_follows_the_drives(size, drives):
+    for names, gib in (("a", 900), ("ab", 1800), ("b", 900)):
+        assert size(64, 60, drives(names)).config(HOST).cold_max == gib * GIB
+
+
+def test_a_chosen_disk_size_stays_when_the_drives_change(size, drives):
+    size(64, 60, drives("ab", 10 * GIB))
+    assert size(64, 60, drives("a")).config(HOST).cold_max == 10 * GIB
+
+
+def test_a_disk_size_beyond_the_drives_gives_a_warning(size, drives):
+    assert size(64, 60, drives("a")).warnings == []
+    (warning,) = size(64, 60, drives("a", 2048 * GIB)).warnings
+    assert "room for only 1000.0 GiB" in warning.replace(",", "")
+
+
+def test_a_missing_drive_is_not_announced_as_usable(size, drives, tmp_path):
+    size(64, 60, drives("ab"))
+    (tmp_path / "b").rmdir()
+    assert size(64, 60).describe().endswith("on 2 drives (1 missing)")
 
 
 def test_ordinary_spellings_name_one_drive():

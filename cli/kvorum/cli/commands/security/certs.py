@@ -15,6 +15,7 @@ from kvorum.cli.machine.inventory import Node, parse_gpu_hosts, parse_member
 from kvorum.cli.output import Table, common_options, print_result
 from kvorum.cli.parameters import HOST, duration
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.parsing.values import split_address
 from kvorum.core.validation import check_name
 
 if TYPE_CHECKING:
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
     from kvorum.cli.machine.bundles import Bundles
 
 _LIFETIME_S_MAX: Final = 3_650 * 86_400
+INSTALL_ADVICE: Final = (
+    'Copy each bundle to its machine, and there run `sudo "$(command -v kvorum)" install BUNDLE`:'
+)
 _DISTRIBUTE_CA: Final = "Give every node and client its new bundle, or ca.pem."
 
 lifetime_option: Final = click.option(
@@ -153,15 +157,15 @@ def _add_hosts(
 
 
 def _print_added(authority: Authority, bundles: Bundles, names: set[str], as_json: bool) -> None:
-    paths = [
-        str(path)
+    machines = {
+        str(path): split_address(node.address)[0]
         for path, bundle in bundles.write().items()
-        if any(node and node.name in names for node in (bundle.member, bundle.host))
-    ]
+        for node in (bundle.member, bundle.host)
+        if node and node.name in names
+    }
     issued = [asdict(one) for one in authority.certificates() if Path(one.path).stem in names]
-    lines = ["Copy each bundle to its machine, and there run `kvorum install BUNDLE` as root:"]
-    lines += [f"  {path}" for path in paths]
-    print_result(as_json, {"certificates": issued, "bundles": paths}, "\n".join(lines))
+    lines = [INSTALL_ADVICE, *(f"  {path}  for {machine}" for path, machine in machines.items())]
+    print_result(as_json, {"certificates": issued, "bundles": list(machines)}, "\n".join(lines))
 
 
 def _update_bundles(directory: Path) -> None:
