@@ -329,7 +329,7 @@ class RpcClient:
             )
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error, node) from error
-        except asyncio.CancelledError as error:
+        except (asyncio.CancelledError, grpc.aio.UsageError) as error:  # during or before the call
             raise_if_cancelled()
             raise UnavailableError(f"the channel to {node} was closed") from error
         if response is None:  # gRPC yields None for an unparsable message
