@@ -85,15 +85,19 @@ class EventualWorkload:
         """Connect all clients and store the fixed prompts.
 
         Raises:
-            UnavailableError: a store failed.
+            UnavailableError: a store still failed after `timeout_s`.
         """
         for client in self._clients:
             await client.connect(timeout_s)
+        # One batch of replicas can briefly fill the staging of a small arena.
+        window = RetryWindow(self._now_s, self._now_s() + timeout_s)
         for number, client in zip(range(PROMPTS), itertools.cycle(self._clients), strict=False):
-            if not await self._store(client, number):
-                raise UnavailableError(
-                    f"the prompts could not be stored: {dict(self._timeline.errors)}"
-                )
+            await window.call(self._store_fixed, client, number)
+
+    async def _store_fixed(self, client: AsyncClient, number: int) -> None:
+        result = await client.store(tokens_of(number), self.payloads(number), deadline_s=_CALL_S)
+        if not result:
+            raise UnavailableError(f"the prompts could not be stored: {result.errors[0]}")
 
     async def close(self) -> None:
         """Disconnect all clients."""
