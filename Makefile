@@ -83,7 +83,7 @@ test-smoke: $(VENV)/engines.stamp ## Run the short tests that need their own clu
 test-all: $(VENV)/engines.stamp $(VENV)/compiled.stamp helm ## Run the quick tests and, if they pass, the slow ones; installs torch and helm
 	@$(LOCKED) $(PYTEST) -m "not slow" $(ARGS); quick=$$?; case $$quick in 0|5) ;; *) exit 1;; esac; $(call TWO_PASSES,slow and not release and )
 
-test-release: $(VENV)/engines.stamp ## Run what test-all leaves out: soaks, fresh environments, benchmarks and real models
+test-release: $(VENV)/engines.stamp helm ## Run what test-all leaves out: soaks, fresh environments, benchmarks and real models
 	@$(call TWO_PASSES,release and )
 
 test-engines: $(VENV)/engines.stamp ## Check each engine against a real cluster; ENGINES="vllm resp" ARGS="--json"
@@ -106,7 +106,7 @@ k8s-tools: | $(BIN)/python ## Install helm, kubectl and the Kubernetes servers f
 	@$(call PROVIDE,$(K8S),helm kubectl kube-apiserver kube-controller-manager kube-scheduler,\
 	    kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4)
 
-test-all dist helm: export PATH := $(K8S)/bin:$(TOOLS)/helm/bin:$(PATH)
+test-all test-release dist helm: export PATH := $(K8S)/bin:$(TOOLS)/helm/bin:$(PATH)
 helm: | $(BIN)/python
 	@$(call PROVIDE,$(TOOLS)/helm,helm,kubernetes-helm=4)
 

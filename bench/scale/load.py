@@ -164,6 +164,8 @@ async def connected(cluster: Cluster, workers: Workers) -> AsyncIterator[None]:
             await client.close()
         replicating.cancel()
         await asyncio.wait((replicating,))
+        if not replicating.cancelled():
+            replicating.result()  # nodes that have failed would give a wrong figure
 
 
 async def wait_replicated(cluster: Cluster) -> None:

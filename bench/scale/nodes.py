@@ -127,6 +127,10 @@ class InProcessDriver:
         """Return the engine's status."""
         return self._driver.engine.status()
 
+    async def totals(self) -> EngineStatus:
+        """Return the status without its namespaces."""
+        return self._driver.engine.totals()
+
 
 class Node:
     """One simulated node.
@@ -191,13 +195,18 @@ class Node:
             lifecycle,
             Admission(config),
             cast("Any", SimpleNamespace(view=_FakeControlView())),
-            cast("Any", None),
+            cast("Any", SimpleNamespace(hosts=SimpleNamespace(expects_hosts=False))),
             ClusterPrices(),
             cast("Any", None),
         )
         strong = StrongBlocks(cast("Any", None), lifecycle, config.call_s_max)
         self.cache = CacheService(
-            context, CAPACITY_BYTES, strong, cast("Any", None), cast("Any", None)
+            context,
+            CAPACITY_BYTES,
+            strong,
+            cast("Any", None),
+            cast("Any", None),
+            self.replicator.delete_gate,
         )
         self.cluster = ClusterService(
             context,
