@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from pathlib import Path
@@ -51,7 +52,7 @@ async def test_no_acknowledged_write_is_lost_under_any_fault(tmp_path: Path) -> 
 @pytest.mark.release
 async def test_no_host_serves_a_removed_block_under_any_fault(tmp_path: Path) -> None:
     outcome = await run(tmp_path, duration_s=60.0, seed=20_261_201, hosts=3)
-    assert outcome.ok, outcome.as_json()
+    assert outcome.ok, json.dumps(outcome.as_json())  # pytest would shorten the dictionary
     assert set(outcome.nemesis.faults) == set(outcome.nemesis.kinds)
     logs = [path.read_text(encoding="utf-8") for path in tmp_path.glob("host-*.log")]
     assert len(logs) == 3
