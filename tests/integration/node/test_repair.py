@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvorum.node.control.copies.encoder import ReplicationEncoder
 from kvorum.node.member.replication import settled
 from kvorum.node.member.replication.comparison import ReplicaComparer
 from kvorum.node.member.replication.handoff import Handoff
@@ -84,7 +85,13 @@ async def reads(caller: Caller, parts: list[Part], data: list[bytes]) -> bool:
 
 
 async def test_repair_sends_only_what_fits_in_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Method: each member has two blocks of its own, under a quota of three and a half."""
+    """Method: each member has two blocks of its own, under a quota of three and a half.
+
+    A round that started at once would read the peer's room before the first repaired block has
+    arrived, and its contents afterwards.
+    """
+    delay_calls(monkeypatch, ReplicationEncoder, "open", 0.15)
+    delay_calls(monkeypatch, ReplicaComparer, "_fetch_sketch", 0.3)
     async with running(local_file(2), NAMES[:2], repair_s=0.05) as nodes, callers(nodes) as both:
         await eventually_async(lambda: not any(node.health.checks().not_ready for node in nodes))
         await both[0].create(replicas=2, quota_bytes=7 * MIB // 2)
@@ -96,12 +103,9 @@ async def test_repair_sends_only_what_fits_in_the_quota(monkeypatch: pytest.Monk
             for caller, parts in zip(both, own, strict=True):
                 await caller.put(parts)
         rounds = count_calls(monkeypatch, ReplicaComparer, "versions")
-        sent = []  # a round may repeat a block that is still on its way
-        for count in (20, 30):
-            await eventually_async(lambda count=count: rounds.call_count > count)
-            sent.append([(await caller.status()).peers[0].payload_bytes for caller in both])
-        assert sent[0] == sent[1]
+        await eventually_async(lambda: rounds.call_count > 10)
         for caller, parts, others in zip(both, own, own[::-1], strict=True):
+            assert (await caller.status()).peers[0].payload_bytes == MIB
             assert await reads(caller, parts, [DATA] * 2)
             assert sorted(len(got.data) for got in await caller.get_parts(others)) == [0, MIB]
 
@@ -169,6 +173,16 @@ async def test_idle_namespace_is_not_compared_until_it_changes(monkeypatch, poli
         await other.on_blocks("Pin", [pinned])
         await eventually_async(is_pinned)
         await eventually_async(is_settled)
+
+
+def delay_calls(monkeypatch, cls, method, delay_s):
+    original = getattr(cls, method)
+
+    async def delayed(*args):
+        await asyncio.sleep(delay_s)
+        return await original(*args)
+
+    monkeypatch.setattr(cls, method, delayed)
 
 
 def count_calls(monkeypatch, cls, method):

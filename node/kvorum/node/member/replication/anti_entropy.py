@@ -243,6 +243,8 @@ class AntiEntropy:
                     peer.repair.found_nothing(record.id)
             if count:
                 _LOG.info("repaired: peer=%s namespace=%s blocks=%d", name, record.id.name, count)
+                # Until they arrive, the peer offers their room again, and would then evict.
+                await stream.wait_acknowledged()
         self._repaired[name] = lost
         self._rest_until_s[name] = loop.time() + self._rest_ratio * comparing_s
 

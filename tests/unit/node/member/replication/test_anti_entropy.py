@@ -51,6 +51,7 @@ async def repairing(
     stream = SimpleNamespace(peer=MEMBERS[1], connected=True, queue=ReplicationQueue(100, 1 << 20))
     offered: asyncio.Queue[Replicate] = asyncio.Queue()
     stream.offer, stream.is_draining = offered.put_nowait, False
+    stream.wait_acknowledged = AsyncMock()
     record = SimpleNamespace(id=NamespaceId("default", "ns"), deleted=False, policy=Policy(2))
     gone = SimpleNamespace(id=DELETED, deleted=False, policy=Policy(2))
     limits: Any = SimpleNamespace(pipe_entries_max=100, pipe_bytes_max=1 << 20)
