@@ -27,6 +27,7 @@ _CLUSTER_OPTIONS: Final[Sequence[str]] = (
     "tls_cert",
     "tls_key",
 )
+_PLUGIN: Final = "kvorum"
 _ALIASES: Final = {"endpoint": "endpoints", "ttl": "ttl_s"}
 _REMOTE_ENGINES: Final = ("data_parallel_address", "data_parallel_rank")
 _HOSTS_HINT: Final = (
@@ -106,7 +107,7 @@ class Setup:
         connectors = dict(_connectors(given.get("kv_transfer_config") or {}))
         options = {
             _ALIASES.get(name, name.replace("-", "_")): value
-            for name, value in connectors.pop(CONNECTOR, {}).items()
+            for name, value in _options(connectors.pop(CONNECTOR, {})).items()
         }
         cluster = {name: options.pop(name) for name in _CLUSTER_OPTIONS if name in options}
         if not has_endpoint_flag:
@@ -160,6 +161,14 @@ class Setup:
         pairs = zip(_CLUSTER_OPTIONS, (*values, *files), strict=True)
         return {name: str(value) for name, value in pairs if value}
 
+    @property
+    def lacks_plugin(self) -> bool:
+        """Whether `VLLM_PLUGINS` keeps the user's own command from finding the connector."""
+        config = self.current.description.given.get("kv_transfer_config") or {}
+        if dict(_connectors(config)).get(CONNECTOR, {}).get("kv_connector_module_path"):
+            return False
+        return _PLUGIN not in os.environ.get("VLLM_PLUGINS", _PLUGIN).split(",")
+
     def findings(self) -> Iterator[Finding]:
         """Describe the engine, without any text that could be a secret."""
         release, device, given, _ = self.current.description
@@ -167,6 +176,13 @@ class Setup:
         others = {name: value for name, value in given.items() if name != "model"}
         options = f"; connector: {_summary(self.options)}" if self.options else ""
         yield Finding("arguments", "ok", _summary(others) + options)
+        if self.lacks_plugin:  # the doctor's own engines name the module, so they would start
+            yield Finding(
+                "plug-in",
+                "warn",
+                "VLLM_PLUGINS excludes Kvorum's plug-in, so vLLM needs kv_connector_module_path",
+                f"add {_PLUGIN} to VLLM_PLUGINS",
+            )
         if self.other_connectors:
             yield Finding(
                 "connectors",
@@ -227,13 +243,17 @@ def _flag(name: str) -> str:
 
 
 def _connectors(config: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the name and options of each connector, also of those in a `MultiConnector`."""
-    name, options = config.get("kv_connector"), config.get("kv_connector_extra_config") or {}
+    """Yield the name and config of each connector, also of those in a `MultiConnector`."""
+    name = config.get("kv_connector")
     if name == "MultiConnector":
-        for inner in options.get("connectors", ()):
+        for inner in _options(config).get("connectors", ()):
             yield from _connectors(inner)
     elif name:
-        yield name, options
+        yield name, config
+
+
+def _options(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    return config.get("kv_connector_extra_config") or {}
 
 
 def _connection(settings: ConnectorSettings, default: ConnectionOptions) -> ConnectionOptions:

@@ -46,6 +46,21 @@ def test_the_connector_is_recognized_with_and_without_a_module_path(read, module
     assert read(kv_transfer_config=config).options == {"route": "tier"}
 
 
+@pytest.mark.parametrize(
+    ("plugins", "module_path", "warnings"),
+    [
+        ("", None, ["plug-in"]),
+        ("other,kvorum-extra", None, ["plug-in"]),
+        ("other,kvorum", None, []),
+        ("", "kvorum.client.engines.vllm", []),
+    ],
+)
+def test_an_excluded_plugin_is_a_warning(read, monkeypatch, plugins, module_path, warnings):
+    monkeypatch.setenv("VLLM_PLUGINS", plugins)
+    setup = read(kv_transfer_config=kvorum_config() | {"kv_connector_module_path": module_path})
+    assert [one.check for one in setup.findings() if one.status == "warn"] == warnings
+
+
 def test_other_connectors_are_left_out_with_a_warning(read):
     connectors = [{"kv_connector": "NixlConnector"}, kvorum_config(**{"transfer-threads": 5})]
     options = {"connectors": connectors}
