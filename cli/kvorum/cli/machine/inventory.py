@@ -23,7 +23,7 @@ HOST_PORT: Final = 7421
 """Of a host node. It is clear of the ports of a member on the same machine."""
 
 
-class Node(msgspec.Struct, frozen=True, omit_defaults=True):
+class Node(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A host node or a member. A host node's zone is optional."""
 
     name: str

@@ -71,6 +71,14 @@ def test_with_several_tenants_a_host_gets_no_tenants_token():
     assert read("bundles/kvorum-a-0").has_hosts
 
 
+def test_a_misspelled_key_of_a_machine_is_refused(capsys):
+    assert kvorum("init c --address {name}.x:7411 --gpu-host gpu-1.x") == 0
+    Path("c/machines.toml").write_text('hosts = [{name = "a", address = "a.x:7421", zome = "b"}]')
+    assert kvorum("certs issue c --gpu-host gpu-2.x") != 0
+    assert "zome" in capsys.readouterr().err
+    assert not Path("c/bundles/gpu-2.bundle").exists()
+
+
 def test_a_members_machine_can_get_a_host_node_later():
     assert kvorum("init c --address {name}.x:7411") == 0
     assert kvorum("certs issue c --gpu-host kvorum-a-0.x") == 0
