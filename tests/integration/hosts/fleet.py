@@ -44,7 +44,7 @@ class Fleet(Site):
 
 
 @contextmanager
-def new_fleet(directory, member_flags=(), host_name=None, **settings):
+def new_fleet(directory, member_flags=(), host_name=None, spare_seed=None, **settings):
     """With `host_name`, the hosts advertise that name, and have only a wildcard for it."""
     pki = directory / "pki"
     authority = Authority(pki)
@@ -62,6 +62,8 @@ def new_fleet(directory, member_flags=(), host_name=None, **settings):
             command = [*(one for one in command if one != address), named, listen]
         if not own.with_suffix(".pem").exists():
             authority.issue_node(name, [certified], 3_600)
+        if spare_seed:
+            command = [f"{x},{spare_seed}" if x.startswith("--join=") else x for x in command]
         if "node" in command:
             command = [*command, *(flag.format(name=name) for flag in member_flags)]
         return [*command, f"--tls-ca={pki}/ca.pem", f"--tls-cert={own}.pem", f"--tls-key={own}.key"]

@@ -138,6 +138,13 @@ class ControlFollower:
         if self.on_map is not None:
             await self.on_map(self.map)
 
+    async def adopt_if_newer(self, cluster_map: ClusterMap) -> None:
+        """Take a map of this cluster that came from a seed."""
+        if cluster_map.epoch > self.map.epoch:
+            self.map = cluster_map
+            if self.on_map is not None:
+                await self.on_map(cluster_map)
+
     async def adopt_credentials(self, revision: int, changed: tuple[Credential, ...]) -> None:
         """See `StateStore`."""
         if revision > self._credentials_revision:

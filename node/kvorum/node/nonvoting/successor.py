@@ -1,4 +1,4 @@
-"""Finds the cluster that has replaced that of a host or an edge, once it has its credentials."""
+"""Finds the members of a host or an edge without a lease: at new addresses, or of a new cluster."""
 
 from __future__ import annotations
 
@@ -25,6 +25,9 @@ class SuccessorSearch:
 
     Joining one empties the node's drives. So the node must be refused or have a new token, its own
     cluster must not renew its lease, and most of the other's control group must accept it.
+
+    It also takes a newer map of its own cluster from the seeds. If the whole control group has
+    moved, no member at a known address is left to send that.
     """
 
     def __init__(
@@ -49,13 +52,20 @@ class SuccessorSearch:
                 continue
             with contextlib.suppress(KvorumError):  # a file is being replaced
                 token = await asyncio.to_thread(read_token)
+                seeds = await asyncio.to_thread(read_seeds)
+                await self._refresh_map(token, seeds)
                 if self._control.refusal or self._authenticator.owner(token) is None:
-                    found = await self._search(token, await asyncio.to_thread(read_seeds))
+                    found = await self._search(token, seeds)
                     if found is not None and not self._is_granted():
                         return found
 
     def _is_granted(self) -> bool:
         return self._control.refusals.is_granted(self._control.group)
+
+    async def _refresh_map(self, token: str, seeds: Sequence[str]) -> None:
+        for state in await self._states(token, seeds):
+            if state.identity == self._own.identity:
+                await self._control.adopt_if_newer(state.map)
 
     async def _search(self, token: str, seeds: Sequence[str]) -> RedactedState | None:
         known = [member.address for member in self._control.group]

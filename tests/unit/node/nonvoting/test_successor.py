@@ -35,7 +35,7 @@ CLONE = cluster("p", epoch=2, incarnation=6)
 def search(monkeypatch):
     """Return a function that searches while the first `count` members of `running` respond."""
 
-    async def run(running, *, count=3, token_of=None, outcomes=("refused",) * 3):
+    async def run(running, *, count=3, token_of=None, outcomes=("refused",) * 3, on_map=None):
         async def call(_channels, address, _request, metadata, _timeout_s):
             if address not in [member.address for member in running.map.members[:count]]:
                 raise UnavailableError("connection refused")
@@ -47,6 +47,7 @@ def search(monkeypatch):
         node = mock.Mock()
         node.lifecycle.identity.map_digest = b""
         control = ControlFollower(node, OWN.map, None)
+        control.on_map = on_map
         for member, outcome in zip(control.group, outcomes, strict=True):
             if outcome == "granted":
                 control.refusals.on_granted(member)
@@ -76,6 +77,19 @@ async def test_it_joins_a_recovered_cluster_once_it_has_its_token(search):
 @timed
 async def test_a_seed_leads_to_members_at_other_addresses(search):
     assert await search(MOVED, outcomes=("down",) * 3) == MOVED.redacted()
+
+
+@pytest.mark.parametrize(
+    ("epoch", "incarnation", "is_adopted"), [(2, 5, True), (1, 5, False), (2, 6, False)]
+)
+@timed
+async def test_a_seed_leads_to_its_own_members_after_all_have_moved(
+    search, epoch, incarnation, is_adopted
+):
+    moved = replace(OWN, map=cluster("p", epoch=epoch, port=11).map, incarnation=incarnation)
+    on_map = mock.AsyncMock()
+    assert await search(moved, outcomes=("down",) * 3, on_map=on_map) is None
+    assert on_map.await_args_list == ([mock.call(moved.map)] if is_adopted else [])
 
 
 @timed
