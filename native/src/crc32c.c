@@ -150,7 +150,7 @@ static uint32_t sum(uint32_t crc, const uint8_t *data, size_t size, const uint8_
 /* A smaller buffer is likely to be read from the cache. */
 #define STREAM_BYTES_MIN (2 << 20)
 
-static int can_fold, can_stream;
+static int can_fold, can_stream, streams_copies;
 static uint32_t fold_low, fold_high;
 
 /* Reduces `size` bytes, a multiple of FOLD_BYTES, to FOLD_BYTES that have the same remainder:
@@ -193,9 +193,9 @@ copy_folded(uint32_t crc, uint8_t *target, const uint8_t *data, size_t size) {
     return fold(crc, target, data, size);
 }
 
-/* `fold` for large buffers on CPUs without AVX-512, such as Zen 3. Unlike `sum_mixed`, it reads
- * memory in order. Its non-temporal stores do not read the target first, which doubles the rate of
- * a copy there. `target` is NULL or starts a cache line. */
+/* `fold` for large buffers, without AVX-512. Unlike `sum_mixed`, it reads memory in order. Its
+ * non-temporal stores do not read the target first, which makes a copy twice as fast on Zen 3, and
+ * 1.4 times as fast as `fold` on Zen 5. `target` is NULL or starts a cache line. */
 STREAM_TARGET static inline __attribute__((always_inline)) uint32_t
 stream(uint32_t crc, uint8_t *target, const uint8_t *data, size_t size) {
     const __m256i factor = _mm256_broadcastsi128_si256(_mm_set_epi64x(fold_high, fold_low));
@@ -255,15 +255,15 @@ uint32_t crc32c_copy(uint32_t crc, void *target, const void *source, size_t size
     size_t done = 0;
     crc = ~crc;
 #ifdef FOLD_BYTES
-    if ((done = foldable(size))) {
-        crc = copy_folded(crc, target, source, done);
-    } else if (can_stream && size >= STREAM_BYTES_MIN) {
+    if (streams_copies && size >= STREAM_BYTES_MIN) {
         size_t head = -(uintptr_t)target % LINE_BYTES;
         memmove(target, source, head);
         crc = sum_lanes(crc, target, head);
         done = size - (size - head) % FOLD_BYTES;
         crc = copy_streamed(crc, (uint8_t *)target + head, (const uint8_t *)source + head,
                             done - head);
+    } else if ((done = foldable(size))) {
+        crc = copy_folded(crc, target, source, done);
     }
 #endif
     for (; done < size; done += COPY_BYTES) {
@@ -289,6 +289,8 @@ const char *crc32c_init(void) {
     fold_high = times_x(ONE, 8 * FOLD_BYTES - 33);
     can_fold = __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("vpclmulqdq");
     can_stream = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq");
+    /* One core of a Xeon gains little from non-temporal stores, or loses. */
+    streams_copies = can_stream && (!can_fold || __builtin_cpu_is("amd"));
     if (can_fold)
         return "VPCLMULQDQ";
 #endif
