@@ -16,7 +16,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from kvorum.client import Client, KeyExtras
+from kvorum.client import Client, Hit, KeyExtras
 from kvorum.client.engines.connector import audit_link
 from kvorum.client.engines.vllm import planner, scheduler, shared_windows, worker
 from kvorum.client.engines.vllm.messages import Load, part_of
@@ -518,6 +518,49 @@ class TestRemoteHits:
         reader.side.may_load = reader.scheduler.connector._kv_transfer_config.is_kv_consumer = False
         assert reader.serve(PROMPT) == 0
         assert not network.copies
+
+
+class TestSlowLookups:
+    @pytest.mark.parametrize(
+        ("prefill_s", "budgets_s"),
+        [(1, [30, 30, 30, 30]), (20, [40, 60, 80, 80]), (40, [80, 90, 90, 90])],
+    )
+    def test_the_budget_in_a_busy_engine_is_the_cost_of_recomputing(
+        self, start, monkeypatch, prefill_s, budgets_s
+    ):
+        monkeypatch.setattr(planner, "_LOOKUP_BUDGET_S_MAX", 90.0)  # the fixture's minimum is 30 s
+        engine, seen, lookup = start(), {}, Client.lookup
+
+        def record(client, prompt, **options):
+            seen[tuple(prompt)] = options["budget_s"]
+            return lookup(client, prompt, **options)
+
+        monkeypatch.setattr(Client, "lookup", record)
+        engine.side.break_even.observe_prefill(BLOCK, prefill_s)
+        prompts = [tokens(BLOCK, f"prompt {number}") for number in range(5)]
+        for prompt in prompts:
+            engine.add(prompt)
+        engine.settle()
+        assert [seen[tuple(prompt)] for prompt in prompts] == [None, *budgets_s]
+
+    @pytest.mark.parametrize(("late_share", "cached"), [(0.0, STORED), (1.0, 0)])
+    def test_a_repeated_lookup_ends_a_hit_unless_it_has_timed_out(
+        self, start, monkeypatch, late_share, cached
+    ):
+        """A request waits for its copy, and every later lookup finds nothing."""
+        reader, network = stored_elsewhere(start, PROMPT), SlowNetwork(monkeypatch)
+        request = reader.add(PROMPT)
+        eventually(lambda: network.copies)
+        miss = mock.Mock(return_value=Hit(0))
+        monkeypatch.setattr(Client, "lookup", miss)
+        monkeypatch.setattr(planner, "_LATE_SHARE", late_share)
+        monkeypatch.setattr(planner, "_REFRESH_S", 0.0)
+        reader.step_until(lambda: miss.call_count >= 3 or request.is_finished())
+        assert miss.called
+        monkeypatch.setattr(planner, "_REFRESH_S", 60.0)
+        network.is_open.set()
+        reader.settle()
+        assert reader.starts[request.request_id] == [cached]
 
 
 class TestCosts:

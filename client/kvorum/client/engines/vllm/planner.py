@@ -50,7 +50,7 @@ from kvorum.client.engines.vllm.request_state import (
 )
 from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions, Spans
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
-from kvorum.client.engines.vllm.waiting.prefetch import Prefetch, Prefetcher
+from kvorum.client.engines.vllm.waiting.prefetch import DELAYED_REQUESTS_MAX, Prefetch, Prefetcher
 from kvorum.client.metrics import Unloaded
 from kvorum.client.results import LocatedBlock
 from kvorum.core import limits
@@ -62,6 +62,10 @@ _LOG: Final = logging.getLogger("vllm.kvorum")
 _LOOKUP_THREADS: Final = 4
 _LOOKUP_WAIT_S_MAX: Final = 5.0
 """Longest delay of a request by its lookup, including the wait for a thread."""
+_LOOKUP_BUDGET_S_MAX: Final = 3.0
+"""Of a lookup in a busy engine. The rest of `_LOOKUP_WAIT_S_MAX` is for the wait for a thread."""
+_LATE_SHARE: Final = 0.75
+"""A lookup that takes this share of its budget has timed out: a host node stops searching early."""
 _FRESH_WAIT_S: Final = 0.005
 """Time that a step waits for a new lookup. Otherwise the request loses a step, 15 ms or more."""
 _REFRESH_S: Final = limits.LEASE_S_DEFAULT / 2
@@ -584,10 +588,21 @@ class Planner(ABC, Generic[Found]):
     def _start_lookup(self, state: RequestState[Found]) -> None:
         state.pending_since_s = time.monotonic()
         tokens = state.request.all_token_ids[:]
-        # The default budget is about one prefill. In a busy engine, a miss delays the others too.
-        budget_s = limits.LOOKUP_BUDGET_S_CAP if len(self._states) > 1 else None
+        budget_s = self._lookup_budget_s(state)
         state.pending = self._threads.submit(self._look_up, state, tokens, budget_s)
         state.pending.add_done_callback(self.idle.wake)
+
+    def _lookup_budget_s(self, state: RequestState[Found]) -> float | None:
+        """Return the cost of recomputing, within limits; None for the client's default.
+
+        The default is about one prefill. In a busy engine, a miss delays the other requests too.
+        And no request waits for a repeated lookup.
+        """
+        if len(self._states) == 1 and state.lookup is None:
+            return None
+        prefill_s = self.break_even.prefill_s(state.request.num_tokens) or 0.0
+        cost_s = prefill_s * min(len(self._states), DELAYED_REQUESTS_MAX)
+        return max(limits.LOOKUP_BUDGET_S_CAP, min(cost_s, _LOOKUP_BUDGET_S_MAX))
 
     def _look_up(
         self, state: RequestState[Found], tokens: list[int], budget_s: float | None
@@ -599,8 +614,10 @@ class Planner(ABC, Generic[Found]):
             client = self.client
             self._prefetcher.connect(client)
             found = self._find(tokens, extras, budget_s)
-            self._trace("lookup", request, started_s, time.monotonic(), hit_tokens=found.tokens)
-            lookup = self._screen(request, found, extras, started_s)
+            ended_s = time.monotonic()
+            self._trace("lookup", request, started_s, ended_s, hit_tokens=found.tokens)
+            is_late = budget_s is not None and ended_s - started_s > _LATE_SHARE * budget_s
+            lookup = self._screen(request, found, extras, started_s)._replace(is_late=is_late)
             if self._expects_load(state, lookup):
                 blocks = self._blocks_to_load(lookup.found, state.usable_tokens)
                 self._prefetcher.start(state.prefetch, client, blocks)
@@ -637,11 +654,14 @@ class Planner(ABC, Generic[Found]):
     def _poll(self, state: RequestState[Found]) -> Lookup[Found] | None:
         """Return the request's latest finished lookup."""
         if state.pending is not None and state.pending.done():
-            state.lookup, state.pending = state.pending.result(), None
-            found_tokens = state.lookup.found.tokens if state.lookup else 0
+            lookup, state.pending = state.pending.result(), None
+            if lookup is not None and state.lookup and not lookup.replaces(state.lookup):
+                return state.lookup
+            state.lookup = lookup
+            found_tokens = lookup.found.tokens if lookup else 0
             state.saved_tokens = max(found_tokens, min(state.saved_tokens, state.complete_tokens))
-            if state.lookup is not None:
-                extent = self._extent(state.lookup.found, state.usable_tokens)
+            if lookup is not None:
+                extent = self._extent(lookup.found, state.usable_tokens)
                 state.found_tokens, state.loadable_tokens = extent
         return state.lookup
 

@@ -37,6 +37,7 @@ class Lookup(NamedTuple, Generic[Found]):
         epoch: of the audit ledger whose removed blocks have been cut off `found`.
         blocks: lists the blocks of `found`, which a request without a load may not need.
         suspects: the ids of a faulty writer's blocks. If there are any, nothing may be loaded.
+        is_late: whether it has used up its time, and so may have missed stored blocks.
     """
 
     found: Found
@@ -45,6 +46,12 @@ class Lookup(NamedTuple, Generic[Found]):
     epoch: int
     blocks: Callable[[], HitBlocks]
     suspects: Sequence[int] = ()
+    is_late: bool = False
+
+    def replaces(self, earlier: Lookup[Found]) -> bool:
+        """Return whether to prefer it to an earlier one. A timeout is no proof of an eviction."""
+        is_comparable = self.extras == earlier.extras and self.epoch == earlier.epoch
+        return not (self.is_late and is_comparable and self.found.tokens < earlier.found.tokens)
 
 
 class Phase(IntEnum):

@@ -446,7 +446,8 @@ class RowStore:
         found.names.packed = {**found.names.packed, index: end}
         if size > 1:
             # Without its single rows, a hit lacks its window. So they are worth a longer wait.
-            budget_s = limits.LOOKUP_BUDGET_S_CAP if end else budget_s
+            if end:
+                budget_s = max(budget_s or 0.0, limits.LOOKUP_BUDGET_S_CAP)
             uncounted = tokens if count < size else 0
             pack_end = end + size
             end = self._find_runs(found, Run(index, end, 1), pack_end, uncounted, budget_s)

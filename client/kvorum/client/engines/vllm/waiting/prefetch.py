@@ -34,7 +34,7 @@ _LOG: Final = logging.getLogger("vllm.kvorum")
 _RUNNING_MAX: Final = 2
 """The host node spreads one copy over many connections. The second hides the round trips."""
 _WINDOW_S: Final = 30.0
-_DELAYED_REQUESTS_MAX: Final = 4
+DELAYED_REQUESTS_MAX: Final = 4
 """Counting all requests of a busy engine would leave a wait almost unlimited."""
 
 
@@ -129,7 +129,7 @@ class Prefetcher:
         if prefetch.has_ended:
             return False
         if prefetch not in self._awaited:
-            tokens *= min(max(requests, 1), _DELAYED_REQUESTS_MAX)
+            tokens *= min(max(requests, 1), DELAYED_REQUESTS_MAX)
             if self.waits.is_too_slow_for(tokens):
                 self._give_up(prefetch)
                 return False
