@@ -289,7 +289,7 @@ const char *crc32c_init(void) {
     fold_high = times_x(ONE, 8 * FOLD_BYTES - 33);
     can_fold = __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("vpclmulqdq");
     can_stream = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq");
-    /* One core of a Xeon gains little from non-temporal stores, or loses. */
+    /* The gain over `fold` is known only for AMD's CPUs. */
     streams_copies = can_stream && (!can_fold || __builtin_cpu_is("amd"));
     if (can_fold)
         return "VPCLMULQDQ";

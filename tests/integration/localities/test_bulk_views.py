@@ -127,11 +127,15 @@ def test_view_of_a_corrupt_block_falls_back_to_another_replica(site: Site, clien
         "every block is in all zones",
         holds=lambda zones: min(zones) == 3,
     )
-    hit = client.lookup(prompt.tokens)
-    flip_in_arena(pid_of(site.cluster, "kvorum-a-0"), blocks_of(prompt)[2])
+    hit = eventually(
+        lambda: client.lookup(prompt.tokens),
+        "the nearest replica answers, and not the target of a hedge",
+        holds=lambda hit: [block.nodes for block in hit.blocks] == [("kvorum-a-0",)] * BLOCKS,
+    )
+    assert flip_in_arena(pid_of(site.cluster, "kvorum-a-0"), blocks_of(prompt)[2])
     with client.view(hit) as view:
-        assert not view.shared
         assert [block.tobytes() for block in view.blocks] == blocks_of(prompt)
+        assert not view.shared
     assert client.stats.corrupt_blocks == client.stats.reported_blocks == 1
 
 
