@@ -24,8 +24,8 @@ import transformers
 from torch.nn import Module
 from transformers import Cache
 
-from kvorum.client.engines.connector.floats import FORMATS
-from kvorum.client.engines.connector.kv_distance import Sample, Span
+from kvorum.client.engines.shared.audit.kv_distance import Sample, Span
+from kvorum.client.engines.shared.floats import FORMATS
 from kvorum.core.limits import BLOCK_TOKENS_DEFAULT as BLOCK
 from tests import machine_lock
 

@@ -13,17 +13,37 @@ from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from bench.prefix_tree import Trace
-from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookups.lookup_mode import LookupMode
-from kvorum.node.engine import Engine, EngineSettings, events
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    Event,
+    NamespaceId,
+    NamespaceRecord,
+    Policy,
+    SegmentEvicted,
+    WriteItem,
+)
+from kvorum.node.engine.events.blocks import (
+    ApplyNamespace,
+    BeginWriteBatch,
+    CommitWriteBatch,
+    Lookup,
+    Prune,
+    Stat,
+    WriteSpan,
+)
+from kvorum.node.engine.settings import EngineSettings
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
+from kvorum.tools.bench.clients.kvorum import FINGERPRINT
 
 ReplyT = TypeVar("ReplyT")
 
 ZONES = ("a", "b", "c")
-NAMESPACE = events.NamespaceId("bench", "trace")
+NAMESPACE = NamespaceId("bench", "trace")
 BLOCK_BYTES = 4096
 ROOT = bytes(limits.KEY_BYTES)
 
@@ -52,12 +72,12 @@ class Cluster:
         self._digest = fingerprint.digest()
         self._segment_blocks = blocks_per_segment(block_tokens)
         self._homes: dict[int, list[str]] = {}
-        self._evicted: list[tuple[str, events.SegmentEvicted]] = []
+        self._evicted: list[tuple[str, SegmentEvicted]] = []
         self._now_ms = 1
-        policy_record = events.Policy(limits.REPLICAS_DEFAULT)
-        record = events.NamespaceRecord(NAMESPACE, fingerprint, policy_record, 1)
+        policy_record = Policy(limits.REPLICAS_DEFAULT)
+        record = NamespaceRecord(NAMESPACE, fingerprint, policy_record, 1)
         for node in self._engines:
-            self._send(node, events.ApplyNamespace(record))
+            self._send(node, ApplyNamespace(record))
 
     def request(self, keys: Sequence[bytes], now_ms: int) -> int:
         """Look up a prompt and store its missing blocks; return the number of blocks hit."""
@@ -79,7 +99,7 @@ class Cluster:
         for node in nodes or self._engines:
             for begin in range(0, len(keys), limits.BATCH_ITEMS_MAX):
                 batch = tuple(keys[begin : begin + limits.BATCH_ITEMS_MAX])
-                infos = self._send(node, events.Stat(NAMESPACE, self._digest, batch))
+                infos = self._send(node, Stat(NAMESPACE, self._digest, batch))
                 found.update(key for key, one in zip(batch, infos, strict=True) if not one.miss)
         return found
 
@@ -94,7 +114,7 @@ class Cluster:
             sent = tuple(key for at in own for key in keys[at : min(at + size, count)])
             successors = tuple(keys[at + size] for at in own if at + size < count)
             owned = (True,) * len(sent)
-            event = events.Lookup(
+            event = Lookup(
                 NAMESPACE, self._digest, sent, owned, 0, mode=mode, successors=successors
             )
             blocks = self._send(node, event).blocks
@@ -108,7 +128,7 @@ class Cluster:
         for begin in range(first - first % size, len(keys), size):
             slot = slot_of(keys[begin])
             items = [
-                events.WriteItem(keys[at], parents[at], at, slot, 0, 1, (BLOCK_BYTES,), (0,))
+                WriteItem(keys[at], parents[at], at, slot, 0, 1, (BLOCK_BYTES,), (0,))
                 for at in range(max(begin, first), min(begin + size, len(keys)))
             ]
             accepted = [self._write(node, items) for node in self._replicas(keys[begin])]
@@ -116,13 +136,13 @@ class Cluster:
                 break
         self._prune()
 
-    def _write(self, node: str, items: list[events.WriteItem]) -> bool:
-        condition = events.Condition.IF_ABSENT
-        begin = events.BeginWriteBatch(NAMESPACE, self._digest, "bench", condition, items)
+    def _write(self, node: str, items: list[WriteItem]) -> bool:
+        condition = Condition.IF_ABSENT
+        begin = BeginWriteBatch(NAMESPACE, self._digest, "bench", condition, items)
         grant, answers = self._send(node, begin)
         if grant:
-            granted = [at for at, one in enumerate(answers) if isinstance(one, events.WriteSpan)]
-            self._send(node, events.CommitWriteBatch(grant, granted))
+            granted = [at for at, one in enumerate(answers) if isinstance(one, WriteSpan)]
+            self._send(node, CommitWriteBatch(grant, granted))
         return not isinstance(answers[-1], Exception)
 
     def _prune(self) -> None:
@@ -132,7 +152,7 @@ class Cluster:
             if not self.held([evicted.key], [member.name for member in shard]):
                 for key in evicted.successors:
                     for target in self._replicas(key):
-                        self._send(target, events.Prune(NAMESPACE, (key,), 0))
+                        self._send(target, Prune(NAMESPACE, (key,), 0))
 
     def _replicas(self, key: bytes) -> list[str]:
         slot = slot_of(key)
@@ -141,9 +161,9 @@ class Cluster:
             self._homes[slot] = [member.name for member in members]
         return self._homes[slot]
 
-    def _send(self, node: str, event: events.Event[ReplyT]) -> ReplyT:
+    def _send(self, node: str, event: Event[ReplyT]) -> ReplyT:
         reply, effects = self._engines[node].handle(event, self._now_ms)
-        self._evicted += [(node, one) for one in effects if type(one) is events.SegmentEvicted]
+        self._evicted += [(node, one) for one in effects if type(one) is SegmentEvicted]
         return reply
 
 

@@ -16,10 +16,10 @@ import torch
 
 from bench.codec_base import base_of
 from bench.codec_texts import calibration_text, texts
-from kvorum.cli.demo.model import REAL, load, quiet_libraries
 from kvorum.client.engines.calibrate import attention_mass
-from kvorum.client.engines.huggingface.kv_cache import cache_argument, layers_of, new_cache
+from kvorum.client.engines.transformers.kv_cache import cache_argument, layers_of, new_cache
 from kvorum.core.codecs import Calibration, Codec, FrameShape, decode_frame, encode_frame
+from kvorum.tools.demo.model import REAL, load, quiet_libraries
 
 PREFIX_TOKENS: Final = 640
 FORCED_TOKENS: Final = 160

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from bench.codec_base import base_of
-from kvorum.cli.output import Table
 from kvorum.core.codecs import Codec, FrameShape, decode_frames, encode_frame
 from kvorum.core.codecs.floats import to_bfloat16
+from kvorum.tools.text import Table
 from tests import machine_lock
 
 if TYPE_CHECKING:

@@ -26,12 +26,12 @@ import psutil
 
 from bench.codecs import model_samples, samples_of
 from bench.host.cluster import HOME, Hosts, HostSettings, running
-from kvorum.cli.output import Table
 from kvorum.client import Fingerprint, Hit, KeyExtras
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import messages, worker
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.core import limits
+from kvorum.tools.text import Table
 from tests import machine_lock
 from tests.integration.vllm.numpy_kv import NumpyKv
 

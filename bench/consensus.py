@@ -42,11 +42,11 @@ from typing import Any, Final, NamedTuple
 import trustme
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
-from kvorum.cli.bench.clients.kvorum import FINGERPRINT
-from kvorum.cli.bench.installation import CURRENT, Installation
-from kvorum.cli.bench.worker_pool import cpu_ns
 from kvorum.client import Client
+from kvorum.tools.bench.certificates import Certificates
+from kvorum.tools.bench.clients.kvorum import FINGERPRINT
+from kvorum.tools.bench.installation import CURRENT, Installation
+from kvorum.tools.bench.worker_pool import cpu_ns
 from tests import machine_lock
 
 NAMES: Final = ("n0", "n1", "n2")

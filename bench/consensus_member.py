@@ -23,13 +23,13 @@ import grpc
 import grpc.aio
 import uvloop
 
-from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
 from kvorum.client import AsyncClient, AsyncNamedValues, ClientSettings, NamespacePolicy, Tls
-from kvorum.consensus import Role
 from kvorum.consensus.embedded.backend import start
 from kvorum.consensus.embedded.settings import EmbeddedSettings
 from kvorum.consensus.embedded.transport.grpc_streams import SERVER_OPTIONS, PeerConfig, RaftService
+from kvorum.consensus.interface import Role
 from kvorum.core.errors import KvorumError
+from kvorum.tools.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
 from kvorum.v1 import raft_pb2_grpc
 
 VALUE_BYTES: Final = 300

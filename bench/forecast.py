@@ -14,11 +14,11 @@ from typing import NamedTuple
 import click
 import numpy as np
 
-from kvorum.autoscaler.control import ControlSettings
-from kvorum.autoscaler.forecast import ForecastSettings
-from kvorum.autoscaler.simulation import Trace, parse_trace
+from kvorum.autoscaler.control.settings import ControlSettings
+from kvorum.autoscaler.forecast.forecaster import ForecastSettings
 from kvorum.autoscaler.simulation.plant import RAMP_S, STEP_S
 from kvorum.autoscaler.simulation.replay import run_kvorum
+from kvorum.autoscaler.simulation.trace import Trace, parse_trace
 from kvorum.core.errors import InvalidArgumentError
 from tests import machine_lock
 

@@ -27,9 +27,9 @@ from bench.traffic import (
     wait_until,
 )
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.chaos.checks import ReplicaComparer
-from kvorum.cli.chaos.report import Criterion
-from kvorum.placement import DEFAULT_TENANT, ClusterFile
+from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
+from kvorum.tools.chaos.checks import ReplicaComparer
+from kvorum.tools.chaos.report import Criterion
 from tests import machine_lock
 
 ZONES: Final = 3

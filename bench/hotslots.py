@@ -23,9 +23,9 @@ from typing import Any, Final
 import numpy as np
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.clients.kvorum import FINGERPRINT
-from kvorum.cli.output import Table
 from kvorum.client import Client, ClientSettings, NamespacePolicy
+from kvorum.tools.bench.clients.kvorum import FINGERPRINT
+from kvorum.tools.text import Table
 from tests import machine_lock
 
 SETTLE_S: Final = 20.0

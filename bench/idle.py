@@ -19,10 +19,10 @@ import numpy as np
 import psutil
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
-from kvorum.cli.bench.clients.kvorum import FINGERPRINT
-from kvorum.cli.bench.installation import CURRENT, Installation
 from kvorum.client import Client, NamespacePolicy
+from kvorum.tools.bench.certificates import Certificates
+from kvorum.tools.bench.clients.kvorum import FINGERPRINT
+from kvorum.tools.bench.installation import CURRENT, Installation
 from tests import machine_lock
 
 _LOCALITIES: Final = ("spread", "local", "host")

@@ -22,9 +22,9 @@ import click
 import numpy as np
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.clients.kvorum import FINGERPRINT
-from kvorum.cli.bench.installation import CURRENT, Installation
 from kvorum.client import Client
+from kvorum.tools.bench.clients.kvorum import FINGERPRINT
+from kvorum.tools.bench.installation import CURRENT, Installation
 from tests import machine_lock
 
 _BLOCK_TOKENS = 128

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
 from kvorum.client import Client, NamespacePolicy
+from kvorum.tools.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
 from tests import machine_lock
 
 CALL_BLOCKS: Final = 512

@@ -24,13 +24,13 @@ import numpy as np
 
 from bench.resident import resident_bytes
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
-from kvorum.cli.bench.results import KIB, MIB
-from kvorum.cli.output import format_size
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import OverloadedError
 from kvorum.core.parsing.values import parse_size
 from kvorum.node.engine.memory.allocator import granule_bytes
+from kvorum.tools.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT
+from kvorum.tools.bench.results import KIB, MIB
+from kvorum.tools.text import format_size
 from tests import machine_lock
 
 REST_BYTES_MAX: Final = 150 * 1000 * 1000

@@ -34,14 +34,15 @@ from bench.traffic import (
     wait_until,
 )
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.chaos.checks import ReplicaComparer
-from kvorum.cli.chaos.report import Criterion
 from kvorum.client import AsyncAdmin, NamespacePolicy
 from kvorum.core import limits
-from kvorum.node.migration.eventual import GRACE_S
-from kvorum.placement import DEFAULT_TENANT, ClusterFile, ClusterMap, Move, plan
+from kvorum.node.member.migration.eventual import GRACE_S
+from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
 from kvorum.placement.moves import batches
-from kvorum.placement.plan import apply
+from kvorum.placement.plan import Move, apply, plan
+from kvorum.placement.topology import ClusterMap
+from kvorum.tools.chaos.checks import ReplicaComparer
+from kvorum.tools.chaos.report import Criterion
 from tests import machine_lock
 
 ADDED: Final = 2
@@ -54,7 +55,7 @@ _NODE: Final = """
 import os
 os.nice({nice})
 from kvorum.cli.main import main
-from kvorum.node.migration import eventual
+from kvorum.node.member.migration import eventual
 eventual.GRACE_S = {rest_s}
 main()
 """

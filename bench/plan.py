@@ -18,9 +18,9 @@ import numpy as np
 
 from bench.cluster_replay import replay
 from bench.prefix_tree import Trace, coarsen, load, working_set
-from kvorum.cli.plan.reuse import Traffic, traffic_of_log
 from kvorum.core import limits
 from kvorum.node.engine.settings import DEFAULT_EVICTION
+from kvorum.tools.plan.reuse import Traffic, traffic_of_log
 from tests import machine_lock
 
 PERCENTS = (2.0, 10.0, 30.0)

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from kvorum.cli.plots import open_figure
+from kvorum.tools.figures import open_figure
 
 _SYSTEMS: Final = {
     "socket": "raw socket",

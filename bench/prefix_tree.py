@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.cli.plan.simulation import Runs
+from kvorum.tools.plan.simulation import Runs
 
 Array = NDArray[np.int64]
 _FIELDS = ("meta", "node_parent_delta", "leaf", "ts_ms", "input_len")

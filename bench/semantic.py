@@ -27,9 +27,9 @@ from typing import Any, Final
 import numpy as np
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
 from kvorum.client.prompts import Embedder, PromptStore, SemanticCache, Verifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL
+from kvorum.tools.bench.certificates import Certificates
 from tests import machine_lock
 
 TOPICS: Final = 50

@@ -11,8 +11,8 @@ import time
 from dataclasses import dataclass
 
 from bench.prefix_tree import Trace, runs
-from kvorum.cli.plan.simulation import Cache, Runs, merge_extensions
 from kvorum.node.engine.eviction.policy import EvictionPolicy
+from kvorum.tools.plan.simulation import Cache, Runs, merge_extensions
 
 
 @dataclass(frozen=True)

@@ -36,13 +36,13 @@ from typing import Any, Final
 import psutil
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
-from kvorum.cli.bench.clients.kvorum import FINGERPRINT
-from kvorum.cli.bench.clients.redis import command, set_head
-from kvorum.cli.bench.servers.launch import redis_flags
-from kvorum.cli.bench.stream import Stream, open_stream, send_blocks
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, ClientSettings, NamespacePolicy
+from kvorum.tools.bench.certificates import Certificates
+from kvorum.tools.bench.clients.kvorum import FINGERPRINT
+from kvorum.tools.bench.clients.redis import command, set_head
+from kvorum.tools.bench.servers.launch import redis_flags
+from kvorum.tools.bench.stream import Stream, open_stream, send_blocks
+from kvorum.tools.local.ports import free_ports
 from tests import machine_lock
 
 KEYS: Final = 16

@@ -22,12 +22,12 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.chaos.report import Criterion
-from kvorum.cli.chaos.workloads.clients import ClientFactory, ZoneClients
-from kvorum.cli.files.block_format import BLOCK_TOKENS
 from kvorum.client import NamespacePolicy
 from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.core.keys import slot_of
+from kvorum.tools.chaos.report import Criterion
+from kvorum.tools.chaos.workloads.clients import ClientFactory, ZoneClients
+from kvorum.tools.files.block_format import BLOCK_TOKENS
 
 RUN: Final = "bench"
 REPLICAS: Final = 2

@@ -19,15 +19,15 @@ import numpy as np
 
 from bench import prefix_tree
 from bench.cluster_replay import BLOCK_BYTES, NAMESPACE, ZONES, Cluster
-from kvorum.cli.output import Table
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core import limits
 from kvorum.core.config.tuning import DEFAULT_EVICTION
 from kvorum.core.config.zone_prices import CopyBudget, ZonePrices
 from kvorum.core.keys import SALT_BYTES, slot_of
-from kvorum.node import NodeConfig
-from kvorum.node.engine import events
+from kvorum.node.config import NodeConfig
+from kvorum.node.engine.events.base import WriteItem
 from kvorum.node.engine.events.cluster import ListMostUsed
+from kvorum.tools.text import Table
 from tests import machine_lock
 
 PRICES = ZonePrices(cross_zone_price=0.02)
@@ -61,7 +61,7 @@ class ZonedCluster(Cluster):
         pinned_max = blocks * BLOCK_BYTES // len(self._engines) // 2
         self._budgets = {node: CopyBudget(pinned_max) for node in self._engines}
         self._restored_by = dict.fromkeys(self._engines, 0)
-        self._items: dict[bytes, events.WriteItem] = {}
+        self._items: dict[bytes, WriteItem] = {}
 
     def request_from(self, zone: str, keys: Sequence[bytes], now_ms: int) -> int:
         """Run a request in a zone; return the number of blocks hit."""
@@ -95,7 +95,7 @@ class ZonedCluster(Cluster):
                     super()._write(peer.name, [self._items[key]])
                     self.crossed += 1
 
-    def _write(self, node: str, items: list[events.WriteItem]) -> bool:
+    def _write(self, node: str, items: list[WriteItem]) -> bool:
         self._items.update((item.key, item) for item in items)
         self.crossed += len(items) * (self._map.member(node).zone != self._zone)
         return super()._write(node, items)

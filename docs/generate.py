@@ -25,13 +25,13 @@ import click
 from docs import plans
 from kvorum.autoscaler.settings import SECTIONS as AUTOSCALER_SECTIONS
 from kvorum.autoscaler.settings import AutoscalerSettings
-from kvorum.autoscaler.signals import SIGNALS, SignalSettings
+from kvorum.autoscaler.signals.catalog import SIGNALS
+from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.cli.commands.node import descriptions
-from kvorum.cli.errors import MEANING
 from kvorum.cli.main import COMMANDS
 from kvorum.client import ClientSettings, NamespacePolicy
-from kvorum.client import metrics as client_metrics
-from kvorum.client.engines.settings import GeneratorSettings
+from kvorum.client.engines.transformers.settings import GeneratorSettings
+from kvorum.client.monitoring import metrics as client_metrics
 from kvorum.core.config.setting_scopes import LOCALITIES, ROLES, SCOPES, Scope
 from kvorum.core.config.settings import DURATION, SIZE, SIZE_PER_S, declaration
 from kvorum.node.config import NodeConfig
@@ -41,6 +41,7 @@ from kvorum.node.host.status import HOST_METRICS
 from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics
 from kvorum.offload import OffloadSettings
 from kvorum.system.exposition import Metric
+from kvorum.tools.errors import MEANING
 
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = [

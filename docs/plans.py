@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.cli.main import run
-from kvorum.cli.plan.rates import Route, costs_of
+from kvorum.tools.plan.rates import Route, costs_of
 
 _ROOT: Final = Path(__file__).parents[1]
 _AGENTS: Final = "--prompt-tokens 32k --reuse 90% --reuse-after 20m"

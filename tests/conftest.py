@@ -30,7 +30,7 @@ SERIAL_GROUPS = {
     "share a billing cluster": ("tests/integration/billing/",),
     "share the import of transformers": (
         "tests/integration/prompts/",
-        "tests/unit/cli/demo/test_model.py",
+        "tests/unit/tools/demo/test_model.py",
         "tests/unit/client/engines/test_",
     ),
 }

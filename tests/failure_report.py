@@ -55,7 +55,7 @@ def _describe(other_logs: Iterable[Path] = ()) -> str:
 
 @contextlib.contextmanager
 def _watching_nodes() -> Iterator[None]:
-    from kvorum.cli.local.node_process import NodeProcess  # noqa: PLC0415  # after conftest's variables
+    from kvorum.tools.local.node_process import NodeProcess  # noqa: PLC0415  # after conftest's variables
 
     start, kill = NodeProcess.start, NodeProcess.kill
 

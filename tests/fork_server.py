@@ -30,7 +30,7 @@ DATA_COMMAND = [sys.executable, "-m", "kvorum.node.data"]
 PRELOADED = (
     "kvorum.cli.commands.node",
     "kvorum.cli.options",
-    "kvorum.client.sync",
+    "kvorum.client.api.sync",
     "kvorum.node.data.main",
     "uvloop",
 )

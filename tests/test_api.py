@@ -49,7 +49,7 @@ def test_unsupported_imports_are_found() -> None:
             forks,
         )
     """
-    assert unsupported_imports(text) == ["kvorum.node", "kvorum.client.forks"]
+    assert unsupported_imports(text) == ["kvorum.node", "kvorum.system.forks"]
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from deploy.grafana import generate
-from kvorum.client import metrics
+from kvorum.client.monitoring import metrics
 from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from docs import generate
-from kvorum.consensus.machines import Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.core import errors, fingerprint
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.moves import MoveStep

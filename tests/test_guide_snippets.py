@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 from tests.integration.prompts.fake_vllm import FakeVllm
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -30,7 +30,7 @@ from typing import Any, Final
 
 from bench.bytecodes.cases import CASES
 from bench.bytecodes.meter import Counts
-from kvorum.cli.bench.installation import CURRENT, Installation
+from kvorum.tools.bench.installation import CURRENT, Installation
 from tests import machine_lock
 
 _HERE: Final = Path(__file__).resolve().parent

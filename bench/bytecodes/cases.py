@@ -19,8 +19,6 @@ import numpy as np
 
 from bench.bytecodes.meter import Counts, Meter, cheapest, scaled, without_idle
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT, Chain, wait_for_copies
-from kvorum.cli.bench.cluster import MODELS
 from kvorum.client import (
     AsyncNamedValues,
     Client,
@@ -31,6 +29,8 @@ from kvorum.client import (
 )
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.layout import BlockLayout
+from kvorum.tools.bench.clients.kvorum import BLOCK_TOKENS, FINGERPRINT, Chain, wait_for_copies
+from kvorum.tools.bench.cluster import MODELS
 
 Rows = Iterator[tuple[str, Counts]]
 

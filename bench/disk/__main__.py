@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from bench.disk import reads, restart, writes
-from kvorum.cli.output import Table
+from kvorum.tools.text import Table
 from tests import machine_lock
 
 

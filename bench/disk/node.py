@@ -10,8 +10,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.cli.bench.clients.kvorum import FINGERPRINT
 from kvorum.client import Client, Fingerprint
+from kvorum.tools.bench.clients.kvorum import FINGERPRINT
 
 Row = dict[str, object]
 CALL_S: Final = 60.0

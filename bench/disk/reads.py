@@ -17,8 +17,8 @@ import numpy as np
 
 from bench.disk.node import CALL_S, Row, counters, fingerprint, prompt, wait_for_disk
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
 from kvorum.client import Client, ClientSettings
+from kvorum.tools.bench.certificates import Certificates
 from tests.engines.environments import ROOT, engine_environment
 
 _FINGERPRINT: Final = fingerprint("bfloat16", 32, 8, 128, 128)

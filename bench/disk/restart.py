@@ -13,11 +13,11 @@ import psutil
 
 from bench.disk.node import CALL_S, Row, counters, fingerprint, prompt, wait_for_disk, wait_until
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.engine.process import read_url
-from kvorum.cli.local.ports import LOOPBACK, free_ports
 from kvorum.client import Client
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.memory_budget import bound_bytes
+from kvorum.tools.engine.process import read_url
+from kvorum.tools.local.ports import LOOPBACK, free_ports
 
 # 80 frames, as one rank's 5 MiB block has, in 2,560 bytes.
 _FINGERPRINT: Final = fingerprint("float8_e4m3fn", 80, 1, 1, 16)

@@ -16,7 +16,8 @@ import numpy as np
 from bench.disk.node import Row, wait_until
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import BeginWriteBatch, CommitWriteBatch, Condition, WriteItem
+from kvorum.node.engine.events.base import Condition, WriteItem
+from kvorum.node.engine.events.blocks import BeginWriteBatch, CommitWriteBatch
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.settings import TieringSettings
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE

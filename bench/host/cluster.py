@@ -17,10 +17,10 @@ import click
 import psutil
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
-from kvorum.cli.commands.host import _STAGING_BYTES_MAX
 from kvorum.client import AsyncAdmin
 from kvorum.client.cluster.status import member_statuses
+from kvorum.node.host.config import _STAGING_BYTES_MAX
+from kvorum.tools.bench.certificates import Certificates
 
 HOME: Final = 0
 """The host that stores the prompts."""

@@ -19,15 +19,15 @@ import numpy.typing as npt
 import torch
 
 from bench.host.shapes import Shape
-from kvorum.cli.plan.rates import Route
 from kvorum.client import ClientSettings, Fingerprint, Hit, KeyExtras
-from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import messages, pages, worker
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.tier.mover import Assignment, Move, MoveKind, Mover
 from kvorum.client.engines.vllm.tier.rows import Names, Row, RowGroup, RowStore
 from kvorum.core import limits
+from kvorum.tools.plan.rates import Route
 
 Prompt: TypeAlias = npt.NDArray[np.uint32]
 

@@ -12,7 +12,7 @@ from typing import TextIO
 import click
 
 from bench.host import report, results
-from kvorum.cli.plan import rates
+from kvorum.tools.plan import rates
 
 
 def table_of(rows: list[results.Row]) -> str:

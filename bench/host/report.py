@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from bench.host.results import FLOWS, PARTS, Row
-from kvorum.cli.output import Table
+from kvorum.tools.text import Table
 
 _SHOWN_SHARE_MIN: Final = 0.03
 """Of a row's CPU time; threads with less are only in the JSON."""

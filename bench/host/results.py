@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 from bench.host.cluster import ENGINES, HOME, MEMBER, REMOTE, process_name
 from bench.host.shapes import SHAPES
 from bench.host.threads import MAIN, Thread
-from kvorum.cli.plan.rates import Route
+from kvorum.tools.plan.rates import Route
 
 Row: TypeAlias = dict[str, Any]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvorum.cli.plan.rates import Route
+from kvorum.tools.plan.rates import Route
 
 
 class Shape(NamedTuple):

@@ -23,8 +23,8 @@ from bench.scale.costs import Costs
 from bench.scale.hosts import member_loads
 from bench.scale.model import Row, check, row
 from bench.scale.zone import outage
-from kvorum.cli.output import Table
-from kvorum.placement.directory import HOSTS_MAX
+from kvorum.placement.hosts.directory import HOSTS_MAX
+from kvorum.tools.text import Table
 from tests import machine_lock
 
 

@@ -18,9 +18,10 @@ from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.client import AsyncClient, ClientSettings
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import Chain, tenant_salt
-from kvorum.node.engine.events import BeginReplica, CommitReplica, ReplicaBlock, ReplicaGrant
+from kvorum.node.engine.events.base import ReplicaBlock
+from kvorum.node.engine.events.blocks import BeginReplica, CommitReplica, ReplicaGrant
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 
 ZONES: Final = 3
 REPLICAS: Final = 2

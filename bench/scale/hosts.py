@@ -21,7 +21,6 @@ import numpy as np
 from bench.scale.rig import children, cpu_s
 from bench.scale.work import FINGERPRINT, NAMESPACE
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
 from kvorum.client import AsyncClient
 from kvorum.client.cluster.usage_meter import REPORT_INTERVAL_S
 from kvorum.core import limits
@@ -31,10 +30,11 @@ from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.host.publisher import PAUSE_S_MIN
 from kvorum.node.runtime import process
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import initial_host_token
-from kvorum.placement.directory import ENTRY_BYTES
+from kvorum.placement.hosts.directory import ENTRY_BYTES
 from kvorum.system.tls_files import TlsFiles
+from kvorum.tools.bench.certificates import Certificates
 from kvorum.v1 import host_pb2, usage_pb2
 
 ZONES: Final = 3

@@ -19,7 +19,7 @@ from bench.scale.nodes import PAYLOAD
 from bench.scale.wires import WORKER
 from bench.scale.work import BLOCKS, NEW, prompt
 from kvorum.client import AsyncClient, ClientSettings
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 
 WORKERS_PER_CLIENT: Final = 16
 """Workers per client, as in one inference server."""

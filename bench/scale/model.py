@@ -16,7 +16,8 @@ from bench.scale.network import Network
 from bench.scale.popularity import SKEW
 from kvorum.client import ClientSettings
 from kvorum.core import limits
-from kvorum.placement import SlotMap, plan
+from kvorum.placement.plan import plan
+from kvorum.placement.slots import SlotMap
 
 ADDED: Final = 2
 """Shards added when measuring slot movement."""

@@ -26,26 +26,26 @@ from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission
 from kvorum.node.data.invalidations import InvalidationLog
-from kvorum.node.engine import Engine, EngineSettings, EngineStatus
-from kvorum.node.engine.events import (
-    ApplyNamespace,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
     Effect,
     Event,
-    Lookup,
     Miss,
     NamespaceId,
     NamespaceRecord,
     Policy,
     Refetch,
-    Snapshot,
 )
+from kvorum.node.engine.events.blocks import ApplyNamespace, Lookup, Snapshot
 from kvorum.node.engine.events.cluster import USES_MIN
-from kvorum.node.groups.prices import ClusterPrices
+from kvorum.node.engine.settings import EngineSettings
+from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.member.cluster.hot_slots import HotSlots
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.groups.prices import ClusterPrices
 from kvorum.node.member.hot.mirror import HotMirror
 from kvorum.node.member.hot.monitor import HotSlotMonitor
 from kvorum.node.member.replication.replicator import Replicator
@@ -58,7 +58,9 @@ from kvorum.node.member.service.strong_blocks import StrongBlocks
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver
-from kvorum.placement import ClusterFile, Member, SlotMap
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 
 ReplyT = TypeVar("ReplyT")
 

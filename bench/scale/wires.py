@@ -31,7 +31,7 @@ from bench.scale.work import BLOCKS
 from kvorum.node.control.auth import credentials
 from kvorum.node.control.cluster.compression import Compressor
 from kvorum.node.control.cluster.peer import Peer
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decoder, encode
 

@@ -26,7 +26,7 @@ from bench.serving.paced import baseline, measurement, workloads
 from bench.serving.paced.fleets import FLEETS
 from bench.serving.report import CPU_FIGURES, FIGURES, Row, describe, progress, summarize
 from bench.serving.systems import CACHE_GIB, SYSTEMS, Kvorum, KvorumWithDisk, System
-from kvorum.cli.engine.process import EngineError
+from kvorum.tools.engine.process import EngineError
 from tests import machine_lock
 from tests.engines.environments import ROOT, engine_environment
 

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from bench.serving import models
-from kvorum.cli.engine import launcher
-from kvorum.cli.engine.process import ProcessGroup
-from kvorum.cli.engine.server import Server
+from kvorum.tools.engine import launcher
+from kvorum.tools.engine.process import ProcessGroup
+from kvorum.tools.engine.server import Server
 from tests.engines.lmcache.server import LmcacheServer
 
 CONTEXT: Final = multiprocessing.get_context("forkserver")

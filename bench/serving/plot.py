@@ -13,7 +13,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
-from kvorum.cli.plots import open_figure
+from kvorum.tools.figures import open_figure
 
 _SYSTEMS: Final = {
     "none": ("vLLM alone", "0.7"),

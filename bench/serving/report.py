@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from kvorum.cli.output import Table
+from kvorum.tools.text import Table
 
 Row = dict[str, object]
 

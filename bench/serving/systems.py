@@ -16,13 +16,13 @@ import psutil
 
 from bench.serving.forked import ForkedLmcache, ForkedVllm
 from bench.serving.traffic import ENGINES
-from kvorum.cli.bench.certificates import Certificates
-from kvorum.cli.engine.process import ProcessGroup, metric, read_url
-from kvorum.cli.engine.server import kvorum_config
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import LOOPBACK, free_ports
 from kvorum.client import AsyncAdmin
 from kvorum.node.config import MEMORY_MIN
+from kvorum.tools.bench.certificates import Certificates
+from kvorum.tools.engine.process import ProcessGroup, metric, read_url
+from kvorum.tools.engine.server import kvorum_config
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.ports import LOOPBACK, free_ports
 from tests.engines.lmcache.server import redis_l2
 
 CACHE_GIB: Final = 1

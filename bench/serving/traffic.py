@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from bench.serving.models import VOCABULARY
-from kvorum.cli.engine.process import EngineError
-from kvorum.cli.engine.server import Completion, Server
+from kvorum.tools.engine.process import EngineError
+from kvorum.tools.engine.server import Completion, Server
 
 ENGINES: Final = 2
 CLIENTS: Final = 16

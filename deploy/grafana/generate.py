@@ -15,7 +15,7 @@ from grafana_foundation_sdk.models import dashboard as model
 from grafana_foundation_sdk.models import heatmap as heatmap_model
 from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
-from kvorum.client.metrics import PROMPT_TOKENS
+from kvorum.client.monitoring.metrics import PROMPT_TOKENS
 
 FOLDER: Final = Path(__file__).parent
 SOURCE: Final = model.DataSourceRef(type_val="prometheus", uid="${datasource}")

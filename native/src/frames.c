@@ -1,6 +1,6 @@
 /* Packs and parses the frames of the data operations; see docs/reference/wire.md.
  *
- * Each function equals the one of its name in `kvorum.v1.bulk` for the input that it accepts, and
+ * Each function equals the one of its name in `kvorum.wire.frames` for the input that it accepts, and
  * declines the rest; `tests.fuzz` compares them. The structs below are the wire layout, since both
  * supported CPUs are little-endian.
  */
@@ -272,7 +272,7 @@ static PyObject *locate_blocks(PyObject *const *context, PyObject *const *args) 
     return blocks;
 }
 
-/* The function of `kvorum.client.results`. context: Hit, and the descriptors of its slots */
+/* The function of `kvorum.client.types.results`. context: Hit, and the descriptors of its slots */
 static PyObject *full_hit(PyObject *const *context, PyObject *const *args) {
     enum { FIELDS = 13 };
     PyObject **slots = fields_of(context[1], FIELDS);

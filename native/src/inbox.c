@@ -1,4 +1,4 @@
-/* Finds the boundaries of frames in a stream's bytes. `kvorum.v1.bulk.header` parses them. */
+/* Finds the boundaries of frames in a stream's bytes. `kvorum.wire.frames.header` parses them. */
 #include "stream.h"
 
 #include <sys/socket.h>

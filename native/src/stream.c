@@ -1,5 +1,5 @@
 /* `Stream`: scatter/gather I/O on a socket, plain or TLS, without the GIL.
- * `kvorum.v1.bulk.stream` documents the methods and has their Python equivalent.
+ * `kvorum.wire.stream` documents the methods and has their Python equivalent.
  */
 #include "stream.h"
 

@@ -11,10 +11,10 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, Final
 
-from kvorum.cli.chaos.timeline import Outage, Timeline
-from kvorum.cli.chaos.workloads.clients import RETRY_S, ClientFactory, RetryWindow
-from kvorum.cli.chaos.workloads.hosts import LOGGING_S, HostWorkload
 from kvorum.core.limits import HOST_LEASE_S_DEFAULT
+from kvorum.tools.chaos.timeline import Outage, Timeline
+from kvorum.tools.chaos.workloads.clients import RETRY_S, ClientFactory, RetryWindow
+from kvorum.tools.chaos.workloads.hosts import LOGGING_S, HostWorkload
 from tests.chaos.neighbours import Neighbours
 from tests.chaos.nemesis import SERVES_AGAIN_S, Nemesis
 from tests.chaos.zones import ZONES, ChaosCluster, Host, restart

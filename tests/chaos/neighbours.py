@@ -11,17 +11,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from kvorum.cli.chaos.workloads.clients import (
+from kvorum.client import Locality, NamespacePolicy
+from kvorum.core.errors import KvorumError
+from kvorum.core.limits import HOST_LEASE_S_DEFAULT
+from kvorum.tools.chaos.workloads.clients import (
     FETCH_S,
     LOOKUP_S,
     RETRY_S,
     ClientFactory,
     RetryWindow,
 )
-from kvorum.cli.files.block_format import BLOCK_TOKENS
-from kvorum.client import Locality, NamespacePolicy
-from kvorum.core.errors import KvorumError
-from kvorum.core.limits import HOST_LEASE_S_DEFAULT
+from kvorum.tools.files.block_format import BLOCK_TOKENS
 
 _BLOCKS: Final = 4
 _BLOCK_BYTES: Final = 32 << 10

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from kvorum.cli.chaos.faults.disk_full import fill
-from kvorum.cli.chaos.scenarios import leader_of
 from kvorum.client import AsyncClient
+from kvorum.tools.chaos.faults.disk_full import fill
+from kvorum.tools.chaos.scenarios import leader_of
 from tests.chaos.network import CLIENTS, Network
 from tests.chaos.probes import Probes
 from tests.chaos.zones import ZONES, ChaosCluster, Host, restart

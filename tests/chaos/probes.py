@@ -7,8 +7,8 @@ import itertools
 import time
 from pathlib import Path
 
-from kvorum.cli.chaos.workloads.clients import ClientFactory
-from kvorum.cli.chaos.workloads.strong import StrongClient, StrongCounters
+from kvorum.tools.chaos.workloads.clients import ClientFactory
+from kvorum.tools.chaos.workloads.strong import StrongClient, StrongCounters
 
 
 class Probes:

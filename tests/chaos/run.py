@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvorum.cli.chaos.checks import check_histories, invented
-from kvorum.cli.chaos.workloads.clients import ClientFactory
-from kvorum.cli.chaos.workloads.strong import NAMESPACE, StrongCounters, StrongWorkload
 from kvorum.client import NamespacePolicy
 from kvorum.client.history import Report
+from kvorum.tools.chaos.checks import check_histories, invented
+from kvorum.tools.chaos.workloads.clients import ClientFactory
+from kvorum.tools.chaos.workloads.strong import NAMESPACE, StrongCounters, StrongWorkload
 from tests.chaos.hosts import HostLoad, HostNemesis
 from tests.chaos.nemesis import SERVES_AGAIN_S, Nemesis
 from tests.chaos.network import Network

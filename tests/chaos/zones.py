@@ -15,10 +15,12 @@ from typing import Final, Self
 
 import trustme
 
-from kvorum.cli.local.node_process import NodeProcess
 from kvorum.client import Tls
-from kvorum.placement import SECRET_BYTES, ClusterFile, Member
+from kvorum.core.keys import SECRET_BYTES
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import initial_host_token
+from kvorum.placement.topology import Member
+from kvorum.tools.local.node_process import NodeProcess
 from tests.chaos.network import Network
 from tests.chaos.shim import Shim, compile_shim
 

@@ -22,8 +22,21 @@ from pathlib import Path
 
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import DeadlineError, InternalError, OverloadedError
-from kvorum.v1 import bulk
-from kvorum.v1.bulk import Opcode
+from kvorum.wire.frames.errors import parse_error
+from kvorum.wire.frames.header import (
+    DESCRIBE,
+    HEADER_BYTES,
+    LAST,
+    TRAILER,
+    Opcode,
+    check_body,
+    pack_frame,
+    parse_header,
+)
+from kvorum.wire.frames.lookups import pack_lookup
+from kvorum.wire.frames.reads import pack_read, parse_parts
+from kvorum.wire.frames.session import pack_auth, pack_open
+from kvorum.wire.frames.writes import pack_put, parse_results
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, MIB, TOKEN, Client, item, running, wanted
 from tests.unit.node.bulk.test_server_tls import Certificates
@@ -48,8 +61,8 @@ class Script:
         self.expected = {}  # by request id: the opcode, and its items or body
         self.cancelled = set()
         self.blocks = []
-        self.add(Opcode.AUTH, bulk.pack_auth(TOKEN, DIGEST))
-        self.add(Opcode.OPEN, bulk.pack_open(OPAQUE.digest(), SPACE.name))
+        self.add(Opcode.AUTH, pack_auth(TOKEN, DIGEST))
+        self.add(Opcode.OPEN, pack_open(OPAQUE.digest(), SPACE.name))
         makers = (self.put, self.put, self.get, self.get, self.lookup, self.ping, self.refused)
         self.put()
         for _ in range(draw.randrange(12)):
@@ -62,9 +75,7 @@ class Script:
         request_id = len(self.starts) + 1
         self.starts.append(len(self.data))
         size = len(payload)
-        self.data += bulk.pack_frame(
-            opcode, request_id, body, handle=1, payload_bytes=size, **fields
-        )
+        self.data += pack_frame(opcode, request_id, body, handle=1, payload_bytes=size, **fields)
         self.data += payload
         self.expected[request_id] = opcode, about
         return request_id
@@ -82,21 +93,21 @@ class Script:
         self.blocks += blocks
         items, payload, flags = [one for one, _ in blocks], b"".join(d for _, d in blocks), 0
         if len(items) == 1 and draw.random() < 0.5:
-            payload, flags = payload + items[0].frame_crc32c, bulk.TRAILER
-        body = bulk.pack_put(items, "fuzz")
+            payload, flags = payload + items[0].frame_crc32c, TRAILER
+        body = pack_put(items, "fuzz")
         self.add(Opcode.PUT, body, payload, blocks, count=len(items), flags=flags)
 
     def get(self):
         blocks = self.random.choices(self.blocks, k=self.random.choice((1, 1, 3, 80)))
-        body = bulk.pack_read([wanted(one) for one, _ in blocks])
+        body = pack_read([wanted(one) for one, _ in blocks])
         request_id = self.add(Opcode.GET, body, about=blocks, count=len(blocks))
         if self.random.random() < 0.2:
             self.cancelled.add(request_id)
-            self.data += bulk.pack_frame(Opcode.CANCEL, request_id)
+            self.data += pack_frame(Opcode.CANCEL, request_id)
 
     def lookup(self):
         keys = [self.blocks[0][0].key] * self.random.choice((1, 300, 2_000))
-        self.add(Opcode.LOOKUP, bulk.pack_lookup(keys), count=len(keys), flags=bulk.DESCRIBE)
+        self.add(Opcode.LOOKUP, pack_lookup(keys), count=len(keys), flags=DESCRIBE)
 
     def ping(self):
         body = self.random.randbytes(self.random.randrange(65))
@@ -162,15 +173,15 @@ class Session:
                 self.parse()
 
     def parse(self):
-        while len(self.inbox) >= bulk.HEADER_BYTES:
-            header = bulk.parse_header(bytes(self.inbox[: bulk.HEADER_BYTES]))
-            body_end = bulk.HEADER_BYTES + header.body_bytes
+        while len(self.inbox) >= HEADER_BYTES:
+            header = parse_header(bytes(self.inbox[:HEADER_BYTES]))
+            body_end = HEADER_BYTES + header.body_bytes
             end = body_end + header.payload_bytes
             if len(self.inbox) < end:
                 return
-            body = bytes(self.inbox[bulk.HEADER_BYTES : body_end])
-            bulk.check_body(header, body)
-            error = bulk.parse_error(body) if header.opcode == Opcode.ERROR else None
+            body = bytes(self.inbox[HEADER_BYTES:body_end])
+            check_body(header, body)
+            error = parse_error(body) if header.opcode == Opcode.ERROR else None
             assert not isinstance(error, InternalError), error
             self.outcomes["error" if error else Opcode(header.opcode).name] += 1
             if self.script.is_intact:
@@ -179,7 +190,7 @@ class Session:
 
     def check(self, header, body, payload, error):
         opcode, about = self.script.expected[header.request_id]
-        if header.flags & bulk.LAST:
+        if header.flags & LAST:
             del self.script.expected[header.request_id]
         if isinstance(error, DeadlineError):
             assert header.request_id in self.script.cancelled
@@ -188,11 +199,11 @@ class Session:
         if header.opcode == Opcode.PING:
             assert body == about
         elif header.opcode == Opcode.PUT:
-            results = bulk.parse_results(header, body)
+            results = parse_results(header, body)
             assert len(results) == len(about)
             assert all(one.error is None or one.error.retryable for one in results), results
         elif header.opcode == Opcode.GET:
-            parts, at = bulk.parse_parts(header, body), 0
+            parts, at = parse_parts(header, body), 0
             for part, (stored, data) in zip(parts.parts, about[parts.first :], strict=False):
                 if not part.miss:
                     assert part.frame_crc32c == stored.frame_crc32c

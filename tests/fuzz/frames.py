@@ -15,9 +15,9 @@ from collections.abc import Callable
 
 from kvorum import native
 from kvorum.client.ops.prefix import locate_blocks
-from kvorum.client.results import LocatedBlock
 from kvorum.client.transport.bulk.get import get_items, uniform_parts
 from kvorum.client.transport.store_messages import put_items
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import KvorumError, OverloadedError
@@ -26,12 +26,47 @@ from kvorum.core.lookups.block_states import STATE
 from kvorum.core.structures.columns import split
 from kvorum.core.structures.runs import byte_count
 from kvorum.node.bulk.requests.get import whole_parts
-from kvorum.node.engine.events import Miss, PartSpan
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import PAYLOAD_BYTES_MAX, parse_frame
-from kvorum.v1.bulk.lookups import split_found
-from kvorum.v1.bulk.reads import LEASE_MS_MAX
-from kvorum.v1.bulk.writes import INDEX_MAX
+from kvorum.node.engine.events.base import Miss
+from kvorum.node.engine.events.blocks import PartSpan
+from kvorum.wire.frames.header import (
+    DESCRIBE,
+    HEADER_BYTES,
+    LOCATE,
+    PAYLOAD_BYTES_MAX,
+    check_body,
+    pack_plain,
+    parse_frame,
+    parse_header,
+)
+from kvorum.wire.frames.lookups import (
+    BlockState,
+    LookupResult,
+    pack_found,
+    pack_lookup,
+    parse_lookup,
+    split_found,
+)
+from kvorum.wire.frames.reads import (
+    LEASE_MS_MAX,
+    GetItem,
+    Part,
+    Parts,
+    pack_parts,
+    pack_read,
+    parse_parts,
+    parse_read,
+)
+from kvorum.wire.frames.writes import (
+    IF_GROUP,
+    INDEX_MAX,
+    REFUSED,
+    PutItem,
+    PutResult,
+    pack_put,
+    pack_results,
+    parse_put,
+    parse_results,
+)
 
 DECLINED = object()
 MUTATIONS = 24
@@ -127,18 +162,16 @@ class Fuzzer:
     def lookup(self):
         count = self.count(limits.LOOKUP_BLOCKS_MAX)
         keys = self.keys[: count + self.random.choice((0, 0, 1, count))]
-        body = self.compare(
-            bulk.pack_lookup, keys, -1 if self.is_odd() else self.number(LEASE_MS_MAX)
-        )
-        return bulk.parse_lookup, body, count, self.random.choice((0, 128, 256)), 0
+        body = self.compare(pack_lookup, keys, -1 if self.is_odd() else self.number(LEASE_MS_MAX))
+        return parse_lookup, body, count, self.random.choice((0, 128, 256)), 0
 
     def found(self):
         ends, count = (2**8, 2**16, 2**32, 2**64, 2**64), self.count()
-        states = [bulk.BlockState(*(self.number(end) % end for end in ends)) for _ in range(count)]
+        states = [BlockState(*(self.number(end) % end for end in ends)) for _ in range(count)]
         numbers = self.number(count + 1) % 2**32, self.number() % 2**32, self.number(2**64) % 2**64
-        flags = self.random.choice((0, bulk.DESCRIBE, bulk.DESCRIBE, bulk.DESCRIBE | bulk.LOCATE))
+        flags = self.random.choice((0, DESCRIBE, DESCRIBE, DESCRIBE | LOCATE))
         self.locate()
-        return split_found, bulk.pack_found(bulk.LookupResult(*numbers, states)), count, flags, 0
+        return split_found, pack_found(LookupResult(*numbers, states)), count, flags, 0
 
     def locate(self):
         """Compare `locate_blocks` on valid states, of which some bytes are then changed."""
@@ -155,9 +188,9 @@ class Fuzzer:
         for at in range(self.count()):
             begin = self.number(limits.PART_FRAMES_MAX)
             end = self.random.choice((0, 0, begin + 1, self.number(limits.PART_FRAMES_MAX)))
-            items.append(bulk.GetItem(self.key(at), *map(self.number, ends), begin, end))
-        body = self.compare(bulk.pack_read, items, self.number(2**64), self.number(LEASE_MS_MAX))
-        return bulk.parse_read, body, len(items), 0, 0
+            items.append(GetItem(self.key(at), *map(self.number, ends), begin, end))
+        body = self.compare(pack_read, items, self.number(2**64), self.number(LEASE_MS_MAX))
+        return parse_read, body, len(items), 0, 0
 
     def parts(self):
         parts = []
@@ -165,18 +198,18 @@ class Fuzzer:
             miss = self.number(2**8) if self.random.random() < 0.2 else 0
             sizes, checksums = self.shape()
             numbers = map(self.number, (2**8, 2**64, 2**64))
-            parts.append(bulk.Part(miss, *numbers, 0 if miss else sum(sizes), sizes, checksums))
-        frame = bulk.Parts(*map(self.number, (2**32, 2**32, 2, 2**32, 2**64)), parts)
+            parts.append(Part(miss, *numbers, 0 if miss else sum(sizes), sizes, checksums))
+        frame = Parts(*map(self.number, (2**32, 2**32, 2, 2**32, 2**64)), parts)
         payload = 0 if frame.generation else sum(part.size for part in parts) % 2**64
-        return bulk.parse_parts, self.compare(bulk.pack_parts, frame), len(parts), 0, payload
+        return parse_parts, self.compare(pack_parts, frame), len(parts), 0, payload
 
     def put(self):
         condition, items = 1 + self.number(3), []
         for at in range(self.count()):
             parts = 1 + self.number(limits.PARTS_MAX)
-            group = 1 + self.number(2**63) if (condition == bulk.IF_GROUP) != self.is_odd() else 0
+            group = 1 + self.number(2**63) if (condition == IF_GROUP) != self.is_odd() else 0
             items.append(
-                bulk.PutItem(
+                PutItem(
                     self.key(at), self.key(at + 1), self.number(INDEX_MAX),
                     self.number(limits.SLOTS), self.number(max(parts, 1)), parts, *self.shape(),
                     group, self.number(2**8), self.number(2**64),
@@ -185,18 +218,18 @@ class Fuzzer:
         if items and self.random.random() < 0.05:
             items.append(items[0]._replace(part=self.random.choice((0, items[0].part))))
         writer = self.random.choice(NAMES) if self.random.random() < 0.3 else "w"
-        body = self.compare(bulk.pack_put, items, writer, condition)
-        return bulk.parse_put, body, len(items), 0, 0
+        body = self.compare(pack_put, items, writer, condition)
+        return parse_put, body, len(items), 0, 0
 
     def results(self):
         zones, results = self.random.choice(ZONES), []
         for _ in range(self.count()):
             error = OverloadedError("full") if self.is_odd() else None
-            outcome = bulk.REFUSED if error else self.number(4)
+            outcome = REFUSED if error else self.number(4)
             held = self.random.choice(ZONES) if self.is_odd() else zones
             tier, group = self.number(2**8), self.number(2**64)
-            results.append(bulk.PutResult(outcome, error, tier, group, held, self.number()))
-        return bulk.parse_results, self.compare(bulk.pack_results, results), len(results), 0, 0
+            results.append(PutResult(outcome, error, tier, group, held, self.number()))
+        return parse_results, self.compare(pack_results, results), len(results), 0, 0
 
     # Items
 
@@ -248,7 +281,7 @@ class Fuzzer:
         return bytes(changed)
 
     def parse(self, parser, head: bytes, body: bytes) -> None:
-        header = self.compare(bulk.parse_header, head)
+        header = self.compare(parse_header, head)
         if header is not DECLINED:
             # `bytes` has a terminator, which would hide a read of one byte too many from ASan.
             exact = (
@@ -256,7 +289,7 @@ class Fuzzer:
                 if body
                 else body
             )
-            self.compare(bulk.check_body, header, exact)
+            self.compare(check_body, header, exact)
             self.compare(parse_frame, head, exact)
             self.compare(parser, header, exact)
 
@@ -272,10 +305,10 @@ class Fuzzer:
             return 0
         ids = map(self.number, (2**64, 2**64, 2**64, 2**32))
         fields = (self.number(2**8), flags, *ids, count, self.number(), payload)
-        frame = self.compare(bulk.pack_plain, *fields, body)
+        frame = self.compare(pack_plain, *fields, body)
         if frame is DECLINED:
             return 0
-        head = frame[: bulk.HEADER_BYTES]
+        head = frame[:HEADER_BYTES]
         self.parse(parser, head, body)
         for _ in range(MUTATIONS):
             kind = self.random.random()

@@ -11,7 +11,7 @@ import yaml
 from deploy.helm.generate import CHART, DEPLOY
 from kvorum.autoscaler.settings import load_settings
 from kvorum.cli.main import group
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.parsing.values import parse_duration, parse_size
 from kvorum.node.config import load_config
 from kvorum.node.control.memory_budget import (

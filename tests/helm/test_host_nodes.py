@@ -10,7 +10,6 @@ import yaml
 
 from deploy.helm.generate import CHART, DEPLOY
 from kvorum.autoscaler.kubernetes.objects import KNOWS_HOST_TOKEN
-from kvorum.cli.commands.host import host_config
 from kvorum.client.cluster.home import SOCKET_DIRECTORY
 from kvorum.core.config.setting_scopes import locality_warnings, role_warnings
 from kvorum.core.parsing.values import dial_address, split_address
@@ -21,6 +20,7 @@ from kvorum.node.control.memory_budget import (
     chart_arena_bytes,
     chart_cold_max,
 )
+from kvorum.node.host.config import host_config
 from kvorum.placement.edges import EDGES_MAX
 from tests.helm.support import NEEDS_HELM, NODE_NAME, HelmError, environment, notes, pods, render
 from tests.k8s.kubelet.spec import expand

@@ -15,7 +15,7 @@ import pytest
 import redis
 from moto.server import ThreadedMotoServer
 
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 from tests.integration.support.settling import eventually
 
 _SLOTS = 16_384

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.engine.events import ReplicaBlock
+from kvorum.node.engine.events.base import ReplicaBlock
 from tests.integration.cold_writer import size_of
 from tests.unit.node.tiers.blocks import MIB, block, empty_like, open_cold_store, read_one
 

@@ -16,14 +16,17 @@ from typing import Any
 
 import pytest
 
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import ApplyNamespace, Cold, NamespaceRecord, Policy
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace
+from kvorum.node.engine.events.tiers import Cold
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.tiers.cold.drives import Drives
+from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.remote.write_behind import RemoteTier
 from kvorum.node.tiers.settings import RemoteSettings
-from kvorum.node.tiers.stores import open_store
 from kvorum.node.tiers.tiers import ReadThroughDriver, Tiers
 from tests.integration.cold_servers import running_redis, running_s3
 from tests.integration.support.settling import eventually_async

@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.commands import health, status
+from kvorum.cli.commands import health
+from kvorum.cli.commands.status import command as status
 from kvorum.client import AsyncAdmin, Client, NamespacePolicy
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually

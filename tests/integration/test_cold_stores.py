@@ -8,12 +8,13 @@ from pathlib import Path
 import obstore
 import pytest
 
-from kvorum.cli.local.ports import free_ports
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.tiers.remote.base import ColdName, ColdStore, ColdValue
+from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.remote.store import path_of
 from kvorum.node.tiers.settings import RemoteSettings, SegmentSettings
-from kvorum.node.tiers.stores import ColdName, ColdStore, ColdValue, open_store
+from kvorum.tools.local.ports import free_ports
 from tests.integration.cold_servers import redis_cluster, s3_bucket
 from tests.unit.node.tiers.blocks import MIB, SPACE, block
 from tests.unit.node.tiers.local_store import LocalStore

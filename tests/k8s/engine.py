@@ -18,9 +18,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from kvorum.cli.files.block_format import FINGERPRINT
 from kvorum.client import AsyncClient, NamespacePolicy
 from kvorum.core.errors import KvorumError
+from kvorum.tools.files.block_format import FINGERPRINT
 
 PORT = 8000
 BATCH_PROMPTS = 10

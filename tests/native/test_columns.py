@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvorum import native
 from kvorum.core.structures import columns
-from kvorum.node.engine.events import WriteSpan
+from kvorum.node.engine.events.blocks import WriteSpan
 from kvorum.node.engine.index.parts import hash_groups
 
 ROWS = 6

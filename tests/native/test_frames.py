@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import gc
+import importlib
 import inspect
 import pickle
+import pkgutil
 import sys
 
 import pytest
 
 from kvorum import native
-from kvorum.v1 import bulk
+from kvorum.wire import frames
+from kvorum.wire.frames.header import pack_frame, parse_header
+from kvorum.wire.frames.reads import pack_read
+from kvorum.wire.frames.writes import parse_put
 from tests.fuzz import sanitized
 from tests.fuzz.frames import ITEM_FUNCTIONS, Fuzzer, run
 
@@ -23,7 +28,9 @@ def test_every_function_accepts_and_rejects_what_python_does():
     outcomes = run(seed=1, frames=25_000)
     names = {
         name
-        for name, value in vars(bulk).items()
+        for module in pkgutil.iter_modules(frames.__path__, f"{frames.__name__}.")
+        for name, value in vars(importlib.import_module(module.name)).items()
+        if not name.startswith("_")
         if isinstance(value, native.extension.Accelerated)
     }
     names |= {"split_found", "parse_frame"}
@@ -59,10 +66,10 @@ def test_no_object_is_leaked():
 
 
 def test_an_accelerated_function_behaves_like_the_python_one():
-    assert list(inspect.signature(bulk.parse_put).parameters) == ["header", "body"]
-    assert bulk.pack_read([], view_ms=7) == bulk.pack_read([], 0, 7)
-    assert pickle.loads(pickle.dumps(bulk.parse_header)) is bulk.parse_header  # noqa: S301  # our own
-    header = bulk.parse_header(bulk.pack_frame(1, 2))
+    assert list(inspect.signature(parse_put).parameters) == ["header", "body"]
+    assert pack_read([], view_ms=7) == pack_read([], 0, 7)
+    assert pickle.loads(pickle.dumps(parse_header)) is parse_header  # noqa: S301  # our own
+    header = parse_header(pack_frame(1, 2))
     assert hash(header) == hash(tuple(iter(header)))
     with pytest.raises(TypeError):
-        bulk.parse_put(header)
+        parse_put(header)

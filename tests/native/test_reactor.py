@@ -15,8 +15,9 @@ from kvorum import native
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.node.bulk.connections.reactor import UNSENT_HEAD_BYTES_MAX, PythonReactor
 from kvorum.node.runtime.arena import Arena
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.stream import PythonStream
+from kvorum.wire.frames.header import Opcode, pack_frame
+from kvorum.wire.frames.session import ARENA_HEAD_BYTES
+from kvorum.wire.stream import PythonStream
 from tests.fuzz import connections
 
 MIB = 1 << 20
@@ -34,7 +35,7 @@ class Rig:
         is_python = kind == "python"
         make = PythonReactor if is_python else native.extension.Reactor
         memory, threads = self.arena.view(0, len(DATA)), 2 * self.has_threads
-        self.reactor = make(memory, self.arena.file, bulk.ARENA_HEAD_BYTES, threads)
+        self.reactor = make(memory, self.arena.file, ARENA_HEAD_BYTES, threads)
         near, self.peer = socket.socketpair()
         self.peer.setblocking(False)
         stream = (PythonStream if is_python else native.extension.Stream)(near)
@@ -80,7 +81,7 @@ def make_rig(request):
 
 
 def frame(request_id, body=b"", payload_bytes=0):
-    return bulk.pack_frame(bulk.Opcode.PUT, request_id, body, payload_bytes=payload_bytes)
+    return pack_frame(Opcode.PUT, request_id, body, payload_bytes=payload_bytes)
 
 
 def test_frames_of_any_size_arrive_whole_and_in_order(make_rig):

@@ -7,8 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum import native
-from kvorum.node.engine import Engine, EngineSettings
+from kvorum.node.engine.engine import Engine
 from kvorum.node.engine.handlers.lookups import pack_present
+from kvorum.node.engine.settings import EngineSettings
 from tests.native.test_keys import in_c
 
 pytestmark = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)

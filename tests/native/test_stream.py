@@ -21,8 +21,8 @@ import trustme
 from kvorum import native
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.system.tls_files import TlsMaterial
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.stream import PythonStream, open_stream, wait_ready
+from kvorum.wire.frames.header import Opcode, pack_frame
+from kvorum.wire.stream import PythonStream, open_stream, wait_ready
 
 DATA = memoryview(random.Random(3).randbytes(3 << 20))
 needs_native = pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
@@ -266,7 +266,7 @@ def test_a_stream_is_closed_only_after_the_call_that_uses_it():
 @EACH
 @pytest.mark.parametrize("is_tls", [False, True])
 def test_a_request_sends_its_trailer_and_returns_the_response(kind, is_tls):
-    response = bulk.pack_frame(bulk.Opcode.GET, 1, DATA[:20_000], payload_bytes=5)
+    response = pack_frame(Opcode.GET, 1, DATA[:20_000], payload_bytes=5)
     sums, seen = FrameSums((3, 4)), memoryview(bytearray(4 + 7 + 8))
     with pair(kind, kind, is_tls) as (client, server):
         assert client.request([b"head", b"abc", b"defg"], sums, 0.002, 0.0) == (len(seen), None)

@@ -10,8 +10,17 @@ import re
 from collections.abc import Callable
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    Miss,
+    Outcome,
+    Policy,
+    ReplicaBlock,
+    WriteItem,
+    WriteReply,
+)
+from kvorum.node.engine.events.blocks import (
     AbortReplica,
     AbortWriteBatch,
     ApplyNamespace,
@@ -21,27 +30,21 @@ from kvorum.node.engine.events import (
     BeginWriteBatch,
     CommitReplica,
     CommitWriteBatch,
-    Condition,
     Corrupt,
     CorruptPart,
     Delete,
     EndRead,
     Lookup,
     LookupReply,
-    Miss,
-    Outcome,
     PartSpan,
     Pin,
-    Policy,
     ReadBatch,
-    ReplicaBlock,
     ReplicaGrant,
     Stat,
     Tick,
     Touch,
-    WriteItem,
-    WriteReply,
 )
+from kvorum.node.engine.settings import EngineSettings
 from tests.scenarios.script import Command
 from tests.scenarios.stage import START_MS, Grant, Stage, clock_number, miss_text
 from tests.unit.node.engine.prompts import PAGE, SEGMENT, item, key_of, record, slot, words

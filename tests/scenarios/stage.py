@@ -6,9 +6,8 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    CorruptPart,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
     DropCold,
     Effect,
     Event,
@@ -21,6 +20,8 @@ from kvorum.node.engine.events import (
     Replicate,
     WriteItem,
 )
+from kvorum.node.engine.events.blocks import CorruptPart
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.arena import TaggedArena
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, key_of

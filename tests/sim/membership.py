@@ -13,18 +13,20 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 from kvorum.consensus.interface import AppliedThrough
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result
-from kvorum.consensus.machines.command import NO_SESSION
+from kvorum.consensus.machines.command import NO_SESSION, Kind, Outcome, Result
 from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.credentials import set_credential
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.migrations import PlanMoves, StepMove
 from kvorum.core.errors import UnavailableError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.control_view import ControlFeed, ControlView
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.node.control.cluster.state import ClusterState
-from kvorum.placement import Batch, ClusterFile, Member, MoveStep
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import Credential, Token
+from kvorum.placement.moves import Batch, MoveStep
+from kvorum.placement.topology import Member
 from tests.unit.consensus.machines.proposing import restored
 
 FILE = ClusterFile.local(3, 1, (7001, 7002, 7003), bytes(32), "p" * 16, "a" * 16)

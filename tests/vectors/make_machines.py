@@ -16,19 +16,15 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.consensus.machines import (
-    ControlMachine,
-    Kind,
-    Machine,
-    NamespacePolicy,
-    Proposal,
-    ShardMachine,
-)
+from kvorum.consensus.machines.base import Machine
+from kvorum.consensus.machines.command import Kind, Proposal
 from kvorum.consensus.machines.control import commands as control
 from kvorum.consensus.machines.control import host_logs
 from kvorum.consensus.machines.control.audit import EngineEntry, Update, encode_bodies
 from kvorum.consensus.machines.control.billing import HotPrefix, Prices, Report, Totals, encode_body
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.migrations import PlanMoves, StepMove, cancel_moves
+from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.consensus.machines.encoding import Writer
 from kvorum.consensus.machines.shard.commands import (
@@ -44,14 +40,17 @@ from kvorum.consensus.machines.shard.commands import (
     encode_delete,
     slot_bits,
 )
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import Manifest, manifest_key
 from kvorum.consensus.machines.shard.named_values import NamedValue, Reference, named_key
 from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED, Discard, Import, pack_pages
 from kvorum.consensus.machines.shard.slot_ownership import Transition, TransitionSlots
 from kvorum.core.pricing import PriceList
-from kvorum.placement import Batch, Member, Move, MoveStep, SlotMap
-from kvorum.placement.host_changes import Action, HostChange
-from kvorum.placement.moves import Fence
+from kvorum.placement.hosts.changes import Action, HostChange
+from kvorum.placement.moves import Batch, Fence, MoveStep
+from kvorum.placement.plan import Move
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 from tests.unit.consensus.machines.manual_commands import (
     move_slots,
     remove_node,

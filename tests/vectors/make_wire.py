@@ -17,11 +17,54 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import ArenaFullError, NotOwnerError
 from kvorum.core.status.supply import SUPPLY_COUNTS
 from kvorum.core.status.tally import Tally
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.calls import CallOpen, Method, pack_call
-from kvorum.v1.bulk.header import SUPPLY
-from kvorum.v1.bulk.pulls import FileRange, PullArgs, PullItem, pack_file_pull, pack_pull
-from kvorum.v1.bulk.tallies import pack_tally
+from kvorum.wire.frames.calls import CallOpen, Method, pack_call
+from kvorum.wire.frames.errors import pack_error
+from kvorum.wire.frames.header import (
+    DESCRIBE,
+    FATAL,
+    FDS,
+    LAST,
+    LOCATE,
+    REPLY,
+    SUPPLY,
+    TRAILER,
+    Opcode,
+    pack_frame,
+    parse_header,
+)
+from kvorum.wire.frames.lookups import BlockState, LookupResult, pack_found, pack_lookup
+from kvorum.wire.frames.pulls import FileRange, PullArgs, PullItem, pack_file_pull, pack_pull
+from kvorum.wire.frames.reads import (
+    GetItem,
+    Part,
+    Parts,
+    ReadArgs,
+    pack_parts,
+    pack_read,
+    pack_verdicts,
+)
+from kvorum.wire.frames.session import (
+    Auth,
+    AuthResult,
+    OpenArgs,
+    ViewLease,
+    pack_auth,
+    pack_open,
+    pack_release,
+    pack_stage,
+    pack_welcome,
+)
+from kvorum.wire.frames.shm_locations import pack_places
+from kvorum.wire.frames.tallies import pack_tally
+from kvorum.wire.frames.writes import (
+    IF_ABSENT,
+    IF_GROUP,
+    PutArgs,
+    PutItem,
+    PutResult,
+    pack_put,
+    pack_results,
+)
 
 TARGET: Final = Path(__file__).with_name("wire.json")
 EPOCH: Final = 0x0807060504030201
@@ -51,7 +94,7 @@ def plain(value: object) -> Any:  # whatever JSON has
 
 def frame(
     name: str,
-    opcode: bulk.Opcode,
+    opcode: Opcode,
     body: bytes,
     fields: object,
     payload: bytes = b"",
@@ -59,11 +102,11 @@ def frame(
 ) -> dict[str, Any]:
     """Return one vector."""
     header = {"epoch": EPOCH, "incarnation": 7, "payload_bytes": len(payload)} | header
-    data = bulk.pack_frame(opcode, 42, body, **header)
+    data = pack_frame(opcode, 42, body, **header)
     return {
         "name": name,
         "frame": (data + payload).hex(),
-        "header": bulk.parse_header(data)._asdict(),
+        "header": parse_header(data)._asdict(),
         "fields": plain(fields),
         "payload": payload.hex(),
     }
@@ -75,116 +118,114 @@ def vectors() -> list[dict[str, Any]]:
 
 
 def _session() -> list[dict[str, Any]]:
-    auth = bulk.Auth(b"\7" * 32, bytes(range(1, 33)))
-    welcome = bulk.AuthResult(300_000, 32, 64, 4_096, 1 << 29, 1 << 26, 1 << 26, "kvorum-a-0", "a")
-    opening = bulk.OpenArgs(KEY, "prompts")
-    ends = bulk.REPLY | bulk.LAST
+    auth = Auth(b"\7" * 32, bytes(range(1, 33)))
+    welcome = AuthResult(300_000, 32, 64, 4_096, 1 << 29, 1 << 26, 1 << 26, "kvorum-a-0", "a")
+    opening = OpenArgs(KEY, "prompts")
+    ends = REPLY | LAST
     return [
-        frame("auth", bulk.Opcode.AUTH, bulk.pack_auth(*auth), auth),
+        frame("auth", Opcode.AUTH, pack_auth(*auth), auth),
         frame(
             "auth answered",
-            bulk.Opcode.AUTH,
-            bulk.pack_welcome(welcome),
+            Opcode.AUTH,
+            pack_welcome(welcome),
             welcome,
-            flags=ends | bulk.FDS,
+            flags=ends | FDS,
         ),
-        frame("open", bulk.Opcode.OPEN, bulk.pack_open(*opening), opening),
-        frame("open answered", bulk.Opcode.OPEN, b"", {}, flags=ends, handle=1),
+        frame("open", Opcode.OPEN, pack_open(*opening), opening),
+        frame("open answered", Opcode.OPEN, b"", {}, flags=ends, handle=1),
     ]
 
 
 def _reads() -> list[dict[str, Any]]:
-    ends = bulk.REPLY | bulk.LAST
-    state = bulk.BlockState(0, 0, 1, 65_536, 99)
-    found = bulk.LookupResult(1, 5_000, 1_700_000_005_000, [state, bulk.BlockState(2, 0, 0, 0, 0)])
-    both, layout = bulk.LookupResult(2, 0, 0, [state, state._replace(group=100)]), (0, 2, 11)
+    ends = REPLY | LAST
+    state = BlockState(0, 0, 1, 65_536, 99)
+    found = LookupResult(1, 5_000, 1_700_000_005_000, [state, BlockState(2, 0, 0, 0, 0)])
+    both, layout = LookupResult(2, 0, 0, [state, state._replace(group=100)]), (0, 2, 11)
     sums = [checksums(text, 11, 11) for text in (b"first frame" * 2, b"other frame" * 2)]
-    places = bulk.pack_places(layout, [(4_097, 3, 8_192), (4_100, 1, 0)], sums)
-    items = [bulk.GetItem(KEY, 0, 99, 0), bulk.GetItem(PARENT, 1, 0, 16_383, 2, 5)]
+    places = pack_places(layout, [(4_097, 3, 8_192), (4_100, 1, 0)], sums)
+    items = [GetItem(KEY, 0, 99, 0), GetItem(PARENT, 1, 0, 16_383, 2, 5)]
     data = b"first frame" + b"other frame" + b"xyz" + b"a longer one"
     parts = [
-        bulk.Part(0, 0, 99, 0, 22, (11, 11), checksums(data[:22], 11, 11)),
-        bulk.Part(6),
-        bulk.Part(0, 1, 100, 0, 15, (3, 12), checksums(data[22:], 3, 12)),
+        Part(0, 0, 99, 0, 22, (11, 11), checksums(data[:22], 11, 11)),
+        Part(6),
+        Part(0, 1, 100, 0, 15, (3, 12), checksums(data[22:], 3, 12)),
     ]
     shown = [parts[0]._replace(offset=8_192), parts[1], parts[2]._replace(offset=4_096)]
-    got = bulk.Parts(64, 0, 0, 0, 0, parts)
-    seen = bulk.Parts(0, 3, 12, 10_000, 1_700_000_010_000, shown)
+    got = Parts(64, 0, 0, 0, 0, parts)
+    seen = Parts(0, 3, 12, 10_000, 1_700_000_010_000, shown)
     return [
         frame(
             "lookup",
-            bulk.Opcode.LOOKUP,
-            bulk.pack_lookup([KEY, PARENT], 5_000),
+            Opcode.LOOKUP,
+            pack_lookup([KEY, PARENT], 5_000),
             {"keys": [KEY.hex(), PARENT.hex()], "lease_ms": 5_000},
             handle=1,
             count=2,
-            flags=bulk.DESCRIBE,
+            flags=DESCRIBE,
             deadline_ms=5,
         ),
         frame(
             "lookup answered",
-            bulk.Opcode.LOOKUP,
-            bulk.pack_found(found),
+            Opcode.LOOKUP,
+            pack_found(found),
             found,
-            flags=ends | bulk.DESCRIBE,
+            flags=ends | DESCRIBE,
             count=2,
         ),
         frame(
             "lookup answered with places",
-            bulk.Opcode.LOOKUP,
-            bulk.pack_found(both) + places,
+            Opcode.LOOKUP,
+            pack_found(both) + places,
             both._replace(places=places),
-            flags=ends | bulk.DESCRIBE | bulk.LOCATE,
+            flags=ends | DESCRIBE | LOCATE,
             count=2,
         ),
         frame(
             "lookup answered by a replica that lags by 40 ms",
-            bulk.Opcode.LOOKUP,
-            bulk.pack_found(found),
+            Opcode.LOOKUP,
+            pack_found(found),
             found,
-            flags=ends | bulk.DESCRIBE,
+            flags=ends | DESCRIBE,
             count=2,
             deadline_ms=40,
         ),
         frame(
             "get",
-            bulk.Opcode.GET,
-            bulk.pack_read(items, 7),
-            bulk.ReadArgs(7, 0, items),
+            Opcode.GET,
+            pack_read(items, 7),
+            ReadArgs(7, 0, items),
             handle=1,
             count=2,
         ),
-        frame(
-            "get answered", bulk.Opcode.GET, bulk.pack_parts(got), got, data, flags=ends, count=3
-        ),
+        frame("get answered", Opcode.GET, pack_parts(got), got, data, flags=ends, count=3),
         frame(
             "view",
-            bulk.Opcode.VIEW,
-            bulk.pack_read(items[:1], 0, 10_000),
-            bulk.ReadArgs(0, 10_000, items[:1]),
+            Opcode.VIEW,
+            pack_read(items[:1], 0, 10_000),
+            ReadArgs(0, 10_000, items[:1]),
             handle=1,
             count=1,
         ),
-        frame("view answered", bulk.Opcode.VIEW, bulk.pack_parts(seen), seen, flags=ends, count=3),
+        frame("view answered", Opcode.VIEW, pack_parts(seen), seen, flags=ends, count=3),
         frame(
             "release",
-            bulk.Opcode.RELEASE,
-            bulk.pack_release([bulk.ViewLease(3, 12)]),
-            [bulk.ViewLease(3, 12)],
+            Opcode.RELEASE,
+            pack_release([ViewLease(3, 12)]),
+            [ViewLease(3, 12)],
             count=1,
         ),
         frame(
             "report",
-            bulk.Opcode.REPORT,
-            bulk.pack_read(items),
-            bulk.ReadArgs(0, 0, items),
+            Opcode.REPORT,
+            pack_read(items),
+            ReadArgs(0, 0, items),
             handle=1,
             count=2,
         ),
         frame(
             "report answered",
-            bulk.Opcode.REPORT,
-            bulk.pack_verdicts([True, False]),
+            Opcode.REPORT,
+            pack_verdicts([True, False]),
             [True, False],
             flags=ends,
             count=2,
@@ -193,73 +234,71 @@ def _reads() -> list[dict[str, Any]]:
 
 
 def _writes() -> list[dict[str, Any]]:
-    ends = bulk.REPLY | bulk.LAST
+    ends = REPLY | LAST
     data = b"equal frames" + b"of two, " + b"lengths"
     items = [
-        bulk.PutItem(KEY, PARENT, 3, 0, 0, 1, (6, 6), checksums(data[:12], 6, 6), size=12),
-        bulk.PutItem(PARENT, KEY, 4, 0, 0, 1, (8, 7), checksums(data[12:], 8, 7), codec=1, size=15),
+        PutItem(KEY, PARENT, 3, 0, 0, 1, (6, 6), checksums(data[:12], 6, 6), size=12),
+        PutItem(PARENT, KEY, 4, 0, 0, 1, (8, 7), checksums(data[12:], 8, 7), codec=1, size=15),
     ]
     staged = [items[0]._replace(offset=4_096)]
     blank = [items[0]._replace(frame_crc32c=bytes(8))]
     chosen = [items[0]._replace(if_group=99)]
     results = [
-        bulk.PutResult(1, None, 1, 101, ("a",), 2),
-        bulk.PutResult(3, None, 1, 0, (), 2),
-        bulk.PutResult(
-            4, NotOwnerError("another shard owns the slot", field="items[2]", limit="0")
-        ),
-        bulk.PutResult(4, ArenaFullError("the arena is full", retry_after_s=0.25)),
+        PutResult(1, None, 1, 101, ("a",), 2),
+        PutResult(3, None, 1, 0, (), 2),
+        PutResult(4, NotOwnerError("another shard owns the slot", field="items[2]", limit="0")),
+        PutResult(4, ArenaFullError("the arena is full", retry_after_s=0.25)),
     ]
     return [
         frame(
             "put",
-            bulk.Opcode.PUT,
-            bulk.pack_put(items, "engine-1"),
-            bulk.PutArgs(bulk.IF_ABSENT, "engine-1", items, 27),
+            Opcode.PUT,
+            pack_put(items, "engine-1"),
+            PutArgs(IF_ABSENT, "engine-1", items, 27),
             data,
             handle=1,
             count=2,
         ),
         frame(
             "put if group",
-            bulk.Opcode.PUT,
-            bulk.pack_put(chosen, "engine-1", bulk.IF_GROUP),
-            bulk.PutArgs(bulk.IF_GROUP, "engine-1", chosen, 12),
+            Opcode.PUT,
+            pack_put(chosen, "engine-1", IF_GROUP),
+            PutArgs(IF_GROUP, "engine-1", chosen, 12),
             data[:12],
             handle=1,
             count=1,
         ),
         frame(
             "put with a trailer",
-            bulk.Opcode.PUT,
-            bulk.pack_put(blank, "engine-1"),
-            bulk.PutArgs(bulk.IF_ABSENT, "engine-1", blank, 12),
+            Opcode.PUT,
+            pack_put(blank, "engine-1"),
+            PutArgs(IF_ABSENT, "engine-1", blank, 12),
             data[:12] + items[0].frame_crc32c,
-            flags=bulk.TRAILER,
+            flags=TRAILER,
             handle=1,
             count=1,
         ),
         frame(
             "put answered",
-            bulk.Opcode.PUT,
-            bulk.pack_results(results),
+            Opcode.PUT,
+            pack_results(results),
             results,
             flags=ends,
             count=4,
         ),
-        frame("stage", bulk.Opcode.STAGE, bulk.pack_stage(1 << 20), 1 << 20),
+        frame("stage", Opcode.STAGE, pack_stage(1 << 20), 1 << 20),
         frame(
             "stage answered",
-            bulk.Opcode.STAGE,
-            bulk.pack_stage(1 << 20),
+            Opcode.STAGE,
+            pack_stage(1 << 20),
             1 << 20,
-            flags=ends | bulk.FDS,
+            flags=ends | FDS,
         ),
         frame(
             "commit",
-            bulk.Opcode.COMMIT,
-            bulk.pack_put(staged, "engine-1"),
-            bulk.PutArgs(bulk.IF_ABSENT, "engine-1", staged, 12),
+            Opcode.COMMIT,
+            pack_put(staged, "engine-1"),
+            PutArgs(IF_ABSENT, "engine-1", staged, 12),
             handle=1,
             count=1,
         ),
@@ -268,45 +307,45 @@ def _writes() -> list[dict[str, Any]]:
 
 def _others() -> list[dict[str, Any]]:
     error = ArenaFullError("the arena is full", field="arena", limit="1 GiB", retry_after_s=0.25)
-    ends = bulk.REPLY | bulk.LAST
+    ends = REPLY | LAST
     return [
-        frame("error", bulk.Opcode.ERROR, bulk.pack_error(error), error, flags=ends),
-        frame("fatal", bulk.Opcode.ERROR, bulk.pack_error(error), error, flags=ends | bulk.FATAL),
-        frame("ping", bulk.Opcode.PING, b"hello", {}),
-        frame("cancel", bulk.Opcode.CANCEL, b"", {}),
+        frame("error", Opcode.ERROR, pack_error(error), error, flags=ends),
+        frame("fatal", Opcode.ERROR, pack_error(error), error, flags=ends | FATAL),
+        frame("ping", Opcode.PING, b"hello", {}),
+        frame("cancel", Opcode.CANCEL, b"", {}),
     ]
 
 
 def _calls() -> list[dict[str, Any]]:
     opening = CallOpen(Method.REPLICATE, "Bearer " + "p" * 16)
-    call = bulk.Opcode.CALL
+    call = Opcode.CALL
     return [
         frame("call", call, pack_call(*opening), opening, b"\x0a\x00", count=1),
-        frame("call ended by the caller", call, b"", {}, flags=bulk.LAST),
-        frame("call answered", call, b"", {}, b"\x08\x07", flags=bulk.REPLY, handle=1, count=1),
+        frame("call ended by the caller", call, b"", {}, flags=LAST),
+        frame("call answered", call, b"", {}, b"\x08\x07", flags=REPLY, handle=1, count=1),
     ]
 
 
 def _pulls() -> list[dict[str, Any]]:
     request = PullArgs("default", "llama", [PullItem(KEY, 9, 4), PullItem(PARENT, 9, 4)])
     ranges = [FileRange(3, 4_300, 4)]
-    pull, last = bulk.Opcode.PULL, bulk.REPLY | bulk.LAST
+    pull, last = Opcode.PULL, REPLY | LAST
     return [
         frame("pull", pull, pack_pull(request), request, count=2),
-        frame("pull answered", pull, b"\0", {}, b"data", flags=bulk.REPLY, count=1),
+        frame("pull answered", pull, b"\0", {}, b"data", flags=REPLY, count=1),
         frame("pull answered with a miss", pull, b"\2", {}, flags=last, count=1),
-        frame("pull file", bulk.Opcode.PULL_FILE, pack_file_pull(ranges), ranges, count=1),
-        frame("pull file answered", bulk.Opcode.PULL_FILE, b"", {}, b"data", flags=last),
+        frame("pull file", Opcode.PULL_FILE, pack_file_pull(ranges), ranges, count=1),
+        frame("pull file answered", Opcode.PULL_FILE, b"", {}, b"data", flags=last),
     ]
 
 
 def _tallies() -> list[dict[str, Any]]:
-    tally, opcode = Tally(8, 2, 4_096, 1, 512, {1: 3}), bulk.Opcode.TALLY
+    tally, opcode = Tally(8, 2, 4_096, 1, 512, {1: 3}), Opcode.TALLY
     supply = Tally(supply=dict(zip(SUPPLY_COUNTS, (700, 128, 256, 384, 64), strict=True)))
     return [
         frame("tally of an engine", opcode, pack_tally(supply), supply.supply, flags=SUPPLY),
         frame("tally", opcode, pack_tally(tally), tally.counts(), count=1),
-        frame("tally answered", opcode, b"", {}, flags=bulk.REPLY | bulk.LAST),
+        frame("tally answered", opcode, b"", {}, flags=REPLY | LAST),
     ]
 
 

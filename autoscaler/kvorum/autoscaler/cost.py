@@ -8,8 +8,8 @@ from typing import Final
 
 import numpy as np
 
-from kvorum.autoscaler.control import ControlSettings
 from kvorum.autoscaler.control.controller import size_after_scale_in
+from kvorum.autoscaler.control.settings import ControlSettings
 from kvorum.autoscaler.model import HostTraffic, MissRatioCurve
 from kvorum.core.config.settings import NUMBER, check_fields, require, setting
 

@@ -13,13 +13,14 @@ from typing import Final, NoReturn
 
 from kvorum.autoscaler.actuators import Actuator
 from kvorum.autoscaler.actuators.kubernetes import DelegatingResizer, KubernetesActuator
-from kvorum.autoscaler.control import Controller
-from kvorum.autoscaler.forecast import Forecaster
+from kvorum.autoscaler.control.controller import Controller
+from kvorum.autoscaler.forecast.forecaster import Forecaster
 from kvorum.autoscaler.model import Decision, Observation
 from kvorum.autoscaler.resize.resizer import Resizer, Survey
 from kvorum.autoscaler.resize.steps import Goal, Step, progress, wanted_shards
 from kvorum.autoscaler.settings import AutoscalerSettings, sizing_values
-from kvorum.autoscaler.signals import Reading, SignalSource
+from kvorum.autoscaler.signals.estimator import Reading
+from kvorum.autoscaler.signals.source import SignalSource
 from kvorum.client import AsyncAdmin
 from kvorum.client.tuning import Tuning
 from kvorum.core.errors import InvalidArgumentError, KvorumError, LeaseExpiredError

@@ -14,7 +14,7 @@ from kvorum.autoscaler.actuators.aws import AwsActuator
 from kvorum.autoscaler.actuators.dry_run import DryRunActuator
 from kvorum.autoscaler.actuators.kubernetes import KubernetesActuator
 from kvorum.autoscaler.actuators.local import LocalActuator
-from kvorum.autoscaler.forecast import Forecaster
+from kvorum.autoscaler.forecast.forecaster import Forecaster
 from kvorum.autoscaler.lease import LeaderElection
 from kvorum.autoscaler.loop import ControlLoop
 from kvorum.autoscaler.settings import AutoscalerSettings

@@ -8,11 +8,11 @@ from typing import Any, Final, get_type_hints
 
 from kvorum.autoscaler.actuators.aws import STEP_INSTANCES, AwsSettings
 from kvorum.autoscaler.actuators.kubernetes import KubernetesSettings
-from kvorum.autoscaler.control import ControlSettings
+from kvorum.autoscaler.control.settings import ControlSettings
 from kvorum.autoscaler.cost import CostSettings
-from kvorum.autoscaler.forecast import ForecastSettings
+from kvorum.autoscaler.forecast.forecaster import ForecastSettings
 from kvorum.autoscaler.schedule import EvictionSchedule
-from kvorum.autoscaler.signals import SignalSettings
+from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.core.config.settings import (
     DURATION,
     check_fields,

@@ -28,13 +28,13 @@ from bench.serving.paced.workloads import (
 )
 from bench.serving.systems import offload_config, process_trees, start_all, tree_cpu_s
 from bench.serving.traffic import Router
-from kvorum.cli.bench.certificates import Certificates
-from kvorum.cli.engine.server import kvorum_config
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import LOOPBACK, free_ports
 from kvorum.client import AsyncAdmin
 from kvorum.client.cluster.status import member_statuses
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
+from kvorum.tools.bench.certificates import Certificates
+from kvorum.tools.engine.server import kvorum_config
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.ports import LOOPBACK, free_ports
 from tests.engines.lmcache.server import lmcache_command
 
 _START_S: Final = 300.0

@@ -18,7 +18,7 @@ from bench.serving.paced import planned, workloads
 from bench.serving.paced.fleets import FLEETS, Fleet
 from bench.serving.paced.network import NetworkMeter
 from bench.serving.report import Row
-from kvorum.cli.engine.process import EngineError
+from kvorum.tools.engine.process import EngineError
 
 COLUMNS: Final = (
     "hit_ratio",

@@ -14,7 +14,7 @@ from typing import Final
 from bench.serving import models
 from bench.serving.paced import workloads
 from bench.serving.traffic import Turn
-from kvorum.cli.plan.estimate import GPU_HOSTS, OFFLOAD
+from kvorum.tools.plan.estimate import GPU_HOSTS, OFFLOAD
 
 _ENGINES: Final = len(workloads.ENGINE_HOSTS)
 _POD_MEMORY: Final = "2200MiB"

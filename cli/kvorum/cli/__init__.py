@@ -1,21 +1,21 @@
-"""The `kvorum` command, and `LocalCluster`, which runs a cluster on this machine.
+"""The `kvorum` command: its flags, output, logging, signals and exit codes.
 
-The command owns flags, logging, signals and exit codes.
-Exports are imported lazily to keep every command's startup fast.
+It also exports `LocalCluster`, which runs a cluster on this machine.
 """
 
-from __future__ import annotations
-
-import importlib
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.system.lazy_exports import lazy_exports
 
 __all__ = ["LocalCluster", "LocalSettings"]
 
-
-def __getattr__(name: str) -> object:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module("kvorum.cli.local.cluster"), name)
+if TYPE_CHECKING:
+    from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+else:
+    __getattr__ = lazy_exports(
+        __name__,
+        {
+            "LocalCluster": "kvorum.tools.local.cluster",
+            "LocalSettings": "kvorum.tools.local.cluster",
+        },
+    )

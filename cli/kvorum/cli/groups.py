@@ -7,8 +7,8 @@ import difflib
 import click
 from click.core import ParameterSource
 
-from kvorum.cli.errors import UsageError
 from kvorum.core.errors import shown
+from kvorum.tools.errors import UsageError
 
 
 class Group(click.Group):

@@ -11,10 +11,10 @@ from typing import Final, NoReturn
 
 import click
 
-from kvorum.cli.errors import ExitCode
 from kvorum.cli.groups import Group
 from kvorum.cli.output import report
 from kvorum.cli.parameters import quoting_inputs
+from kvorum.tools.errors import ExitCode
 
 # Imported lazily, so that a node does not load torch and `version` does not load gRPC.
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
@@ -23,8 +23,8 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "kvorum.cli.commands.init",
         "Write a new cluster's files, and a bundle for each machine",
     ),
-    "install": ("kvorum.cli.machine.install", "Install a bundle as systemd services"),
-    "uninstall": ("kvorum.cli.machine.uninstall", "Remove those services, and keep their data"),
+    "install": ("kvorum.cli.commands.install", "Install a bundle as systemd services"),
+    "uninstall": ("kvorum.cli.commands.uninstall", "Remove those services, and keep their data"),
     "certs": (
         "kvorum.cli.commands.security.certs",
         "Issue and renew certificates, and replace the CA",
@@ -32,11 +32,17 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "node": ("kvorum.cli.commands.node", "Run one cache node"),
     "host": ("kvorum.cli.commands.host", "Run the host node of a GPU host"),
     "edge": ("kvorum.cli.commands.edge", "Run one edge node"),
-    "status": ("kvorum.cli.commands.status", "Show supplied tokens, nodes, health and fill"),
+    "status": (
+        "kvorum.cli.commands.status.command",
+        "Show supplied tokens, nodes, health and fill",
+    ),
     "health": ("kvorum.cli.commands.health", "Check whether nodes are ready or safe to stop"),
     "selftest": ("kvorum.cli.commands.data.selftest", "Store and fetch data on every shard"),
-    "doctor": ("kvorum.cli.doctor.command", "Check that this host can use a cluster"),
-    "demo": ("kvorum.cli.demo", "Serve a real model's KV from a three-zone cluster"),
+    "doctor": ("kvorum.cli.commands.doctor", "Check that this host can use a cluster"),
+    "demo": (
+        "kvorum.cli.commands.demo.command",
+        "Serve a real model's KV from a three-zone cluster",
+    ),
     "put": ("kvorum.cli.commands.data.put", "Store a file under a name or a token list"),
     "get": ("kvorum.cli.commands.data.get", "Read a file back, verified"),
     "lookup": (
@@ -45,33 +51,39 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     ),
     "explain": ("kvorum.cli.commands.data.explain", "Say why a prompt misses, in any namespace"),
     "analyze": ("kvorum.cli.commands.analyze", "Find the prefix reuse in a log of requests"),
-    "plan": ("kvorum.cli.plan.command", "Estimate whether a cache pays, and its size"),
+    "plan": ("kvorum.cli.commands.plan.command", "Estimate whether a cache pays, and its size"),
     "named": ("kvorum.cli.commands.data.named", "Read, write and watch named values"),
     "namespace": (
-        "kvorum.cli.commands.namespace",
+        "kvorum.cli.commands.admin.namespace",
         "List, change, invalidate and delete namespaces",
     ),
-    "quota": ("kvorum.cli.commands.quota", "Show and set tenant quotas"),
-    "prices": ("kvorum.cli.commands.prices", "Show and set the prices of zone traffic and GPUs"),
-    "usage": ("kvorum.cli.commands.usage", "Show usage and cost, and set prices"),
+    "quota": ("kvorum.cli.commands.admin.quota", "Show and set tenant quotas"),
+    "prices": (
+        "kvorum.cli.commands.admin.prices",
+        "Show and set the prices of zone traffic and GPUs",
+    ),
+    "usage": ("kvorum.cli.commands.admin.usage", "Show usage and cost, and set prices"),
     "tenant": (
         "kvorum.cli.commands.security.tenant",
         "Add, list and remove tenants, and rotate tokens",
     ),
     "token": ("kvorum.cli.commands.security.token", "Rotate the admin and peer tokens"),
-    "shards": ("kvorum.cli.commands.shards", "List shards, and move slots between them"),
-    "edges": ("kvorum.cli.commands.edges", "List edge nodes, and offload reads to them"),
-    "autoscale": ("kvorum.cli.autoscale.command", "Scale the cluster with its load"),
-    "controller": ("kvorum.cli.kubernetes.command", "Scale and roll out a cluster on Kubernetes"),
-    "drain": ("kvorum.cli.commands.drain", "Take a node out of service"),
+    "shards": ("kvorum.cli.commands.admin.shards", "List shards, and move slots between them"),
+    "edges": ("kvorum.cli.commands.admin.edges", "List edge nodes, and offload reads to them"),
+    "autoscale": ("kvorum.cli.commands.autoscale.command", "Scale the cluster with its load"),
+    "controller": ("kvorum.cli.commands.controller", "Scale and roll out a cluster on Kubernetes"),
+    "drain": ("kvorum.cli.commands.admin.drain", "Take a node out of service"),
     "readmit": (
-        "kvorum.cli.commands.readmit",
+        "kvorum.cli.commands.admin.readmit",
         "Readmit a node that lost its disk",
     ),
-    "backup": ("kvorum.cli.commands.backup", "Back up the strong tier, or verify a backup"),
-    "restore": ("kvorum.cli.commands.restore", "Restore a backup"),
-    "bench": ("kvorum.cli.bench", "Compare throughput and latency with other systems"),
-    "chaos": ("kvorum.cli.chaos.command", "Inject faults into a cluster under load"),
+    "backup": ("kvorum.cli.commands.admin.backup", "Back up the strong tier, or verify a backup"),
+    "restore": ("kvorum.cli.commands.admin.restore", "Restore a backup"),
+    "bench": (
+        "kvorum.cli.commands.bench.command",
+        "Compare throughput and latency with other systems",
+    ),
+    "chaos": ("kvorum.cli.commands.chaos", "Inject faults into a cluster under load"),
     "check": ("kvorum.cli.commands.check", "Check recorded histories for consistency"),
     "version": ("kvorum.cli.commands.version", "Show version information"),
 }

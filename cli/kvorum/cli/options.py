@@ -2,29 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import logging
 import socket
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import fields, replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final
 
 import click
 from click.core import ParameterSource
 
-from kvorum.cli.errors import FileError, UsageError
-from kvorum.cli.files import block_format
 from kvorum.cli.output import FunctionT, common_options
-from kvorum.cli.parameters import ADDRESSES, duration, read_file
-from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy, Tls, environment
+from kvorum.cli.parameters import ADDRESSES, duration
+from kvorum.client.config import environment
 from kvorum.core.errors import UnauthenticatedError, UnavailableError
-from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.limits import CALL_S_MAX, CLUSTER_FILE_CHARS_MAX
+from kvorum.core.limits import CALL_S_MAX
 from kvorum.core.parsing.values import parse_token, split_address
 from kvorum.core.validation import check_name
-from kvorum.placement import ClusterFile
+from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.errors import UsageError
+from kvorum.tools.inputs import read_cluster_file, read_file
 
 __all__ = [
     "ENDPOINTS_DEFAULT",
@@ -41,99 +38,6 @@ ENDPOINTS_DEFAULT: Final = ",".join(environment.LOCAL_ENDPOINTS)
 _DISCOVERY_LOG: Final = logging.getLogger("kvorum.client.cluster.discovery")
 _LISTENS_S: Final = 1.0
 _PATH: Final = click.Path(path_type=Path)
-
-T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConnectionOptions:
-    """The values of the `connection_options` flags."""
-
-    endpoints: tuple[str, ...]
-    token: str | None = field(repr=False)
-    zone: str | None
-    timeout_s: float
-    tls_ca: Path | None
-    tls_cert: Path | None
-    tls_key: Path | None
-    history: Path | None = None
-
-    def tls(self) -> Tls | None:
-        """Return the certificates; None if no flag names one.
-
-        Raises:
-            FileError: a file cannot be read.
-            InvalidArgumentError: a certificate without its key.
-        """
-        if not (self.tls_ca or self.tls_cert or self.tls_key):
-            return None
-        try:
-            return Tls.from_files(ca=self.tls_ca, cert=self.tls_cert, key=self.tls_key)
-        except OSError as error:
-            paths = {"--tls-cert": self.tls_cert, "--tls-key": self.tls_key}
-            flags = {path.resolve(): flag for flag, path in paths.items() if path}
-            flag = flags.get(Path(str(error.filename)).resolve(), "--tls-ca")
-            message = f"cannot read {error.filename}: {error.strerror}"
-            raise FileError(message, field=flag) from error
-
-    def observer(self) -> Client:
-        """Return a client for status requests, which opens no namespace."""
-        return self._client("none", block_format.FINGERPRINT, NamespacePolicy(), create=False)
-
-    def files(
-        self, namespace: str, *, create: bool, policy: NamespacePolicy | None = None
-    ) -> Client:
-        """Return a connected client of a namespace of files; see `opened`."""
-        return self.opened(namespace, block_format.FINGERPRINT, create=create, policy=policy)
-
-    def for_key(self, namespace: str, key: str | block_format.TokenArray) -> Client:
-        """Return a connected client for a file's name, or for token ids in any namespace."""
-        if isinstance(key, str):
-            return self.files(namespace, create=False)
-        info = run_admin(self, lambda admin: admin.namespace(namespace))
-        return self.opened(namespace, info.fingerprint, create=False)
-
-    def opened(
-        self,
-        namespace: str,
-        fingerprint: Fingerprint,
-        *,
-        create: bool,
-        policy: NamespacePolicy | None = None,
-    ) -> Client:
-        """Return a connected client of a namespace.
-
-        Raises:
-            UnavailableError: no endpoint responds.
-            KvorumError: the namespace is missing, has another fingerprint, or belongs to another
-                tenant.
-        """
-        client = self._client(namespace, fingerprint, policy or NamespacePolicy(), create=create)
-        try:
-            client.connect(timeout_s=self.timeout_s)
-        except BaseException:
-            client.close()
-            raise
-        return client
-
-    def _client(
-        self, namespace: str, fingerprint: Fingerprint, policy: NamespacePolicy, *, create: bool
-    ) -> Client:
-        return Client(
-            self.endpoints,
-            namespace=namespace,
-            fingerprint=fingerprint,
-            zone=self.zone,
-            token=self.token,
-            tls=self.tls(),
-            policy=policy,
-            create=create,
-            settings=ClientSettings(
-                call_deadline_s=self.timeout_s,
-                history=self.history,
-                report_usage=False,
-            ),
-        )
 
 
 _COMMAND_LINE: Final = ParameterSource.COMMANDLINE
@@ -258,23 +162,6 @@ def _listens(node: str) -> bool:
         return probe.connect_ex(split_address(node)) == 0
 
 
-def run_admin(
-    connection: ConnectionOptions, work: Callable[[AsyncAdmin], Coroutine[Any, Any, T]]
-) -> T:
-    """Run `work` with an admin client and return its result."""
-
-    async def run() -> T:
-        async with AsyncAdmin(
-            connection.endpoints,
-            token=connection.token,
-            tls=connection.tls(),
-            timeout_s=connection.timeout_s,
-        ) as admin:
-            return await work(admin)
-
-    return asyncio.run(run())
-
-
 def admin_options(function: FunctionT) -> FunctionT:
     """Add `--admin-token` and `--cluster`, which set the token in `connection`."""
     return _token_options(function, required=True)
@@ -370,11 +257,15 @@ def _token_of(cluster: Path | None) -> str:
     return read_cluster_file(cluster).admin_token
 
 
-def read_cluster_file(path: Path) -> ClusterFile:
-    """Read and parse the file named by `--cluster`.
+dry_run_option: Final = click.option(
+    "--dry-run", is_flag=True, help="Print the changes, and make none."
+)
 
-    Raises:
-        FileError: it cannot be read.
-        InvalidArgumentError: it is not a valid cluster file.
-    """
-    return ClusterFile.parse(read_file(path, "--cluster", CLUSTER_FILE_CHARS_MAX))
+
+drives_option: Final = click.option(
+    "--drive",
+    "drives",
+    multiple=True,
+    metavar="DIR",
+    help="Mount point of a drive that keeps KV, in its subdirectory kvorum; repeatable.",
+)

@@ -8,15 +8,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Final
 
 import click
 
-from kvorum.cli.errors import FileError
-from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
-from kvorum.core.parsing.documents import read_text
+from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import (
     parse_duration,
     parse_host,
@@ -108,20 +104,3 @@ def duration(min_s: float = 0.0, max_s: float = math.inf) -> Parsed:
         return seconds
 
     return Parsed("duration", parse)
-
-
-def read_file(path: Path, flag: str, bytes_max: int = limits.SETTINGS_FILE_BYTES_MAX) -> str:
-    """Return the text of the file that `flag` names.
-
-    Raises:
-        FileError: it cannot be read, or is not text.
-        TooLargeError: it is larger than `bytes_max`.
-    """
-    try:
-        return read_text(path, bytes_max, flag)
-    except OSError as error:
-        raise FileError(f"cannot read {path}: {error.strerror}", field=flag) from error
-    except TooLargeError:
-        raise
-    except InvalidArgumentError as error:
-        raise FileError(error.message, field=flag) from error

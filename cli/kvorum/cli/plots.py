@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.output import FunctionT
 from kvorum.core.errors import install_hint
+from kvorum.tools.errors import FileError, UsageError
 
 if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+    pass
 
 _ENDINGS: Final = (".png", ".svg")
 
@@ -29,23 +28,6 @@ def plot_option(subject: str) -> Callable[[FunctionT], FunctionT]:
         callback=lambda _context, _parameter, path: path and _checked(path),
         help=f"Plot {subject} as .svg or .png; needs matplotlib.",
     )
-
-
-@contextlib.contextmanager
-def open_figure(path: Path, size_inches: tuple[float, float]) -> Iterator[Figure]:
-    """Yield an empty figure, and write it to `path` at the end of the block.
-
-    Raises:
-        FileError: the file cannot be written.
-    """
-    from matplotlib.figure import Figure  # noqa: PLC0415  # an extra
-
-    figure = Figure(figsize=size_inches, layout="constrained")
-    yield figure
-    try:
-        figure.savefig(path)
-    except OSError as error:
-        raise FileError(f"cannot write {path}: {error.strerror}", field="--plot") from error
 
 
 def _checked(path: Path) -> Path:

@@ -1,21 +1,24 @@
 """Client library for inference workers: look up a prompt, fetch its KV and store new blocks.
 
-Exports are imported on first use, so that a node can use the bulk transport without loading NumPy.
+Exports are imported on first use, so that a command that needs only a part starts quickly.
 """
 
 import importlib
 from typing import TYPE_CHECKING
 
-from kvorum.client import forks  # noqa: F401  # must come before any import of grpc
+from kvorum.system import forks  # noqa: F401  # must come before any import of grpc
 
 if TYPE_CHECKING:
     from kvorum.client.admin.api import AsyncAdmin, Invalidation, NamespaceInfo
-    from kvorum.client.client import AsyncClient
+    from kvorum.client.api.client import AsyncClient
+    from kvorum.client.api.named import AsyncNamedValues, NamedValues
+    from kvorum.client.api.sync import Client
     from kvorum.client.cluster.checks import NodeHealth
-    from kvorum.client.metrics import ClientMetrics
-    from kvorum.client.named import AsyncNamedValues, NamedValues
-    from kvorum.client.policy import Consistency, Locality, NamespacePolicy, Tier
-    from kvorum.client.results import (
+    from kvorum.client.config.policy import Consistency, Locality, NamespacePolicy, Tier
+    from kvorum.client.config.settings import ClientSettings, Tls
+    from kvorum.client.monitoring.metrics import ClientMetrics
+    from kvorum.client.monitoring.stats import ClientStats
+    from kvorum.client.types.results import (
         BlockStat,
         Fetched,
         Hit,
@@ -31,10 +34,7 @@ if TYPE_CHECKING:
         StoreOutcome,
         StoreResult,
     )
-    from kvorum.client.settings import ClientSettings, Tls
-    from kvorum.client.stats import ClientStats
-    from kvorum.client.sync import Client
-    from kvorum.client.topology import (
+    from kvorum.client.types.topology import (
         GroupReplica,
         NamespaceUse,
         NodeInfo,
@@ -92,9 +92,10 @@ __all__ = [
 ]
 
 _MODULES = (
-    "client.admin", "client.client", "client.cluster.checks", "client.metrics", "client.named",
-    "client.policy", "client.results", "client.settings", "client.stats", "client.sync",
-    "client.topology", "core.extras", "core.fingerprint", "core.lookups.miss_reason",
+    "client.admin.api", "client.api.client", "client.api.named", "client.api.sync",
+    "client.cluster.checks", "client.config.policy", "client.config.settings",
+    "client.monitoring.metrics", "client.monitoring.stats", "client.types.results",
+    "client.types.topology", "core.extras", "core.fingerprint", "core.lookups.miss_reason",
 )  # fmt: skip
 
 if not TYPE_CHECKING:  # a type checker would accept any name

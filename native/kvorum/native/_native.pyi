@@ -36,7 +36,7 @@ class FrameSums:
 class TlsContext:
     def __init__(self, ca: str | None, identity_path: str | None, *, server_side: bool) -> None: ...
 
-# See `kvorum.v1.bulk.stream.Stream`.
+# See `kvorum.wire.stream.Stream`.
 class Stream:
     def __init__(
         self, sock: Socket, context: TlsContext | None = None, server_name: str | None = None

@@ -501,3 +501,8 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, str]:
                 raise unknown_setting(name, known, what)
             values[name] = value
     return values
+
+
+def environment_of(name: str) -> str:
+    """Return the environment variable of the setting `name`."""
+    return ENVIRONMENT_PREFIX + name.upper()

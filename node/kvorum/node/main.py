@@ -31,8 +31,8 @@ from kvorum.node.member.server import Node
 from kvorum.node.nonvoting.server import NonVotingNode
 from kvorum.node.runtime import process
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterFile
-from kvorum.system import native_module
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.system import forks, native_module  # noqa: F401  # disables the fork handlers of gRPC
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -5,11 +5,11 @@ Python imports this module in both processes of a node, because its directory is
 
 from kvorum.consensus.machines.control import host_logs
 from kvorum.node.data import tombstone_log
-from kvorum.node.engine import EngineSettings
-from kvorum.placement import host_changes
+from kvorum.node.engine.settings import EngineSettings
+from kvorum.placement.hosts import changes
 
 host_logs.LOG_BYTES_MAX = 256 << 10
 host_logs.UNPINS_BYTES_MAX = 32 << 10
-host_changes.NAMED_MAX = 256
+changes.NAMED_MAX = 256
 tombstone_log.RECORDS_MAX = 4_096
 EngineSettings.__init__.__kwdefaults__.update(tombstones_max=256, unpins_max=256)

@@ -13,8 +13,8 @@ import tempfile
 import urllib.request
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.engine.process import ProcessGroup, metric, read_url
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.engine.process import ProcessGroup, metric, read_url
+from kvorum.tools.local.ports import free_ports
 from tests.engines.environments import engine_environment
 from tests.engines.vllm.server import START_S, kvorum_config
 from tests.integration.support.settling import eventually

@@ -7,7 +7,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import engine_environment, python_of, run_pytest
 from tests.engines.lmcache.server import (
     CHUNK_TOKENS,

@@ -5,8 +5,8 @@ import json
 import socket
 import subprocess
 
-from kvorum.cli.engine.process import ProcessGroup
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.engine.process import ProcessGroup
+from kvorum.tools.local.ports import free_ports
 from tests.engines.environments import engine_environment, python_of
 from tests.engines.vllm.server import START_S, VllmServer, read_url
 from tests.integration.support.settling import eventually

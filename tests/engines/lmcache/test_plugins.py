@@ -30,9 +30,9 @@ from lmcache.v1.memory_management import MemoryFormat, MemoryObjMetadata, Tensor
 from lmcache.v1.platform import consume_fd
 from vllm.v1.core import kv_cache_utils
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client.engines.lmcache import l2
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import ROOT, engine_environment
 from tests.engines.lmcache.server import kvorum_l2
 from tests.integration.support.settling import eventually

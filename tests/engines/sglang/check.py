@@ -4,7 +4,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import ROOT, engine_environment, python_of, run_pytest
 from tests.engines.report import Report
 

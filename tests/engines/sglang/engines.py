@@ -13,8 +13,8 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from kvorum.cli.local.ports import free_ports
 from kvorum.core import limits
+from kvorum.tools.local.ports import free_ports
 from tests.engines.sglang import cpu
 from tests.engines.vllm.models import save_model, tokens
 from tests.integration.support.settling import eventually

@@ -34,10 +34,10 @@ from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.runtime_context import derive_attention_ranks, get_context, get_flags, get_parallel
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.client.engines import sglang_updates
-from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.sglang import updates
+from kvorum.client.engines.shared.settings import process_metrics
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.sglang import hicache
 from tests.engines.sglang.hicache import indices, page_bytes, randomized
 from tests.integration.support.settling import eventually
@@ -272,7 +272,7 @@ def test_shared_kv_without_a_ranks_own_state_is_a_miss(open_rank):
     ],
 )
 def test_a_server_neither_loads_nor_stores_after_an_update(open_rank, caplog, monkeypatch, update):
-    monkeypatch.setattr(sglang_updates, "_history", sglang_updates._History())
+    monkeypatch.setattr(updates, "_history", updates._History())
     controller = open_rank(0, {"kv": hicache.mha_pool})
     back_up(controller)
     restore(controller)

@@ -18,10 +18,10 @@ from sglang.srt.mem_cache.hicache_storage import (
 from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
 from sglang.srt.runtime_context import get_parallel
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.sglang import hicache
 from tests.engines.sglang.hicache import (
     attach,

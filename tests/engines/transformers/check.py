@@ -8,10 +8,10 @@ from typing import NamedTuple
 import torch
 import transformers
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.client.engines.huggingface.kv_cache import cache_argument
 from kvorum.client.engines.transformers import KvorumCache
+from kvorum.client.engines.transformers.kv_cache import cache_argument
 from kvorum.core.limits import BLOCK_TOKENS_DEFAULT
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import MODEL
 from tests.engines.prompts import KINDS, prompt
 from tests.engines.report import Report

@@ -11,8 +11,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings  # noqa: E402
 from kvorum.client import Client, ClientSettings, Fingerprint  # noqa: E402
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings  # noqa: E402
 
 LONG_TIMEOUTS: Final = ClientSettings(lookup_budget_s=10.0)
 """Long timeouts, because a shared machine may stall any process; stalls are not tested here."""

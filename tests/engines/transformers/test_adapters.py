@@ -126,7 +126,7 @@ def test_activated_lora_bypasses_the_cache(serve):
 @pytest.mark.timeout(300)
 def test_identity_does_not_depend_on_the_process():
     program = """
-from kvorum.client.engines.huggingface.guard import ModelGuard
+from kvorum.client.engines.transformers.guard import ModelGuard
 from kvorum.client.engines.transformers import fingerprint_of
 from tests.engines.transformers.test_adapters import adapted
 model = adapted()

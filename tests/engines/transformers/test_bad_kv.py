@@ -9,7 +9,7 @@ from tests.engines.transformers.test_cache import ALWAYS_FETCH, Worker, generate
 from tests.engines.transformers.tiny import generator_of, make_model, make_prompt, torch
 
 # isort: split
-from kvorum.client.engines.huggingface.kv_cache import CacheShape, ObservedCache
+from kvorum.client.engines.transformers.kv_cache import CacheShape, ObservedCache
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 

@@ -14,8 +14,8 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from kvorum.client import Client, ClientMetrics
-from kvorum.client.engines.huggingface.kv_cache import cache_argument
 from kvorum.client.engines.transformers import GeneratorSettings, KvorumCache, fingerprint_of
+from kvorum.client.engines.transformers.kv_cache import cache_argument
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from tests.engines.transformers.tiny import (
     BLOCK_TOKENS,

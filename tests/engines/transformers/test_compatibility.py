@@ -12,8 +12,7 @@ from tests.engines.transformers.tiny import (
 )
 
 # isort: split
-from kvorum.client.engines.huggingface import kv_cache
-from kvorum.client.engines.transformers import fingerprint_of
+from kvorum.client.engines.transformers import fingerprint_of, kv_cache
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 

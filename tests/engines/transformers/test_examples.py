@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.demo import model as demo_model
-from kvorum.cli.local.cluster import LocalCluster
+from kvorum.tools.demo import model as demo_model
+from kvorum.tools.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -14,15 +14,15 @@ import pytest
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
-from kvorum.cli.demo import model as vocabulary  # noqa: E402
-from kvorum.cli.local.cluster import LocalCluster  # noqa: E402
-from kvorum.cli.local.ports import free_ports  # noqa: E402
 from kvorum.client import ClientSettings, MissReason  # noqa: E402
 from kvorum.client.engines.transformers import (  # noqa: E402
     CachedGenerator,
     fingerprint_of,
 )
 from kvorum.core.errors import FingerprintError, InvalidArgumentError  # noqa: E402
+from kvorum.tools.demo import model as vocabulary  # noqa: E402
+from kvorum.tools.local.cluster import LocalCluster  # noqa: E402
+from kvorum.tools.local.ports import free_ports  # noqa: E402
 from tests.engines.transformers.conftest import OpenClient  # noqa: E402
 from tests.engines.transformers.tiny import BLOCK_TOKENS, generator_of, make_model, make_prompt  # noqa: E402
 

@@ -5,8 +5,8 @@ import pytest
 from tests.engines.transformers.tiny import make_model, make_prompt, reused, torch, transformers
 
 # isort: split
+from kvorum.client.buffers.weights import fold
 from kvorum.client.engines.transformers import fingerprint_of
-from kvorum.client.weights import fold
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 

@@ -10,7 +10,7 @@ from tests.engines.transformers.test_cache import PROMPT, Worker, generate
 from tests.engines.transformers.tiny import make_model, make_prompt, reused, torch
 
 # isort: split
-from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.shared.settings import process_metrics
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 

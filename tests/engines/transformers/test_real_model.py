@@ -12,10 +12,12 @@ import pytest
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
-from kvorum.cli.demo import model as demo_model  # noqa: E402
-from kvorum.cli.demo import prompts  # noqa: E402
-from kvorum.client.engines.huggingface import kv_cache  # noqa: E402
-from kvorum.client.engines.transformers import fingerprint_of  # noqa: E402
+from kvorum.client.engines.transformers import (  # noqa: E402
+    fingerprint_of,
+    kv_cache,
+)
+from kvorum.tools.demo import model as demo_model  # noqa: E402
+from kvorum.tools.demo import prompts  # noqa: E402
 from tests.engines.transformers.conftest import OpenClient  # noqa: E402
 from tests.engines.transformers.tiny import Capture, continue_generation, generator_of, prefill  # noqa: E402
 

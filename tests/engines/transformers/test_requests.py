@@ -118,7 +118,7 @@ def test_windows_are_stored_in_order_until_one_is_refused(
     generator, sent, real_store = serve(make_model()), [], Client.store
     reused(generator)
     monkeypatch.setattr(
-        "kvorum.client.engines.huggingface.model_connector._WINDOW_BYTES", 3 * BLOCK_BYTES
+        "kvorum.client.engines.transformers.model_connector._WINDOW_BYTES", 3 * BLOCK_BYTES
     )
     monkeypatch.setattr(Client, "store", store)
     reused(generator, make_prompt(165))

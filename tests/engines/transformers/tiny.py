@@ -11,8 +11,11 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
 from kvorum.client import Client  # noqa: E402
-from kvorum.client.engines.huggingface import kv_cache  # noqa: E402
-from kvorum.client.engines.transformers import CachedGenerator, GeneratorSettings  # noqa: E402
+from kvorum.client.engines.transformers import (  # noqa: E402
+    CachedGenerator,
+    GeneratorSettings,
+    kv_cache,
+)
 
 BLOCK_TOKENS: Final = 16
 VOCABULARY: Final = 512

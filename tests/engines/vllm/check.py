@@ -15,8 +15,8 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.ports import free_ports
 from tests.engines.environments import python_of, run_module, run_pytest
 from tests.engines.lmcache.server import LmcacheServer, redis_l2
 from tests.engines.prompts import KINDS, prompt

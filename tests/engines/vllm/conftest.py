@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import engine_environment
 from tests.integration.vllm.time_limits import (  # noqa: F401  # fixtures
     long_load_limit,

@@ -27,7 +27,7 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, KeyExtras
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm import releases
 from kvorum.client.prompts.chains import ChainOps
 from tests.engines.vllm import engine_parts

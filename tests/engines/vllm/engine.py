@@ -16,8 +16,8 @@ from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown
 from vllm.platforms.cpu import CpuPlatform
 
 from kvorum.client import Client
-from kvorum.client.engines.connector.break_even import BreakEven
-from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.shared.break_even import BreakEven
+from kvorum.client.engines.shared.settings import process_metrics
 from tests.engines.vllm.models import save_model, tokens
 from tests.engines.vllm.server import plugin_config
 from tests.integration.support.usage import billed, flush

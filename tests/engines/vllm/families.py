@@ -15,12 +15,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from kvorum.cli.bench.certificates import Certificates
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.keyed import KeyedStore, Value
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, Value
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from kvorum.tools.bench.certificates import Certificates
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests import failure_report, machine_lock
 from tests.engines.vllm.models import FAMILIES, save_family, tokens
 from tests.engines.vllm.server import VllmServer, kvorum_config

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from kvorum.client import Client
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared.keyed import KeyedStore
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.faults import wrong_layers
 from tests.engines.vllm.models import tokens

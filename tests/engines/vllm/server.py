@@ -3,8 +3,8 @@
 import json
 import urllib.request
 
-from kvorum.cli.engine.process import REQUEST_S, read_url
-from kvorum.cli.engine.server import Completion, Server, kvorum_config
+from kvorum.tools.engine.process import REQUEST_S, read_url
+from kvorum.tools.engine.server import Completion, Server, kvorum_config
 from tests.engines.environments import MODEL, engine_environment, python_of
 from tests.integration.support.settling import eventually
 

@@ -14,15 +14,15 @@ import numpy as np
 import pytest
 import vllm
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client import Client
-from kvorum.client.engines.connector import audit
-from kvorum.client.engines.connector.audit_calls import AuditCalls
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared.audit import sampler
+from kvorum.client.engines.shared.audit.calls import AuditCalls
+from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.engines.vllm.tier import audit as tier_audit
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import ROOT
 from tests.engines.vllm.engine import intercept, metric, start, unloaded
 from tests.engines.vllm.models import FAMILIES, save_family, save_model, tokens
@@ -51,7 +51,7 @@ def audits():
 
 @pytest.fixture
 def every_hit(monkeypatch):
-    monkeypatch.setattr(audit.AuditPolicy, "admit", lambda *_, **__: True)
+    monkeypatch.setattr(sampler.AuditPolicy, "admit", lambda *_, **__: True)
 
 
 def send_all(engine):
@@ -126,7 +126,7 @@ def test_in_report_mode_an_engine_keeps_loading(cluster, tmp_path, monkeypatch, 
         writer.generate(PROMPTS[0])
     with start(save_family(tmp_path / "own", kind, seed=74), cluster, options) as engine:
         with monkeypatch.context() as patch, audits() as results:
-            patch.setattr(audit.AuditPolicy, "admit", lambda *_, **__: True)
+            patch.setattr(sampler.AuditPolicy, "admit", lambda *_, **__: True)
             for _ in range(4):
                 engine.generate(PROMPTS[0])
         assert (results, metric("kvorum_client_audit_failed")) == ({"difference": 4}, 1)
@@ -144,7 +144,7 @@ def test_hits_with_media_are_not_audited(offset, is_audited):
     image = SimpleNamespace(mm_position=SimpleNamespace(offset=offset, length=10))
     request = SimpleNamespace(mm_features=[image], kv_transfer_params=None)
     state = RequestState(request, 0, 0, 256, Future(), 0.0)
-    Auditor(audit.AuditMode.STOP, 16, is_enabled=True).consider(state, 128, 256)
+    Auditor(sampler.AuditMode.STOP, 16, is_enabled=True).consider(state, 128, 256)
     assert bool(state.audit) == is_audited
 
 

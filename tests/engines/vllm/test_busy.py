@@ -6,7 +6,7 @@ import pytest
 import vllm
 
 from kvorum.client import Client
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm import planner
 from kvorum.client.engines.vllm.request_state import Phase
 from kvorum.client.engines.vllm.tier import host_cache

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from kvorum.cli.engine.process import metric
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.engine.process import metric
+from kvorum.tools.local.ports import free_ports
 from tests.engines.vllm.families import LENGTH, Stored, TinyServer, compute
 from tests.engines.vllm.models import FAMILIES, save_family, tokens
 from tests.engines.vllm.server import kvorum_config, read_url

@@ -14,14 +14,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvorum.cli.doctor import command
-from kvorum.cli.doctor.vllm_check import NAMESPACE_PREFIX, prompt
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.cli.commands import doctor as command
 from kvorum.cli.main import run
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.keyed import KeyedStore, Value
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, Value
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from kvorum.tools.doctor.vllm_check import NAMESPACE_PREFIX, prompt
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.vllm.models import FAMILIES, save_family
 from tests.engines.vllm.server import kvorum_config
 from tests.engines.vllm.two_hosts import node_flags, on_host

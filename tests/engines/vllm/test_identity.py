@@ -14,10 +14,10 @@ from vllm.config import LoadConfig
 from vllm.platforms import current_platform
 from vllm.v1.core.block_pool import BlockPool
 
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import identity, page_formats, releases, weights
-from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
+from kvorum.wire.connections.endpoints import boot_id
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.models import save_model
 

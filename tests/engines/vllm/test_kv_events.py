@@ -10,7 +10,7 @@ from vllm.lora.request import LoRARequest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.vllm.events import host_index
 from kvorum.client.prompts.chains import ChainOps
 from tests.engines.vllm.engine import metric, start

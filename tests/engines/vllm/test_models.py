@@ -14,9 +14,7 @@ from vllm.config import PoolerConfig
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.models.config import MODELS_CONFIG_MAP, VerifyAndUpdateConfig
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import free_ports
-from kvorum.client.engines.connector import settings
+from kvorum.client.engines.shared import settings
 from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.identity import block_tokens_of
 from kvorum.core.errors import (
@@ -25,6 +23,8 @@ from kvorum.core.errors import (
     TooLargeError,
     UnauthenticatedError,
 )
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.ports import free_ports
 from tests.engines.environments import MODEL
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.models import FAMILIES, SIZES, save_adapter, save_model, tokens

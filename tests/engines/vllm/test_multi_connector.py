@@ -7,11 +7,11 @@ import pytest
 from vllm.config import KVTransferConfig
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.ports import free_ports
 from tests.engines.vllm.engine import intercept, start
 from tests.engines.vllm.families import TinyServer
 from tests.engines.vllm.models import save_family, tokens

@@ -11,8 +11,8 @@ import openai
 import pytest
 
 from examples import openai_chat
-from kvorum.cli.local.ports import free_ports
 from kvorum.client.prompts import wrap_openai
+from kvorum.tools.local.ports import free_ports
 from tests.engines.environments import ROOT
 from tests.integration.prompts.fake_vllm import CALL, FakeVllm
 from tests.integration.prompts.test_openai import (

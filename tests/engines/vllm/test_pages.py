@@ -21,11 +21,11 @@ from vllm.v1.kv_cache_interface import (
 )
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.finite import FiniteCheck
 from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, StagingBuffer
 from kvorum.client.engines.vllm.pinning import PinnedAreas
+from kvorum.wire.connections.shared_memory import StagingArea
 from tests.engines.vllm import deferred_cuda
 from tests.integration.support.settling import eventually
 

@@ -5,8 +5,8 @@ import math
 import pytest
 from vllm.v1.kv_cache_interface import MambaSpec, SlidingWindowSpec
 
-from kvorum.cli.plan.model.checkpoint import Checkpoint, read_checkpoint
-from kvorum.cli.plan.model.sizes import describe
+from kvorum.tools.plan.model.checkpoint import Checkpoint, read_checkpoint
+from kvorum.tools.plan.model.sizes import describe
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.models import FAMILIES, Family, save_model
 

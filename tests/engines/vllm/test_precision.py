@@ -9,7 +9,7 @@ pytest.importorskip("vllm")
 import torch
 from vllm.config.quantization import QuantizationConfigArgs
 
-from kvorum.client.engines.connector.floats import has_non_finite
+from kvorum.client.engines.shared.floats import has_non_finite
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.precision import arithmetic_bits, audited_layers
 

@@ -250,7 +250,7 @@ def test_weights_from_a_daemon_are_identified_in_memory(cluster, tmp_path, monke
 
 
 def test_the_checksum_covers_shared_and_padded_weights(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("kvorum.client.weights._COPY_BYTES_MAX", 1 << 10)
+    monkeypatch.setattr("kvorum.client.buffers.weights._COPY_BYTES_MAX", 1 << 10)
     with start(save_family(tmp_path, "llama"), cluster):  # a parameter needs the process groups
         layer = torch.nn.Module()
         layer.weight = SharedWeightParameter(weight_loader=lambda *_: None)

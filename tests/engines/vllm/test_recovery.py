@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from kvorum.client import Client
-from kvorum.client.engines.connector import audit
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared.audit import sampler
+from kvorum.client.engines.shared.keyed import KeyedStore
 from tests.engines.environments import ROOT
 from tests.engines.vllm import engine as engines
 from tests.engines.vllm.engine import intercept, metric, unloaded
@@ -104,7 +104,7 @@ def test_a_wrong_block_is_removed_with_its_dependents(cluster, alone, tmp_path, 
         wrong = [engine.generate(prompt) for prompt in QUESTIONS]
         assert wrong[-1].logprobs != pytest.approx(right[-1].logprobs, abs=0.01)
         with monkeypatch.context() as patch, audits() as results:
-            patch.setattr(audit.AuditPolicy, "admit_whole", lambda *_, **__: True)
+            patch.setattr(sampler.AuditPolicy, "admit_whole", lambda *_, **__: True)
             # vLLM's own caches have the wrong system prompt, and keep it until `generate`.
             engine.generate_all(QUESTIONS[:1])[0].assert_equals(right[0])
         assert results == {"difference": 1}

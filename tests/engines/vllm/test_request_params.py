@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from vllm.lora.request import LoRARequest
 
 from kvorum.client import prompts
-from kvorum.client.engines.connector import request_pins
+from kvorum.client.engines.shared import request_pins
 from tests.engines.vllm.engine import metric, sampling, start
 from tests.engines.vllm.models import FAMILIES, save_adapter, save_family, tokens
 from tests.engines.vllm.test_models import audio, listener

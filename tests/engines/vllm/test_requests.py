@@ -12,8 +12,8 @@ from kvorum.client.engines.vllm import planner, scheduler
 from kvorum.client.engines.vllm.messages import Save
 from kvorum.client.engines.vllm.pages import StagingBuffer
 from kvorum.client.ops.calls import writing_as
-from kvorum.client.transport.bulk.connection import Connection
 from kvorum.core.errors import OverloadedError
+from kvorum.wire.connections.connection import Connection
 from tests.engines.vllm.engine import (
     FixedFetchTime,
     intercept,

@@ -13,7 +13,7 @@ import shutil
 import pytest
 from vllm.lora.request import LoRARequest
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.vllm import faults
 from tests.engines.vllm.engine import plain_llm, sampling, start
 from tests.engines.vllm.models import save_adapter, save_family, tokens

@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from kvorum.client import Client, KeyExtras
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared.keyed import KeyedStore
 from tests.engines.vllm.engine import intercept, metric, sampling, save_model, start, tokens
 
 pytestmark = pytest.mark.slow

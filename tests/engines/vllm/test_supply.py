@@ -7,7 +7,7 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared.keyed import KeyedStore
 from tests.engines.vllm.engine import intercept, start
 from tests.engines.vllm.models import save_family, tokens
 from tests.integration.support.settling import eventually

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector import keyed
-from kvorum.client.engines.connector.keyed import KeyedStore
+from kvorum.client.engines.shared import keyed
+from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.tier import scheduler
 from kvorum.client.engines.vllm.tier.rows import Row

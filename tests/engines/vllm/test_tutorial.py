@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 from tests.engines.environments import ROOT, engine_environment
 from tests.integration.support.settling import eventually
 

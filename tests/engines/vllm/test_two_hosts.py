@@ -3,8 +3,8 @@
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.engine.process import metric, read_url
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.engine.process import metric, read_url
+from kvorum.tools.local.ports import free_ports
 from tests.engines.vllm.families import LENGTH
 from tests.engines.vllm.models import FAMILIES, save_family, tokens
 from tests.engines.vllm.server import kvorum_config

@@ -10,7 +10,7 @@ from vllm.config import KVTransferConfig
 from vllm.v1.engine.core import EngineCore
 
 from kvorum.client import Client, prompts
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import loaded_weights, weight_updates
 from kvorum.client.engines.vllm.worker import Worker
 from kvorum.core.errors import QuotaError

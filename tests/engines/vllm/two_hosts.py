@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 from tests.engines.vllm.families import TinyServer
 
 _SETUP = 'mount -t tmpfs -o size=2g tmpfs /dev/shm && hostname "$0" && exec "$@"'

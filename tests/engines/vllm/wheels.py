@@ -16,8 +16,8 @@ import tempfile
 import zipfile
 from pathlib import Path
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.client.engines.vllm import releases
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests import failure_report, machine_lock
 from tests.engines.environments import ROOT
 from tests.engines.vllm import newer_release

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.client.engines.connector import audit_calls
+from kvorum.client.engines.shared.audit import calls
 from kvorum.core.audit.ledger import Ledger
 from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
 from tests.integration.billing.test_durability import FREQUENT_SNAPSHOTS, operate
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def test_calls_fail_over_and_reads_need_no_quorum(monkeypatch):
-    monkeypatch.setattr(audit_calls, "WAIT_S", 60.0)
+    monkeypatch.setattr(calls, "WAIT_S", 60.0)
     with LocalCluster(SMALL) as cluster, auditor(cluster) as reporter:
         first, second, last = (member.name for member in cluster.members)
         version, _ = reporter.report(1, 11)
@@ -78,7 +78,7 @@ def test_the_ledger_and_the_names_survive_a_restart_of_all_nodes(backend, reques
 )
 def test_reports_start_once_shard_0_is_upgraded(release, tmp_path, monkeypatch):
     """Old replicas halt at an unknown command. Shard 1 stays old, and follows the control feed."""
-    monkeypatch.setattr(audit_calls, "WAIT_S", 0.1)
+    monkeypatch.setattr(calls, "WAIT_S", 0.1)
     path = extract_release(tmp_path, release)
 
     def wrap(name, command):

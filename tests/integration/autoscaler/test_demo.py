@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from kvorum.cli.demo.autoscale.runner import run_demo
+from kvorum.tools.demo.autoscale.runner import run_demo
 from tests.integration.cli.commands import command, environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(900), pytest.mark.release]

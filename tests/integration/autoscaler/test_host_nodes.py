@@ -10,11 +10,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvorum.cli.local.supervisor import Supervisor
 from kvorum.client import NamespacePolicy
 from kvorum.client.tuning import Tuning
 from kvorum.core.errors import DeadlineError
-from kvorum.placement.directory import ENTRY_BYTES
+from kvorum.placement.hosts.directory import ENTRY_BYTES
+from kvorum.tools.local.supervisor import Supervisor
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 from tests.integration.hosts.fleet import (
     BLOCK_BYTES,

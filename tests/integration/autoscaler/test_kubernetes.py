@@ -12,12 +12,12 @@ from kvorum.autoscaler.kubernetes.election import LeaseLock
 from kvorum.autoscaler.loop import ControlLoop
 from kvorum.autoscaler.settings import load_settings
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.kubernetes.probes import serve_probes
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import AsyncAdmin, NodeHealth
 from kvorum.core.errors import LeaseExpiredError, UnavailableError
 from kvorum.core.status.conditions import SMALLER_PEER
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.tools.kubernetes.probes import serve_probes
+from kvorum.tools.local.ports import free_ports
 from tests.unit.autoscaler.kubernetes.fake_api import FakeKubernetes, pod
 
 pytestmark = pytest.mark.slow

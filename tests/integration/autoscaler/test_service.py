@@ -14,7 +14,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin
 from kvorum.client.tuning import Tuning
 from kvorum.core.errors import InvalidArgumentError, LeaseExpiredError, TooLargeError
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 from tests.integration.cli.commands import call, command, environment, gone, nodes_of
 from tests.integration.operations.observed import http_get

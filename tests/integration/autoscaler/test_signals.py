@@ -9,11 +9,14 @@ from dataclasses import replace
 import pytest
 import trustme
 
-from kvorum.autoscaler.signals import SIGNALS, SignalEstimator, SignalSettings, SignalSource
+from kvorum.autoscaler.signals.catalog import SIGNALS
+from kvorum.autoscaler.signals.estimator import SignalEstimator
+from kvorum.autoscaler.signals.settings import SignalSettings
+from kvorum.autoscaler.signals.source import SignalSource
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin, AsyncClient, Client, NamespacePolicy, Tier, Tls
-from kvorum.client.settings import Transport
-from kvorum.placement import ClusterFile
+from kvorum.client.config.settings import Transport
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import TENSORS

@@ -9,10 +9,10 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin, Client
-from kvorum.client.settings import Transport
+from kvorum.client.config.settings import Transport
 from kvorum.client.tuning import Tuning
 from kvorum.core.config.tuning import TUNING_POLICY
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.operations.observed import http_get
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually_async

@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 
 from bench import forecast
-from kvorum.autoscaler.forecast import ForecastSettings
-from kvorum.autoscaler.simulation import parse_trace
+from kvorum.autoscaler.forecast.forecaster import ForecastSettings
+from kvorum.autoscaler.simulation.trace import parse_trace
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ import pytest
 from bench.host import publish, report, results
 from bench.host.shapes import SHAPES
 from bench.host.threads import OTHER, Thread, since
-from kvorum.cli.plan import rates
+from kvorum.tools.plan import rates
 
 ROOT = Path(__file__).parents[3]
 

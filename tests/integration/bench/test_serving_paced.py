@@ -18,8 +18,8 @@ from bench.serving.paced.fleets import FLEETS
 from bench.serving.paced.gpu import PAGE_TOKENS, Chunk, Counts, MarkedKv, PacedChecks
 from bench.serving.paced.network import NetworkMeter
 from bench.serving.report import summarize
-from kvorum.cli.engine.process import EngineError
-from kvorum.cli.engine.server import Completion
+from kvorum.tools.engine.process import EngineError
+from kvorum.tools.engine.server import Completion
 from tests.engines.environments import ROOT
 
 TOKENS = np.arange(3 * PAGE_TOKENS + 5, dtype=np.int32)

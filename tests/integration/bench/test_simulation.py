@@ -12,8 +12,8 @@ import pytest
 
 from bench.prefix_tree import Trace, coarsen, join, load, runs, working_set
 from bench.simulation import optimum, simulate
-from kvorum.cli.plan.simulation import merge_extensions
 from kvorum.node.engine.eviction.registry import POLICIES
+from kvorum.tools.plan.simulation import merge_extensions
 
 SIZE = 4
 

@@ -28,4 +28,4 @@ def long_time_limits(monkeypatch):
     """A shared machine may stall any process, which must not cost the last report."""
     monkeypatch.setattr(meter, "CLOSE_S", 30.0)
     monkeypatch.setattr(meter, "_CLOSE_ROUNDS", 10)
-    monkeypatch.setattr("kvorum.client.sync._CLOSE_S", 30.0)
+    monkeypatch.setattr("kvorum.client.api.sync._CLOSE_S", 30.0)

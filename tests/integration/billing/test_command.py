@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.errors import ExitCode
 from kvorum.client import Tls
+from kvorum.tools.errors import ExitCode
 from tests.integration.billing.test_metering import PROMPT, find, opened
 from tests.integration.cli.commands import SMALL
 from tests.integration.operations.guide import Shell, sections

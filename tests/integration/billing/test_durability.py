@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 FREQUENT_SNAPSHOTS = """
 from kvorum.cli.main import main
-from kvorum.node.groups import groups
+from kvorum.node.member.groups import groups
 usual = groups.EmbeddedSettings
 groups.EmbeddedSettings = lambda **given: usual(**given, snapshot_entries=2, keep_entries=0)
 main()

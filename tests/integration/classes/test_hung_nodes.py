@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 import pytest
 
 from kvorum.client import Client, Hit, NamespacePolicy
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import START_S, ProxiedCluster
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store

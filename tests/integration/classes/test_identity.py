@@ -16,7 +16,8 @@ from kvorum.core.errors import (
     MapMismatchError,
     NamespaceNotFoundError,
 )
-from kvorum.placement import ClusterFile, NamespaceSpec
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.tenancy import NamespaceSpec
 from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2
 from tests.integration.classes.conftest import Connect
 from tests.integration.support.clusters import MIB, START_S, new_file, node_process

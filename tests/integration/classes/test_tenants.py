@@ -15,7 +15,7 @@ from kvorum.core.errors import (
     QuotaError,
     UnauthenticatedError,
 )
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2, replication_pb2
 from kvorum.v1.replication_pb2_grpc import ReplicationServiceStub
 from tests.integration.classes.conftest import Connect

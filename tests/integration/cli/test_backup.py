@@ -15,11 +15,11 @@ import numpy as np
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.local.node_process import NodeProcess
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamedValues, NamespacePolicy, Tls
 from kvorum.core.errors import QuotaError
 from kvorum.core.layout import BlockLayout
+from kvorum.tools.local.node_process import NodeProcess
+from kvorum.tools.local.ports import free_ports
 from tests.integration.cli.commands import MIB, SMALL, Called, call, command
 from tests.integration.cold_servers import s3_bucket
 from tests.integration.node.rig import OPAQUE, TENSORS

@@ -12,7 +12,7 @@ from typing import Any
 import psutil
 import pytest
 
-from kvorum.cli.errors import ExitCode
+from kvorum.tools.errors import ExitCode
 from tests.integration.cli.commands import environment
 from tests.integration.support.settling import eventually
 

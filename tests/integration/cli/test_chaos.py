@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.chaos.faults import drives
-from kvorum.cli.chaos.runner import RunPlan, run_on_local_cluster
-from kvorum.cli.chaos.scenarios import SCENARIOS
 from kvorum.core.errors import UnavailableError
+from kvorum.tools.chaos.faults import drives
+from kvorum.tools.chaos.runner import RunPlan, run_on_local_cluster
+from kvorum.tools.chaos.scenarios import SCENARIOS
 from tests.integration.cli.commands import Kvorum, nodes_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone]

@@ -6,7 +6,7 @@ import time
 import pytest
 import trustme
 
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 from tests.integration.operations.observed import observed_cluster
 
 pytestmark = pytest.mark.slow

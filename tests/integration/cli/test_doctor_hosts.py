@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.doctor import peers, vllm_check, vllm_hosts
-from kvorum.cli.doctor.peers import Follower, Leader
-from kvorum.cli.doctor.vllm_setup import Installation, Setup
-from kvorum.cli.engine.process import EngineError
-from kvorum.cli.engine.server import Description
-from kvorum.cli.options import ConnectionOptions, run_admin
 from kvorum.client import NamedValues, NamespacePolicy, Tier
+from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.doctor import peers, vllm_check, vllm_hosts
+from kvorum.tools.doctor.peers import Follower, Leader
+from kvorum.tools.doctor.vllm_setup import Installation, Setup
+from kvorum.tools.engine.process import EngineError
+from kvorum.tools.engine.server import Description
 
 pytestmark = pytest.mark.slow
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvorum.cli.local.ports import free_ports
 from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
 from kvorum.core.errors import DeadlineError, UnavailableError
+from kvorum.tools.local.ports import free_ports
 from tests.compat.stored_state import FINGERPRINT
 from tests.integration.support.settling import eventually
 

@@ -15,10 +15,10 @@ import psutil
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.errors import FileError
-from kvorum.cli.local.node_process import CancelledError
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.tools.errors import FileError
+from kvorum.tools.local.node_process import CancelledError
 from tests.integration.cli.commands import MIB, SMALL, environment, gone, nodes_of
 from tests.integration.support.settling import eventually
 

@@ -3,9 +3,9 @@
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.errors import ExitCode
 from kvorum.client import AsyncAdmin, AsyncClient, Client
 from kvorum.core.errors import UnauthenticatedError
+from kvorum.tools.errors import ExitCode
 from tests.integration.operations.observed import TOKEN, observed_cluster
 from tests.integration.support.values import OPAQUE
 

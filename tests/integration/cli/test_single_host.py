@@ -9,8 +9,8 @@ import subprocess
 
 import pytest
 
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client
+from kvorum.tools.local.ports import free_ports
 from tests.integration.cli.commands import call, command, environment, gone
 from tests.integration.support.prompts import Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.local.ports import free_ports
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.tools.local.ports import free_ports
 from tests.integration.cli.commands import Kvorum, call, command, environment, gone, nodes_of
 from tests.integration.resp.support import Wire
 

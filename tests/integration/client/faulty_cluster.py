@@ -9,7 +9,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cache_pb2, cluster_pb2, namespace_pb2
 from kvorum.v1.frames import decode_put_request
 from tests.integration.client.faulty_node import (

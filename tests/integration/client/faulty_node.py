@@ -19,7 +19,7 @@ from kvorum.core import limits
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError, NamespaceNotFoundError
 from kvorum.core.keys import blocks_per_segment, slot_of
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, namespace_pb2
 from kvorum.v1.frames import Frame, encode
 from kvorum.v1.status import abort, to_detail

@@ -15,10 +15,10 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, MissReason, NamespacePolicy
-from kvorum.client.settings import Transport
+from kvorum.client.config.settings import Transport
 from kvorum.client.transport.bulk import sessions
-from kvorum.client.transport.bulk.endpoints import Endpoint, choose_endpoints
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
+from kvorum.wire.connections.endpoints import Endpoint, choose_endpoints
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.proxy import BlackHole, Direction, FaultProxy, FlipBit, Proxies

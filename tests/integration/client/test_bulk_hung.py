@@ -19,8 +19,8 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy
-from kvorum.client.options import Transport
-from kvorum.client.transport.bulk import connection
+from kvorum.wire.connections import connection
+from kvorum.wire.options import Transport
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually

@@ -14,11 +14,11 @@ import trustme
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, Tier, Tls
-from kvorum.client.transport.bulk import endpoints
 from kvorum.node.bulk.connections import listeners
 from kvorum.node.runtime.arena import Arena
 from kvorum.system.tls_files import TlsMaterial
-from kvorum.v1.bulk.stream import PythonStream, open_stream, tls_context
+from kvorum.wire.connections import endpoints
+from kvorum.wire.stream import PythonStream, open_stream, tls_context
 from tests.integration.support.reduced_python import remove_missing_names
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens

@@ -20,9 +20,9 @@ from typing import Any
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import free_ports
 from kvorum.cli.main import run
 from kvorum.client import AsyncClient, Client, ClientSettings, NamedValues, NamespacePolicy, Tls
+from kvorum.tools.local.ports import free_ports
 from tests.integration.cli.test_init import NodeProcess
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store

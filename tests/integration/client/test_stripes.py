@@ -10,9 +10,9 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, Client, ClientSettings, NamespacePolicy, StoreOutcome
 from kvorum.client.transport.bulk import put as put_module
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.stream import SocketStream
 from kvorum.core.errors import ArenaFullError
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.stream import SocketStream
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.settling import eventually

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 
 _START_S = 20.0
 

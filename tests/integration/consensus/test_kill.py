@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import trustme
 
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 from tests.integration.support.settling import eventually
 
 ROOT = Path(__file__).parents[3]

@@ -17,14 +17,16 @@ import grpc
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.authority import Authority
 from kvorum.client import AsyncAdmin, AsyncClient, Client, ClientSettings, Hit, NamespacePolicy, Tls
 from kvorum.client.admin.edges import EdgeInfo
-from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.transport.rpc import namespace_ref
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import ClusterFile, Member
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.edges import EdgeMap
+from kvorum.placement.topology import Member
+from kvorum.tools.authority import Authority
 from kvorum.v1 import cache_pb2, cache_pb2_grpc
+from kvorum.v1.context import request_context
 from tests.integration.cli.commands import call
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually

@@ -5,10 +5,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.authority import Authority
 from kvorum.client import ClientSettings
 from kvorum.client.cluster.status import member_statuses
 from kvorum.core.parsing.values import dial_address
+from kvorum.tools.authority import Authority
 from tests.integration.edge.test_edges import TOKENS, Site
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv
 from tests.integration.support.settling import eventually

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.commands import status
+from kvorum.cli.commands.status import command
 from kvorum.client import NamespacePolicy
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.fingerprint import opaque_fingerprint
 from tests.integration.hosts.fleet import MIB, new_fleet
 from tests.integration.support.prompts import TIMEOUT_S
@@ -71,11 +71,11 @@ def test_status_shows_the_saving_of_hosts(fleet):
         topology = client.topology()
 
         async def report(admin):
-            return status.report(topology, await admin.status(), hosts=await admin.hosts())
+            return command.report(topology, await admin.status(), hosts=await admin.hosts())
 
         shown = eventually(lambda: fleet.admin(report), holds=lambda one: one["compression"])
     assert shown["compression"]["memory"]["ratio"] > 1
-    assert any(table.title.startswith("Compression") for table in status.tables(shown))
+    assert any(table.title.startswith("Compression") for table in command.tables(shown))
 
 
 def test_full_host_holds_more_and_loses_nothing_to_reads(tmp_path):

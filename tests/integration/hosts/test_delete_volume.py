@@ -12,11 +12,12 @@ import numpy as np
 import pytest
 
 from kvorum.client import NamespacePolicy
-from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.transport.rpc import namespace_ref
 from kvorum.core import limits
 from kvorum.node.control.auth import credentials
 from kvorum.node.data.tombstone_log import RECORDS_MAX
 from kvorum.v1 import cache_pb2, cache_pb2_grpc
+from kvorum.v1.context import request_context
 from tests.integration.edge.test_edges import TOKENS
 from tests.integration.hosts.fleet import (
     MIB,

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import free_ports
 from kvorum.core.errors import LeaseExpiredError
+from kvorum.tools.local.ports import free_ports
 from tests.integration.hosts.fleet import MIB, home_of, is_restored, new_fleet, prompt_of
 from tests.integration.support.prompts import TIMEOUT_S, store
 from tests.integration.support.settling import eventually

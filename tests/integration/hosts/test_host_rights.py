@@ -14,12 +14,16 @@ from google.protobuf.message_factory import GetMessageClass
 
 import kvorum.v1
 from kvorum.client import NamespacePolicy
-from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import PermissionDeniedError, UnauthenticatedError
+from kvorum.core.parsing.values import split_address
 from kvorum.node.control.auth import credentials
-from kvorum.placement import ClusterFile, split_address
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import HOST, PEER, concealed
-from kvorum.v1 import bulk, bulk_pb2
+from kvorum.v1 import bulk_pb2
+from kvorum.v1.context import request_context
+from kvorum.wire.frames.errors import parse_error
+from kvorum.wire.frames.header import HEADER_BYTES, Opcode, pack_frame, parse_header
+from kvorum.wire.frames.session import pack_auth
 from tests.integration.hosts.fleet import is_restored, new_fleet, prompt_of, wait_found
 from tests.integration.support.prompts import TIMEOUT_S, Prompt
 from tests.integration.support.settling import eventually
@@ -129,14 +133,14 @@ class Host:
         (tcp,) = (one for one in hello.endpoints if one.transport == bulk_pb2.BULK_TRANSPORT_TCP)
 
         def send(opcode, body=b""):
-            stream.write(bulk.pack_frame(opcode, 1, body))
+            stream.write(pack_frame(opcode, 1, body))
             stream.flush()
-            header = bulk.parse_header(stream.read(bulk.HEADER_BYTES))
+            header = parse_header(stream.read(HEADER_BYTES))
             body = stream.read(header.body_bytes)
-            return type(bulk.parse_error(body)) if header.opcode == bulk.Opcode.ERROR else None
+            return type(parse_error(body)) if header.opcode == Opcode.ERROR else None
 
         with self.connect(tcp.address) as stream:
-            assert send(bulk.Opcode.AUTH, bulk.pack_auth(hello.session)) is None
+            assert send(Opcode.AUTH, pack_auth(hello.session)) is None
             yield send
 
     def rotate(self, principal):
@@ -185,8 +189,8 @@ def test_it_neither_joins_as_a_member_nor_replaces_the_admin_token(host):
 
 
 def test_a_bulk_session_only_pulls_blocks(host):
-    allowed = {bulk.Opcode.AUTH, bulk.Opcode.CANCEL, bulk.Opcode.PING, bulk.Opcode.PULL}
-    for opcode in set(bulk.Opcode) - allowed - {bulk.Opcode.ERROR}:
+    allowed = {Opcode.AUTH, Opcode.CANCEL, Opcode.PING, Opcode.PULL}
+    for opcode in set(Opcode) - allowed - {Opcode.ERROR}:
         with host.bulk() as send:
             assert send(opcode) is PermissionDeniedError, opcode
 
@@ -269,7 +273,7 @@ def test_a_revoked_token_loses_its_streams_and_a_host_that_was_away_recovers(hos
     host.cluster.pause("host-0")
     with host.bulk() as send:
         host.rotate(HOST)
-        assert send(bulk.Opcode.PING) is UnauthenticatedError
+        assert send(Opcode.PING) is UnauthenticatedError
     with pytest.raises(grpc.RpcError, match="UNAUTHENTICATED"):
         list(feed)
     host.token_file.write_text(host.rotate(HOST))  # which no host or edge can learn from its feed

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from kvorum.client import AsyncClient, ClientSettings, NamespacePolicy
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.fingerprint import opaque_fingerprint
 from tests.integration.edge.test_edges import TOKENS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 from tests.integration.hosts.fleet import holders, is_restored, new_fleet, prompt_of
 from tests.integration.support.prompts import store
 from tests.integration.support.settling import eventually

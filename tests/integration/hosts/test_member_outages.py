@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from kvorum.client import NamespacePolicy
-from kvorum.client.engines.connector.audit_link import AuditLink
+from kvorum.client.engines.shared.audit.link import AuditLink
 from kvorum.core.audit.ledger import Ledger, Report
 from kvorum.core.errors import KvorumError
 from tests.integration.hosts.fleet import home_of, is_restored, new_fleet, prompt_of

@@ -12,13 +12,14 @@ import grpc
 import pytest
 
 from kvorum.client import NamespacePolicy
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
+from kvorum.client.transport.rpc import namespace_ref
 from kvorum.core.keys import slot_of
 from kvorum.node.control.auth import credentials
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, host_pb2, host_pb2_grpc
+from kvorum.v1.context import request_context
 from tests.integration.edge.test_edges import TOKENS
 from tests.integration.hosts.fleet import (
     BLOCK_BYTES,

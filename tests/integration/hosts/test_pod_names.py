@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.cli.doctor.nodes import reach
 from kvorum.client import Tls
 from kvorum.client.cluster.status import member_statuses
-from kvorum.client.options import Transport
-from kvorum.client.transport.bulk.endpoints import Endpoint, connect
 from kvorum.core.errors import UnavailableError
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
+from kvorum.tools.doctor.nodes import reach
+from kvorum.wire.connections.endpoints import Endpoint, connect
+from kvorum.wire.options import Transport
 from tests.integration.hosts.fleet import (
     BLOCK_BYTES,
     home_of,

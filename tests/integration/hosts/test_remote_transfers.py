@@ -9,16 +9,16 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from kvorum.client.transport.bulk.call import Call
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import ProtocolVersionError, TooLargeError, UnauthenticatedError
 from kvorum.node.ipc.calls import HOST_CALLS_MAX, HOST_MESSAGE_BYTES_MAX
 from kvorum.node.ipc.messages import PULL_FLOWS_MAX
 from kvorum.v1 import host_pb2
-from kvorum.v1.bulk import Opcode
-from kvorum.v1.bulk.calls import Method, pack_call
+from kvorum.v1.context import request_context
+from kvorum.wire.connections.call import Call
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.frames.calls import Method, pack_call
+from kvorum.wire.frames.header import Opcode
 from tests.integration.hosts.fleet import (
     BLOCK_BYTES,
     MIB,

@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from kvorum.cli.chaos.faults.partition import PartitionProxy
+from kvorum.tools.chaos.faults.partition import PartitionProxy
 from tests.integration.hosts.fleet import (
     BLOCK_BYTES,
     holders,

@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 
 from kvorum.client.buffers.deferred import DeferredBlocks
-from kvorum.client.transport.bulk import connection, put
+from kvorum.client.transport.bulk import put
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
+from kvorum.wire.connections import connection
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S, load
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens

@@ -11,15 +11,15 @@ from contextlib import ExitStack, closing
 import pytest
 import trustme
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, ClientSettings
-from kvorum.client.engines.connector import keyed
-from kvorum.client.engines.connector import settings as connector_settings
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.opaque import OpaqueBlock, OpaqueOps
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared import keyed
+from kvorum.client.engines.shared import settings as connector_settings
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.opaque import OpaqueBlock, OpaqueOps
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.ports import free_ports
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes
 

@@ -11,11 +11,11 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, NamespacePolicy
-from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.metadata import fingerprint_message
-from kvorum.client.transport.bulk.endpoints import boot_id
-from kvorum.client.transport.rpc import request_context
+from kvorum.client.engines.shared.settings import ConnectorSettings
+from kvorum.client.types.metadata import fingerprint_message
 from kvorum.v1 import host_pb2, host_pb2_grpc, namespace_pb2, namespace_pb2_grpc
+from kvorum.v1.context import request_context
+from kvorum.wire.connections.endpoints import boot_id
 from tests.integration.localities.site import Site
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, store
 from tests.integration.support.settling import eventually

@@ -6,13 +6,8 @@ import pytest
 
 from kvorum.cli.main import run
 from kvorum.client import NamespacePolicy
-from kvorum.client.engines.connector.keyed import (
-    PIECE_BYTES,
-    KeyedStore,
-    Value,
-    keyed_fingerprint,
-)
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import PIECE_BYTES, KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError, NamespaceConflictError
 from tests.integration.localities.test_placement import policy_of
 from tests.integration.support.values import TENSORS

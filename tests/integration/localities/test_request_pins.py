@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from kvorum.client.engines.connector import request_pins
-from kvorum.client.engines.connector.request_params import RequestParams
-from kvorum.client.engines.connector.request_pins import PinLimits, RequestPins
+from kvorum.client.engines.shared import request_pins
+from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.engines.shared.request_pins import PinLimits, RequestPins
 from kvorum.client.prompts import ConversationIndex
 from tests.integration.localities.blocks import compute, pinned, present, text
 from tests.integration.support.settling import eventually

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests import failure_report
 from tests.integration.node.rig import CALL_S, MIB, Caller, local_file
 

@@ -12,15 +12,17 @@ from typing import Any, Final, Self
 
 import grpc.aio
 
-from kvorum.cli.local.ports import free_ports
 from kvorum.core import limits
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.core.keys import slot_of
-from kvorum.node import Node, NodeConfig
+from kvorum.core.keys import SECRET_BYTES, slot_of
+from kvorum.node.config import NodeConfig
+from kvorum.node.member.server import Node
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import SECRET_BYTES, ClusterFile, NamespaceSpec
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.tenancy import NamespaceSpec
+from kvorum.tools.local.ports import free_ports
 from kvorum.v1 import (
     cache_pb2,
     cache_pb2_grpc,

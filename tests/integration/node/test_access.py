@@ -11,8 +11,9 @@ import pytest
 from kvorum.core import errors
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import tenant_salt
-from kvorum.node import Node
-from kvorum.placement import ClusterFile, Tenant
+from kvorum.node.member.server import Node
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.tenancy import Tenant
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, namespace_pb2, replication_pb2
 from tests.integration.node.conftest import Process
 from tests.integration.node.rig import OPAQUE, Caller, local_file, part, running

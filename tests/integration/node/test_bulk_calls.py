@@ -6,11 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk.call import Call
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.endpoints import Endpoint
-from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.config.settings import Transport
 from kvorum.core.errors import (
     InvalidArgumentError,
     OverloadedError,
@@ -21,9 +17,14 @@ from kvorum.core.errors import (
 )
 from kvorum.node.control.auth import credentials
 from kvorum.node.ipc.calls import CALLS_MAX
-from kvorum.v1 import bulk, bulk_pb2, bulk_pb2_grpc, cache_pb2, replication_pb2, strong_pb2
-from kvorum.v1.bulk.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, Method, pack_call
+from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, cache_pb2, replication_pb2, strong_pb2
 from kvorum.v1.frames import Frame, decode_get_response, serialize
+from kvorum.wire.connections.call import Call
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.endpoints import Endpoint
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.frames.calls import CALLS_FIELD, MESSAGE_BYTES_MAX, Method, pack_call
+from kvorum.wire.frames.header import QUIET, Opcode
 from tests.integration.node.rig import CALL_S, MIB, Caller, chunks, part
 from tests.integration.support.settling import eventually_async
 
@@ -150,7 +151,7 @@ async def test_calls_are_limited_and_released_on_disconnect(connect, caller, pro
     one, held = part(bytes(MIB)), [await connect() for _ in range(CALLS_MAX)]
     for conn in held:
         Call(conn, Method.PUT, (), timeouts()).send(serialize(caller.opening([one])))
-    held[0].send(bulk.Opcode.CALL, b"", timeouts(), count=1, payload_bytes=MIB)  # never arrives
+    held[0].send(Opcode.CALL, b"", timeouts(), count=1, payload_bytes=MIB)  # never arrives
     await calls_become(caller, CALLS_MAX)
     conn = await connect()
     with pytest.raises(OverloadedError) as refusal:
@@ -183,9 +184,9 @@ PUT = pack_call(Method.PUT, "")
 )
 async def test_an_invalid_first_frame_is_refused(connect, body, fields, error):
     conn = await connect()
-    request = conn.send(bulk.Opcode.CALL, body, timeouts(), **fields)
+    request = conn.send(Opcode.CALL, body, timeouts(), **fields)
     with pytest.raises(error):
-        conn.receive(request, bulk.Opcode.CALL, timeouts())
+        conn.receive(request, Opcode.CALL, timeouts())
 
 
 async def test_exceeding_the_window_cancels_the_call(connect, caller):
@@ -193,8 +194,8 @@ async def test_exceeding_the_window_cancels_the_call(connect, caller):
     for frame in [caller.opening([one]), *chunks([one], 1)[:2]]:
         message, body = serialize(frame), PUT if frame.head.HasField("open") else b""
         size = sum(map(len, message))
-        fields = {"count": 1, "flags": bulk.QUIET, "payload": message, "payload_bytes": size}
-        request = conn.send(bulk.Opcode.CALL, body, timeouts(), **fields)
+        fields = {"count": 1, "flags": QUIET, "payload": message, "payload_bytes": size}
+        request = conn.send(Opcode.CALL, body, timeouts(), **fields)
     with pytest.raises(InvalidArgumentError, match="unacknowledged"):
-        conn.receive(request, bulk.Opcode.CALL, timeouts())
+        conn.receive(request, Opcode.CALL, timeouts())
     await calls_become(caller, 0)

@@ -9,9 +9,9 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, MissReason, NamespacePolicy
 from kvorum.core.errors import NamespaceNotFoundError, UnavailableError
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups.control_client import ControlClient
-from kvorum.node.groups.housekeeping import Housekeeper
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.member.groups.control_client import ControlClient
+from kvorum.node.member.groups.housekeeping import Housekeeper
 from tests.integration.node.rig import Caller, local_file, running
 from tests.integration.node.test_namespaces import delete, get
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, store

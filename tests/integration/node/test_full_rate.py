@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.cluster import MODELS
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 from kvorum.core.layout import BlockLayout
+from kvorum.tools.bench.cluster import MODELS
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 

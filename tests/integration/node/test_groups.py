@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.commands import set_quota
 from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.core import errors
-from kvorum.node import Node
-from kvorum.node.groups import control_client
-from kvorum.node.groups import groups as groups_module
+from kvorum.node.member.groups import control_client
+from kvorum.node.member.groups import groups as groups_module
+from kvorum.node.member.server import Node
 from kvorum.v1 import cluster_pb2, common_pb2, group_pb2, group_pb2_grpc, namespace_pb2
 from tests.integration.node.rig import CALL_S, Caller, local_file, running
 from tests.integration.support.settling import eventually_async

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from bench.idle import idle_cluster
-from kvorum.cli.bench.installation import CURRENT
+from kvorum.tools.bench.installation import CURRENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 

@@ -14,12 +14,14 @@ import pytest
 from kvorum.client import AsyncAdmin
 from kvorum.core import limits
 from kvorum.core.errors import ProtocolVersionError
-from kvorum.node import Node
-from kvorum.node.engine.events import NamespaceId, Stat
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.blocks import Stat
+from kvorum.node.member.migration import eventual
 from kvorum.node.member.replication.comparison import ReplicaComparer
+from kvorum.node.member.server import Node
 from kvorum.node.member.service import migration
-from kvorum.node.migration import eventual
-from kvorum.placement import ClusterFile, SlotMap
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.slots import SlotMap
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import (
     MIB,

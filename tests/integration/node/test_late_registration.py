@@ -9,15 +9,15 @@ import grpc.aio
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import AsyncAdmin
-from kvorum.consensus.machines import Kind
+from kvorum.consensus.machines.command import Kind
 from kvorum.consensus.machines.control.commands import join_node
 from kvorum.core.errors import InvalidArgumentError, OutcomeUnknownError
 from kvorum.node.control.cluster import join
 from kvorum.node.control.cluster.channels import request_context
 from kvorum.node.control.cluster.state import ClusterState
-from kvorum.node.groups.peer_client import GroupClient
+from kvorum.node.member.groups.peer_client import GroupClient
+from kvorum.tools.local.ports import free_ports
 from kvorum.v1 import host_pb2, host_pb2_grpc
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.node.rig import CALL_S, config, local_file, running, state_of

@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.client import AsyncClient, AsyncNamedValues
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node import Node
-from kvorum.placement import ClusterFile
+from kvorum.node.member.server import Node
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.node.rig import OPAQUE, local_file, running, with_namespace
 from tests.integration.node.test_replication import NAMES
 from tests.integration.support.settling import eventually_async

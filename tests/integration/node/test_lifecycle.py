@@ -21,8 +21,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 
 from kvorum.client import AsyncClient
 from kvorum.core import errors
-from kvorum.node import Node
 from kvorum.node.member import server
+from kvorum.node.member.server import Node
 from kvorum.node.runtime.clock import Clock
 from kvorum.v1 import cache_pb2, cluster_pb2, frames
 from tests.integration.node.conftest import Process, node_process

@@ -24,23 +24,26 @@ from kvorum.client import (
     NamespacePolicy,
     Tier,
 )
-from kvorum.client.admin import PlannedMove, Shards
+from kvorum.client.admin.shards import PlannedMove, Shards
 from kvorum.client.history import check, read_histories
-from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control import migrations as machine_moves
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.shard import slot_ownership as machine_passages
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.pacing.adaptive_rate import IDLE_BYTES_PER_S, IDLE_S
-from kvorum.node import Node
 from kvorum.node.control.cluster.group import Group
 from kvorum.node.data.tombstone_log import TombstoneLog
-from kvorum.node.engine.events import FindMissing, NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.cluster import FindMissing
+from kvorum.node.member.migration import eventual
 from kvorum.node.member.replication.catch_up import CatchUp
+from kvorum.node.member.server import Node
 from kvorum.node.member.service import migration
-from kvorum.node.migration import eventual
-from kvorum.placement import ClusterFile, MoveStep, SlotMap
 from kvorum.placement import moves as placement_moves
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.moves import MoveStep
+from kvorum.placement.slots import SlotMap
 from kvorum.v1 import cache_pb2
 from tests.integration.node.load import Load, working
 from tests.integration.node.rig import (

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from kvorum.core import errors
-from kvorum.node import Node
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups import control_client
-from kvorum.placement import NamespaceSpec
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.member.groups import control_client
+from kvorum.node.member.server import Node
+from kvorum.placement.tenancy import NamespaceSpec
 from kvorum.v1 import cache_pb2, common_pb2, namespace_pb2
 from tests.integration.node.rig import CALL_S, OPAQUE, Caller, local_file, part, running
 from tests.integration.support.settling import eventually_async

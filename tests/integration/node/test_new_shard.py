@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum.client import AsyncClient, NamespacePolicy, Tier
-from kvorum.node.groups.housekeeping import Housekeeper
+from kvorum.node.member.groups.housekeeping import Housekeeper
 from tests.integration.node.rig import CALL_S, OPAQUE, local_file, running
 from tests.integration.support.values import draw_tokens
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.client.engines.connector.keyed import keyed_fingerprint
+from kvorum.client.engines.shared.keyed import keyed_fingerprint
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.node import Node
 from kvorum.node.ipc.mirror_messages import ReadInvalidations
+from kvorum.node.member.server import Node
 from kvorum.v1 import cache_pb2
 from tests.integration.node.rig import MIB, OPAQUE, Caller, Part, local_file, part, running
 from tests.integration.node.test_repair import LOCAL, reads

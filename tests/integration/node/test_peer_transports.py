@@ -9,11 +9,11 @@ from itertools import count, permutations
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
-from kvorum.cli.chaos.faults.partition import PartitionProxy
 from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy
 from kvorum.core.errors import KvorumError
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.tools.bench.certificates import Certificates
+from kvorum.tools.chaos.faults.partition import PartitionProxy
 from kvorum.v1.batching import PAYLOAD_BYTES_MAX
 from tests.integration.hosts.test_slow_holders import BulkProxy
 from tests.integration.node.rig import MIB, Caller

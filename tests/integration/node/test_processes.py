@@ -12,10 +12,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvorum.cli.errors import ExitCode
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.node import Node
+from kvorum.node.member.server import Node
 from kvorum.node.runtime.clock import Clock
+from kvorum.tools.errors import ExitCode
 from tests.integration.node.conftest import Process, node_process
 from tests.integration.node.rig import CALL_S, MIB, Caller, config, local_file, part, running
 from tests.integration.support.settling import eventually_async

@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import DeadlineError
 from kvorum.node.member.health.peers import ShardPeers
@@ -16,6 +15,7 @@ from kvorum.node.member.replication import refill
 from kvorum.node.member.server import Node
 from kvorum.node.runtime import arena
 from kvorum.node.runtime.clock import Clock
+from kvorum.tools.local.ports import free_ports
 from tests.integration.cli.commands import SMALL
 from tests.integration.node.rig import OPAQUE, Caller, config, local_file, part, running, state_of
 from tests.integration.support.settling import eventually_async

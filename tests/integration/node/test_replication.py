@@ -16,9 +16,9 @@ import pytest
 
 from kvorum.core import errors
 from kvorum.core.errors import MapMismatchError
-from kvorum.node import Node
 from kvorum.node.control.rpc.context import Authorizer
-from kvorum.placement import ClusterFile
+from kvorum.node.member.server import Node
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, frames, replication_pb2
 from kvorum.v1.frames import Frame
 from tests.integration.node.conftest import node_process

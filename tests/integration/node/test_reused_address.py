@@ -7,9 +7,9 @@ import asyncio
 
 import pytest
 
-from kvorum.cli.commands.health import wait_for
 from kvorum.client import AsyncAdmin
 from kvorum.core.errors import IncarnationError
+from kvorum.tools.health import wait_for
 from kvorum.v1.replication_pb2 import HelloRequest
 from tests.integration.support.clusters import MIB, proxied_cluster
 from tests.integration.support.proxy import Cut, Direction

@@ -15,10 +15,10 @@ import pytest
 from kvorum.client import AsyncClient, AsyncNamedValues, NamespacePolicy, StoreOutcome, Tier
 from kvorum.client.cluster import refresher
 from kvorum.client.cluster.refresher import TopologyWatcher
-from kvorum.consensus.machines import Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.core import limits
-from kvorum.node import Node
-from kvorum.placement import SlotMap
+from kvorum.node.member.server import Node
+from kvorum.placement.slots import SlotMap
 from tests.integration.node.rig import CALL_S, OPAQUE, local_file, running, with_namespace
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import draw_tokens

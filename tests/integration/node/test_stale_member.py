@@ -14,8 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.backup.restore import RestoreRun
-from kvorum.cli.commands import namespace as namespace_command
+from kvorum.cli.commands.admin import namespace as namespace_command
 from kvorum.client import (
     AsyncAdmin,
     AsyncClient,
@@ -24,15 +23,16 @@ from kvorum.client import (
     ClientSettings,
     NamespacePolicy,
 )
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.identity import stored_fingerprints
 from kvorum.client.prompts import PromptStore, delete_user
 from kvorum.core.errors import NamespaceNotFoundError, UnavailableError
 from kvorum.core.keys import named_slot
 from kvorum.node.control.cluster.control_view import ControlView
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups import control_client
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.member.groups import control_client
 from kvorum.node.member.service.groups import GroupService
+from kvorum.tools.backup.restore import RestoreRun
 from kvorum.v1 import cache_pb2, common_pb2, named_pb2, named_pb2_grpc, namespace_pb2
 from tests.integration.node.rig import OPAQUE, Caller, local_file, part, running
 from tests.integration.node.test_namespaces import delete, get, policy, update

@@ -13,7 +13,7 @@ import pytest
 
 from kvorum.client import AsyncClient, NamespacePolicy
 from kvorum.core.keys import slot_of
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.node.rig import (
     OPAQUE,
     Caller,

@@ -9,9 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.commands.status import Health, health
 from kvorum.client import AsyncAdmin
-from kvorum.node import Node
 from kvorum.node.control.cluster.incarnation import (
     FILE,
     load_incarnation,
@@ -19,6 +17,8 @@ from kvorum.node.control.cluster.incarnation import (
     save_incarnation,
 )
 from kvorum.node.member.health import monitor
+from kvorum.node.member.server import Node
+from kvorum.tools.health import Health, health
 from tests.integration.node.conftest import node_process
 from tests.integration.node.rig import Caller, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, holds

@@ -14,7 +14,7 @@ import grpc.aio
 import pytest
 
 from kvorum.core.errors import DeadlineError
-from kvorum.node import Node
+from kvorum.node.member.server import Node
 from kvorum.v1 import cache_pb2, frames
 from tests.integration.node.conftest import Process
 from tests.integration.node.rig import (

@@ -20,7 +20,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin, Client, NamespacePolicy, Tls
 from kvorum.client.transport.bulk import get
 from kvorum.offload.transports import GROUP, Region
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.support.clusters import pid_of
 from tests.integration.support.plugins import install
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvorum.cli.local.ports import free_ports
+from kvorum.tools.local.ports import free_ports
 
 GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "operations.md"
 FIRST_PORT, PORTS = 7411, 10

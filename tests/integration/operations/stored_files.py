@@ -15,10 +15,11 @@ from pathlib import Path
 from kvorum.consensus.embedded.pysyncobj_loader import REGULAR
 from kvorum.consensus.embedded.storage import wal_format
 from kvorum.consensus.embedded.storage.snapshot_format import SnapshotReader
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome, ShardMachine
-from kvorum.consensus.machines.command import HEADER_BYTES
-from kvorum.node.runtime.storage.files import read_checksummed
+from kvorum.consensus.machines.command import HEADER_BYTES, Kind, Outcome
+from kvorum.consensus.machines.control.machine import ControlMachine
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.node.runtime.storage.record_log import read_log
+from kvorum.system.files import read_checksummed
 from kvorum.v1.audit_pb2 import AuditLedger
 
 # What the last release reads. Extend these tables only when a release is made.

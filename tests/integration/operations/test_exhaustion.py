@@ -14,15 +14,15 @@ import pytest
 import trustme
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.chaos.faults import disk_full
-from kvorum.cli.chaos.faults.processes import family
-from kvorum.cli.chaos.target_cluster import Capability, LocalTargetCluster
-from kvorum.cli.commands.status import report
+from kvorum.cli.commands.status.command import report
 from kvorum.client import Client, ClientSettings, NamedValues, NamespacePolicy, Tls
 from kvorum.core.errors import ArenaFullError, QuotaError, UnavailableError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import load_config
 from kvorum.node.control.memory_budget import bound_bytes, limits_of
+from kvorum.tools.chaos.faults import disk_full
+from kvorum.tools.chaos.faults.processes import family
+from kvorum.tools.chaos.target_cluster import Capability, LocalTargetCluster
 from tests.integration.operations.observed import http_get
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually

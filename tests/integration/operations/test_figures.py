@@ -19,18 +19,20 @@ import grpc
 import pytest
 import trustme
 
-from kvorum.autoscaler.signals import SignalEstimator, SignalSettings
+from kvorum.autoscaler.signals.estimator import SignalEstimator
+from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.commands.status import report
+from kvorum.cli.commands.status.command import report
 from kvorum.client import AsyncAdmin, AsyncClient, Client, NamespacePolicy, Tls
 from kvorum.client.cluster.usage_meter import unmetered
-from kvorum.client.engines.connector.opaque import OpaqueBlock, OpaqueOps
-from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.engines.shared.opaque import OpaqueBlock, OpaqueOps
+from kvorum.client.transport.rpc import namespace_ref
 from kvorum.core import limits
 from kvorum.core.errors import QuotaError
 from kvorum.core.fingerprint import opaque_fingerprint
 from kvorum.offload.transports import GROUP
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, cache_pb2, cache_pb2_grpc
+from kvorum.v1.context import request_context
 from tests.integration.operations.observed import http_get
 from tests.integration.resp.support import Wire as RespWire
 from tests.integration.support.plugins import install

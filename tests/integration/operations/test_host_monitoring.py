@@ -6,8 +6,8 @@ import re
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvorum.cli.errors import ExitCode
 from kvorum.cli.main import run
+from kvorum.tools.errors import ExitCode
 from tests.integration.operations.observed import http_get, observed_cluster
 from tests.integration.support.prompts import Prompt, load
 from tests.integration.support.settling import eventually

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 import trustme
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, NamespacePolicy, Tls
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core import limits
 from kvorum.node.member.timers import SCALE_VARIABLE
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.integration.node.rig import OPAQUE
 from tests.integration.support.settling import eventually
 

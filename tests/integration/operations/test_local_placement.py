@@ -12,13 +12,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
 from kvorum.cli.main import run
 from kvorum.client import AsyncAdmin, Client, ClientSettings, Consistency, NamespacePolicy
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.explain import explain
+from kvorum.client.api.explain import explain
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import UnavailableError
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from kvorum.v1.zone_traffic import cross_zone_bytes
 from tests.integration.node.rig import OPAQUE, TENSORS
 from tests.integration.support.release import extract_release

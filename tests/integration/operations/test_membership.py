@@ -9,12 +9,14 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.cli.local.node_process import NodeProcess
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import AsyncAdmin, AsyncClient, AsyncNamedValues, Client, NamespacePolicy
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError
-from kvorum.placement import ClusterFile, Member, SlotMap
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.node_process import NodeProcess
+from kvorum.tools.local.ports import free_ports
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, store
 from tests.integration.support.settling import eventually, eventually_async
 from tests.integration.support.values import TENSORS

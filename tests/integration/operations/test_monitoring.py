@@ -14,15 +14,17 @@ import threading
 import prometheus_client
 import pytest
 
-from kvorum.cli.local.ports import free_ports
 from kvorum.client import ClientMetrics, Tier
-from kvorum.client.metrics import PROMPT_TOKENS
+from kvorum.client.monitoring.metrics import PROMPT_TOKENS
 from kvorum.core.status.host_status import host_status, host_totals
 from kvorum.core.status.supply import Source
 from kvorum.node.config import NodeConfig
-from kvorum.node.http import Access, AccessPolicy, HttpServer, Response, Route
+from kvorum.node.http.access import AccessPolicy
+from kvorum.node.http.routes import Access, Response, Route
+from kvorum.node.http.server import HttpServer
 from kvorum.node.member.reporting.status_page import STATIC_ROUTES, summary
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.tools.local.ports import free_ports
 from kvorum.v1 import cluster_pb2, shard_pb2
 from tests.integration.operations.observed import http_get, observed_cluster
 from tests.integration.operations.prometheus import DEPLOY, WAIT_S, panels, program, prometheus

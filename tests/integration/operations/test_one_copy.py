@@ -10,7 +10,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.main import run
 from kvorum.client import AsyncAdmin, Client, NamespacePolicy
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import TENSORS

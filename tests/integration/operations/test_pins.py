@@ -10,9 +10,9 @@ from itertools import count
 
 import pytest
 
-from kvorum.cli.commands.health import passes, wait_for
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnavailableError
+from kvorum.tools.health import passes, wait_for
 from tests.integration.operations.test_membership import administer, started
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually

@@ -15,7 +15,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.main import run
 from kvorum.client import Client
-from kvorum.client.engines.connector.sources import count_by_source, prompt_runs
+from kvorum.client.engines.shared.sources import count_by_source, prompt_runs
 from tests.integration.operations.observed import http_get
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, same_kv, store
 from tests.integration.support.release import extract_release

@@ -18,9 +18,9 @@ from typing import NamedTuple
 import grpc
 import pytest
 
-from kvorum.cli.local.ports import free_ports
-from kvorum.consensus.machines import Kind
+from kvorum.consensus.machines.command import Kind
 from kvorum.node.control.auth import credentials
+from kvorum.tools.local.ports import free_ports
 from tests.integration.operations import host_client, rollback_data, stored_files
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.support.prompts import TIMEOUT_S

@@ -15,7 +15,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy
 from kvorum.client.tuning import Tuning
 from kvorum.core.fingerprint import opaque_fingerprint
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.support.release import NEWEST, REPOSITORY, extract_release
 from tests.integration.support.settling import eventually
 

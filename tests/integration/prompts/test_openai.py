@@ -11,7 +11,7 @@ import pydantic
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
-from kvorum.client.engines.connector.request_params import RequestParams
+from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.prompts import Embedder, SemanticCache, delete_user, wrap_openai
 from kvorum.client.prompts.chat import marks, responses
 from kvorum.core.errors import InvalidArgumentError

@@ -17,10 +17,10 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvorum.cli.local.cluster import LocalCluster, LocalSettings
-from kvorum.cli.local.ports import LOOPBACK, free_ports
-from kvorum.client.admin import AsyncAdmin
-from kvorum.placement import ClusterFile
+from kvorum.client.admin.api import AsyncAdmin
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.tools.local.cluster import LocalCluster, LocalSettings
+from kvorum.tools.local.ports import LOOPBACK, free_ports
 from tests.integration.support.settling import eventually
 
 MIB = 1 << 20

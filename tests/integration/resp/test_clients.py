@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from kvorum.node.member.resp.protocol import REQUEST_BYTES_MAX
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.resp.support import (
     MIB,
     Error,

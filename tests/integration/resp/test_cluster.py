@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvorum.client.admin import AsyncAdmin
+from kvorum.client.admin.api import AsyncAdmin
 from tests.integration.resp import differential
 from tests.integration.resp.support import (
     MIB,

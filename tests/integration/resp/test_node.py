@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager
 import pytest
 import trustme
 
-from kvorum.cli.local.ports import LOOPBACK, free_ports, taken_ports
 from kvorum.client import AsyncAdmin
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.config import load_config
 from kvorum.node.member.resp import buffers, session
+from kvorum.tools.local.ports import LOOPBACK, free_ports, taken_ports
 from tests.integration.node.rig import local_file, running
 from tests.integration.resp.support import MIB, Wire, client, in_ci, port_of, request
 from tests.integration.support.settling import eventually

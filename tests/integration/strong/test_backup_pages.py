@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.consensus.machines import Kind
+from kvorum.consensus.machines.command import Kind
 from kvorum.consensus.machines.shard.commands import Condition, Ownership, slot_bits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import named_slot

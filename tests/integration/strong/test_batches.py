@@ -14,8 +14,6 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncClient, AsyncNamedValues, ClientSettings, NamespacePolicy
 from kvorum.client.history.check import check
 from kvorum.client.history.files import read_histories
-from kvorum.client.transport import batch as batch_module
-from kvorum.client.transport.batch import BatchChannel
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     DrainingError,
@@ -31,6 +29,8 @@ from kvorum.node.member import grpc_server
 from kvorum.node.member.strong.named_values import NamedValueStore
 from kvorum.v1 import batch_pb2, batch_pb2_grpc, named_pb2, status
 from kvorum.v1.batching import CALL_BYTES_MAX, CALLS_MAX
+from kvorum.wire import batch as batch_module
+from kvorum.wire.batch import BatchChannel
 from tests.integration.node.rig import local_file, running
 from tests.integration.strong.test_real_nodes import client_of
 from tests.integration.support.settling import eventually_async

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Result
+from kvorum.consensus.machines.command import Kind, Result
 from kvorum.consensus.machines.encoding import Writer
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (

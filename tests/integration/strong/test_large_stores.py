@@ -10,9 +10,9 @@ import psutil
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.cli.bench.certificates import Certificates
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 from kvorum.core.errors import KvorumError, QuotaError
+from kvorum.tools.bench.certificates import Certificates
 from tests.integration.support.release import RELEASES, extract_release
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE

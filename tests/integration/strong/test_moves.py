@@ -12,18 +12,18 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Result
+from kvorum.consensus.machines.command import Kind, Result
 from kvorum.consensus.machines.shard.commands import Condition
 from kvorum.core import limits
 from kvorum.core.errors import NotOwnerError
+from kvorum.node.member.migration.strong import StrongMigrator
 from kvorum.node.member.service.migration import PassageService
 from kvorum.node.member.strong.garbage_collection import PayloadCollector
 from kvorum.node.member.strong.named_values import ValueName
 from kvorum.node.member.strong.put import STAGE_MS, Stored
-from kvorum.node.migration.strong import StrongMigrator
-from kvorum.placement import Action, Batch, MoveStep, SlotMap
 from kvorum.placement.move_driver import Order
-from kvorum.placement.moves import Fence
+from kvorum.placement.moves import Action, Batch, Fence, MoveStep
+from kvorum.placement.slots import SlotMap
 from kvorum.v1 import strong_pb2
 from tests.integration.strong.zones import NAMESPACE, Zones, get, item, put
 

@@ -22,7 +22,7 @@ from kvorum.client import AsyncAdmin, AsyncClient, AsyncNamedValues, ClientSetti
 from kvorum.client.history import check, read_histories
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
 
@@ -38,7 +38,7 @@ NODE: Final = f"""
 from kvorum.cli.main import main
 from kvorum.consensus.machines.control import migrations
 from kvorum.consensus.machines.shard import slot_ownership
-from kvorum.node.migration import eventual
+from kvorum.node.member.migration import eventual
 from kvorum.node.member.service import migration as service
 from kvorum.placement import moves
 

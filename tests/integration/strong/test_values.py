@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.shard.commands import NamedPut
 from kvorum.core.errors import KvorumError, TooLargeError
 from kvorum.node.member.strong.garbage_collection import PayloadCollector

@@ -17,16 +17,11 @@ from typing import Any, Self, cast
 
 import grpc.aio
 
-from kvorum.consensus import AppliedThrough
-from kvorum.consensus.machines import (
-    Kind,
-    NamespaceEntry,
-    NamespacePolicy,
-    Proposal,
-    Result,
-    ShardMachine,
-)
+from kvorum.consensus.interface import AppliedThrough
+from kvorum.consensus.machines.command import Kind, Proposal, Result
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry, NamespacePolicy
 from kvorum.consensus.machines.shard.commands import Ownership, slot_bits
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.limits import SLOTS
@@ -38,7 +33,7 @@ from kvorum.node.member.strong.peer_service import StrongService
 from kvorum.node.member.strong.put import Stored
 from kvorum.node.member.strong.store.payload_store import PayloadStore
 from kvorum.node.member.strong.tier import StrongTier
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame, generic_only, serve_strong_frames
 

@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.cli import LocalCluster
-from kvorum.cli.local.node_process import NodeProcess
-from kvorum.cli.local.ports import free_ports
-from kvorum.placement import SECRET_BYTES, ClusterFile, ClusterMap, Member
+from kvorum.core.keys import SECRET_BYTES
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.topology import ClusterMap, Member
+from kvorum.tools.local.node_process import NodeProcess
+from kvorum.tools.local.ports import free_ports
 from tests.integration.support.proxy import FaultProxy, Proxies
 
 MIB: Final = 1 << 20

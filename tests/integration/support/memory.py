@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from bench.resident import resident_bytes
-from kvorum.cli.chaos.faults.processes import flip_in_arena
+from kvorum.tools.chaos.faults.processes import flip_in_arena
 
 __all__ = ("flip_in_arena", "resident_bytes")

@@ -6,10 +6,10 @@ import re
 from collections import Counter
 from dataclasses import replace
 
-from kvorum.cli.engine.process import read_url
 from kvorum.cli.main import run
 from kvorum.client import Client, NamespacePolicy
 from kvorum.core.fingerprint import opaque_fingerprint
+from kvorum.tools.engine.process import read_url
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S
 from tests.integration.support.settling import eventually
 

@@ -6,9 +6,9 @@ import secrets
 import grpc
 
 from kvorum.client import AsyncAdmin
-from kvorum.client.transport.rpc import request_context
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1 import usage_pb2, usage_pb2_grpc
+from kvorum.v1.context import request_context
 
 
 def admin_token(cluster):

@@ -4,7 +4,7 @@ import contextlib
 import secrets
 from unittest import mock
 
-from kvorum.client.engines.connector import audit_link
+from kvorum.client.engines.shared.audit import link
 from tests.integration.vllm import direct_engine, tier_engine
 
 
@@ -35,7 +35,7 @@ def engines(route, endpoints, directory, **defaults):
     """
     model = secrets.token_hex(8)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(mock.patch.object(audit_link, "_FIRST_LEDGER_WAIT_S", 60.0))
+        stack.enter_context(mock.patch.object(link, "_FIRST_LEDGER_WAIT_S", 60.0))
 
         def start(ranks=1, **more):
             options = {"host": "host-0", "break_even": False} | defaults | more

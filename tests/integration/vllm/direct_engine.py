@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from kvorum.client import Fingerprint
-from kvorum.client.engines.connector.floats import FORMATS
+from kvorum.client.engines.shared.floats import FORMATS
 from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.identity import RequestKeys, block_tokens_of

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from kvorum.client import Client, Hit, KeyExtras
-from kvorum.client.engines.connector import audit_link
+from kvorum.client.engines.shared.audit import link
 from kvorum.client.engines.vllm import planner, scheduler, shared_windows, worker
 from kvorum.client.engines.vllm.messages import Load, part_of
 from kvorum.client.engines.vllm.waiting import idle
@@ -57,7 +57,7 @@ def small_windows(monkeypatch, tmp_path):
 @pytest.fixture
 def start(shared_cluster, monkeypatch):
     """Return a function that starts an engine. Those of one test have the same weights."""
-    monkeypatch.setattr(audit_link, "_FIRST_LEDGER_WAIT_S", 60.0)
+    monkeypatch.setattr(link, "_FIRST_LEDGER_WAIT_S", 60.0)
     weights = secrets.token_hex(8)
     with contextlib.ExitStack() as engines:
 
@@ -344,7 +344,7 @@ class TestPages:
         self, start, hold, monkeypatch
     ):
         monkeypatch.setattr(scheduler, "_HELD_SHARE_MAX", 0.0)
-        monkeypatch.setattr("kvorum.client.engines.connector.admission.BACKLOG_S_MAX", 0.0)
+        monkeypatch.setattr("kvorum.client.engines.shared.admission.BACKLOG_S_MAX", 0.0)
         engine = start(pages=2 + 4 * BLOCK_PAGES, transfer_threads=1)
         engine.serve(tokens(BLOCK + 1, "measures the speed of saves"))
         gate, prompts = hold("store"), [tokens(2 * BLOCK + 1, at) for at in range(3)]

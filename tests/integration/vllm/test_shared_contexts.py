@@ -8,8 +8,8 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import KeyExtras, prompts
-from kvorum.client.engines.connector import request_contexts
-from kvorum.client.engines.connector.request_contexts import RequestContexts
+from kvorum.client.engines.shared import request_contexts
+from kvorum.client.engines.shared.request_contexts import RequestContexts
 from kvorum.client.engines.vllm.weights import digest
 from kvorum.client.prompts import contexts
 from tests.integration.support.settling import eventually

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import prompts
-from kvorum.client.engines.connector import audit_link
+from kvorum.client.engines.shared.audit import link
 from kvorum.core.audit.ledger import Comparison, Opinion, Report
 from tests.integration.support.audits import Auditor
 from tests.integration.support.settling import eventually
@@ -75,7 +75,7 @@ def test_an_audit_compares_with_the_stored_blocks(start, monkeypatch):
 
 
 def test_a_block_that_audits_removed_is_deleted_with_those_after_it(start, monkeypatch):
-    monkeypatch.setattr(audit_link, "_DELETE_WAIT_S", 60.0)
+    monkeypatch.setattr(link, "_DELETE_WAIT_S", 60.0)
     engine = start()
     engine.serve(PROMPT)
     blocks = stored(engine, PROMPT)

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.client import Client
-from kvorum.client.engines.connector import keyed
-from kvorum.client.engines.connector.keyed import KeyedStore, Value
-from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.shared import keyed
+from kvorum.client.engines.shared.keyed import KeyedStore, Value
+from kvorum.client.engines.shared.settings import process_metrics
 from kvorum.client.engines.vllm import planner
 from kvorum.client.engines.vllm.tier import audit, mover
 from kvorum.client.engines.vllm.tier.rows import Row

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.connector import audit_link
-from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.shared.audit import link
+from kvorum.client.engines.shared.settings import process_metrics
 from tests.integration.vllm import direct_engine, tier_engine
 
 PROMPT = direct_engine.tokens(1100, "prompt")
@@ -26,7 +26,7 @@ def _tier(engine):
 @pytest.fixture(params=["direct", "tier"])
 def start(request, shared_cluster, monkeypatch):
     """Return a function that starts an engine. Those of one test have the same weights."""
-    monkeypatch.setattr(audit_link, "_FIRST_LEDGER_WAIT_S", 60.0)
+    monkeypatch.setattr(link, "_FIRST_LEDGER_WAIT_S", 60.0)
     options = {"endpoints": shared_cluster.endpoints, "host": "host-0", "break_even": False}
     options["weights_revision"] = secrets.token_hex(8)
     with contextlib.ExitStack() as stack:

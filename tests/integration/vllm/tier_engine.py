@@ -14,11 +14,11 @@ from types import SimpleNamespace
 from unittest import mock
 
 from kvorum.client import Client, ClientSettings, KeyExtras
-from kvorum.client.engines.connector.audit import AuditMode
-from kvorum.client.engines.connector.floats import FORMATS
-from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
-from kvorum.client.engines.connector.kv_distance import Span
-from kvorum.client.engines.connector.shared_files import SharedFiles
+from kvorum.client.engines.shared.audit.kv_distance import Span
+from kvorum.client.engines.shared.audit.sampler import AuditMode
+from kvorum.client.engines.shared.floats import FORMATS
+from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
+from kvorum.client.engines.shared.shared_files import SharedFiles
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
 from kvorum.client.engines.vllm.identity import RequestKeys

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.autoscaler.control import Controller, ControlSettings
+from kvorum.autoscaler.control.controller import Controller
+from kvorum.autoscaler.control.settings import ControlSettings
 from kvorum.autoscaler.model import Observation
 from tests.scenarios.script import Command, replay
 

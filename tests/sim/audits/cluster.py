@@ -9,13 +9,13 @@ from collections import Counter, defaultdict
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from kvorum.client.results import LocatedBlock
+from kvorum.client.types.results import LocatedBlock
 from kvorum.consensus.machines.control.audit import EngineEntry
 from kvorum.core.audit import rules
 from kvorum.core.audit.ledger import Ledger, Report
 from kvorum.core.audit.stamps import HASH_MASK, stamp_bits
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups.audit_matches import Matcher, SharedMatches
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.member.groups.audit_matches import Matcher, SharedMatches
 
 SPACE = NamespaceId("tenant", "model")
 RIGHT = 0

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.audit import AuditMode
-from kvorum.client.engines.connector.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.audit.sampler import AuditMode
 from kvorum.client.engines.vllm.request_state import LoadPhase, Lookup, RequestState
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups, TierAudit
 from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore, Run

@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from kvorum.client.engines.connector.exposure import Exposure
-from kvorum.client.engines.connector.quarantine import Quarantine
+from kvorum.client.engines.shared.audit.exposure import Exposure
+from kvorum.client.engines.shared.audit.quarantine import Quarantine
 from tests.sim.audits.engine import LAYOUTS
 from tests.sim.audits.world import simulate
 

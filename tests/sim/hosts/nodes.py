@@ -10,8 +10,8 @@ from kvorum.consensus.machines.control.host_leases import LeaseRequest, Lessor, 
 from kvorum.consensus.machines.control.host_logs import Append, Enroll, HostLogs, RosterEntry
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.member.cluster.hosts import SETTLE_S_MAX
-from kvorum.placement.host_changes import Action, Follower, HostChange, lease_s
-from kvorum.placement.host_serials import Contact, ContactState, HostProgress, Serials
+from kvorum.placement.hosts.changes import Action, Follower, HostChange, lease_s
+from kvorum.placement.hosts.serials import Contact, ContactState, HostProgress, Serials
 from tests.sim.hosts.oracle import LEASES_MS, Version
 
 FAILED = object()

@@ -4,8 +4,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from kvorum.consensus.machines.control import host_logs
-from kvorum.placement import host_changes
-from kvorum.placement.host_changes import Action, HostChange
+from kvorum.placement.hosts import changes as host_changes
+from kvorum.placement.hosts.changes import Action, HostChange
 
 LEASES_MS = {("t", "default"): 0, ("t", "long"): 40_000, ("t", "busy"): 0}
 

@@ -9,10 +9,10 @@ from tests.sim.hosts.oracle import ViolationError
 from tests.sim.hosts.world import FAULTS, simulate
 from tests.sim.source_patches import SourcePatch, patched
 
-FOLLOWER = "kvorum.placement.host_changes:Follower."
+FOLLOWER = "kvorum.placement.hosts.changes:Follower."
 LOGS = "kvorum.consensus.machines.control.host_logs:"
 LESSOR = "kvorum.consensus.machines.control.host_leases:Lessor."
-SERIALS = "kvorum.placement.host_serials:"
+SERIALS = "kvorum.placement.hosts.serials:"
 ABLATIONS = {
     "lease-ignores-the-barrier": (FOLLOWER + "advance", "page.barrier_s", "2.5"),
     "lease-from-a-partial-page": (FOLLOWER + "advance", "not page.more", "True"),
@@ -33,7 +33,7 @@ ABLATIONS = {
     "unpins-displace-deletes": (LOGS + "HostLogs._add", "change.action is Action.UNPIN", "False"),
     "no-release-after-a-gap": (LOGS + "_UnpinLog.trim", "Action.UNPIN", "Action.EXPIRE"),
     "delete-by-timestamp": (
-        "kvorum.placement.host_changes:HostChange.removes",
+        "kvorum.placement.hosts.changes:HostChange.removes",
         "is Action.DELETE",
         "is Action.DELETE and clock <= self.clock",
     ),

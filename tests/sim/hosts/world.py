@@ -9,7 +9,7 @@ from unittest import mock
 
 from kvorum.consensus.machines.control import host_logs
 from kvorum.consensus.machines.control.host_logs import Append, Forget, encode_body
-from kvorum.placement import host_changes
+from kvorum.placement.hosts import changes as host_changes
 from tests.sim.hosts.nodes import FAILED, Host, Member, Node, NoQuorumError, new_logs
 from tests.sim.hosts.oracle import LEASES_MS, Oracle, ViolationError
 

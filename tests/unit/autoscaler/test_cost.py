@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.autoscaler.control import ControlSettings
+from kvorum.autoscaler.control.settings import ControlSettings
 from kvorum.autoscaler.cost import CostModel, CostSettings
 from kvorum.autoscaler.model import MissRatioCurve
-from kvorum.cli.autoscale.advise import advice
+from kvorum.cli.commands.autoscale.advise import advice
 from kvorum.core.errors import InvalidArgumentError
 
 SHARD = 30 << 30

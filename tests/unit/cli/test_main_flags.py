@@ -7,9 +7,9 @@ from dataclasses import fields
 
 import click
 
-from kvorum.cli.commands.node import descriptions, environment_of, flag_of
+from kvorum.cli.commands.node import descriptions, flag_of
 from kvorum.cli.main import COMMANDS
-from kvorum.node.config import NodeConfig
+from kvorum.node.config import NodeConfig, environment_of
 
 SETTINGS = {field.name for field in fields(NodeConfig)}
 

@@ -9,11 +9,12 @@ import click
 import pytest
 
 from kvorum.cli import options
-from kvorum.cli.commands.namespace import update
-from kvorum.cli.errors import ExitCode
+from kvorum.cli.commands.admin.namespace import update
 from kvorum.cli.main import COMMANDS, group, run
-from kvorum.cli.options import ConnectionOptions, connection_options
+from kvorum.cli.options import connection_options
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.errors import ExitCode
 
 
 def test_connection_repr_hides_the_token() -> None:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.errors import FileError
-from kvorum.cli.options import read_cluster_file
+from kvorum.tools.errors import FileError
+from kvorum.tools.inputs import read_cluster_file
 
 
 @pytest.mark.parametrize(

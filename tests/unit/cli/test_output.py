@@ -12,10 +12,10 @@ from pathlib import Path
 import click
 import pytest
 
-from kvorum.cli.errors import ConflictError, ExitCode, NotFoundError
 from kvorum.cli.main import COMMANDS, run
 from kvorum.cli.output import report
 from kvorum.core.errors import ArenaFullError, TooLargeError
+from kvorum.tools.errors import ConflictError, ExitCode, NotFoundError
 
 
 def test_text_names_code_field_and_limit_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:

@@ -4,15 +4,15 @@ import click
 import pytest
 
 from kvorum.autoscaler.settings import AutoscalerSettings
-from kvorum.cli.errors import ExitCode
 from kvorum.cli.groups import Group
 from kvorum.cli.main import group, run
 from kvorum.cli.parameters import Parsed, duration
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.config.settings import declaration, dotted_fields, load
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import quote_input
 from kvorum.node.config import NodeConfig, load_config
+from kvorum.tools.errors import ExitCode
 
 TOO_LARGE = {
     "duration": "99999999999999w",

@@ -22,7 +22,8 @@ from kvorum.client import AsyncClient, ClientSettings
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import OverloadedError
 from kvorum.core.keys import chain
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import decoder
 from kvorum.v1.status import abort

@@ -8,7 +8,8 @@ import numpy as np
 import numpy.typing as npt
 
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 
 
 def build(**changes: object) -> Fingerprint:

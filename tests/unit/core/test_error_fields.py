@@ -5,7 +5,7 @@ from pathlib import Path
 
 from kvorum.core import error_fields
 from kvorum.core.write_id import WRITE_ID_FIELD
-from kvorum.v1.bulk.calls import CALLS_FIELD
+from kvorum.wire.frames.calls import CALLS_FIELD
 
 ROOT = Path(__file__).parents[3]
 

@@ -13,7 +13,7 @@ import pytest
 
 from kvorum.core import errors
 from kvorum.core.errors import ERROR_BY_CODE, ErrorCode, InternalError, KvorumError, shown
-from kvorum.node.engine.events import Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.v1 import common_pb2
 
 CLASSES = [

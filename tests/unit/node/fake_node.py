@@ -13,17 +13,11 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import slot_of
 from kvorum.node.control.blocks.put_stream import PutStream
-from kvorum.node.engine import Engine, EngineSettings, EngineStatus
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    Effect,
-    Event,
-    Miss,
-    NamespaceId,
-    NamespaceRecord,
-    Policy,
-    Snapshot,
-)
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Effect, Event, Miss, NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, Snapshot
+from kvorum.node.engine.settings import EngineSettings
+from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.messages import PromoteCold, SetSynced, SyncDeletes, TakeSnapshot
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock

@@ -14,7 +14,7 @@ def test_control_process_does_not_import_numpy_the_engine_or_the_client() -> Non
     """Goal: no import brings in the engine, `Client` or NumPy, which takes 20 MB alone."""
     code = (
         "import sys, kvorum.node.main, kvorum.node.member.server\n"
-        "heavy = {'numpy', 'kvorum.client.client', 'kvorum.node.engine.engine'}\n"
+        "heavy = {'numpy', 'kvorum.client.api.client', 'kvorum.node.engine.engine'}\n"
         "print(*sorted(heavy & sys.modules.keys()))"
     )
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

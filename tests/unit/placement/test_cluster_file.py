@@ -12,16 +12,11 @@ from hypothesis import strategies as st
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.core.fingerprint import DTYPE_BYTES, LAYOUTS, Fingerprint
-from kvorum.placement import (
-    ClusterFile,
-    ClusterMap,
-    Member,
-    NamespaceSpec,
-    SlotMap,
-    Tenant,
-    apply,
-    plan,
-)
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.plan import apply, plan
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.tenancy import NamespaceSpec, Tenant
+from kvorum.placement.topology import ClusterMap, Member
 
 SECRET, PEER, ADMIN = bytes(range(32)), "peer-token-of-the-tests", "admin-token-of-the-tests"
 LOCAL = ClusterFile.local(3, 2, range(7000, 7006), SECRET, PEER, ADMIN)

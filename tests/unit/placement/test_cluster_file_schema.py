@@ -6,7 +6,8 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.placement import ClusterFile, SlotMap
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.slots import SlotMap
 
 BY_HAND = """\
 format = 1

@@ -7,7 +7,7 @@ import pytest
 from kvorum.consensus.machines.control.credentials import PREFIX, policy_name
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.node.control.cluster.state import ClusterState
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
     ANONYMOUS,

@@ -5,8 +5,9 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.placement.mirrors import MIRRORED_MAX, ReadLoad, SlotLoad, mirror_shards, plan_mirrors
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 
 
 def cluster(shards, zones="a"):

@@ -7,7 +7,6 @@ from typing import NamedTuple
 import pytest
 
 from kvorum.core import limits
-from kvorum.placement import Action, Batch, MoveStep
 from kvorum.placement.move_driver import (
     FREEZE_MS,
     RETRY_MS_MAX,
@@ -17,7 +16,7 @@ from kvorum.placement.move_driver import (
     Progress,
     progress,
 )
-from kvorum.placement.moves import ACTIVE_MAX, COPYING
+from kvorum.placement.moves import ACTIVE_MAX, COPYING, Action, Batch, MoveStep
 
 FAST = 8_000
 

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.placement import Action, Batch, Move, MoveStep, SlotMap, plan
 from kvorum.placement.moves import (
     ACTIONS,
     ACTIVE_MAX,
@@ -18,11 +17,16 @@ from kvorum.placement.moves import (
     FREEZE_ACTIONS,
     NEXT,
     SWITCHED,
+    Action,
+    Batch,
+    MoveStep,
     batches,
     cancelled,
     may_begin,
     next_action,
 )
+from kvorum.placement.plan import Move, plan
+from kvorum.placement.slots import SlotMap
 
 
 def walk(step: MoveStep) -> list[Action | MoveStep]:

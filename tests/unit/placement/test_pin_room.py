@@ -3,8 +3,9 @@
 import pytest
 
 from kvorum.core.limits import SLOTS
-from kvorum.placement import Member, SlotMap
 from kvorum.placement.pin_room import PINNED_MAX, PinUsage, Shortfall, shortfalls
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 
 A0, A1, B0, B1 = (Member(f"{z}{n}", z, n, f"{z}{n}:1") for z in "ab" for n in (0, 1))
 TWO, ONE = SlotMap.even(2), SlotMap.even(1)

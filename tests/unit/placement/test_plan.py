@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.placement import Move, SlotMap, SlotRun, apply, plan
+from kvorum.placement.plan import Move, apply, plan
+from kvorum.placement.slots import SlotMap, SlotRun
 
 SHARDS = st.sets(st.integers(0, 9), min_size=1, max_size=7)
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.placement import SlotMap, SlotRun
+from kvorum.placement.slots import SlotMap, SlotRun
 
 VAST = pytest.param(1 << 20_000, id="vast")  # too long for Python to write down in decimal
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.placement import NamespaceSpec, Tenant
+from kvorum.placement.tenancy import NamespaceSpec, Tenant
 
 TOKEN = sha256(b"a tenant's token").hexdigest()
 FINGERPRINT = Fingerprint(

@@ -14,7 +14,10 @@ from hypothesis import strategies as st
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.placement import ClusterMap, Member, SlotMap, apply, plan, split_address
+from kvorum.core.parsing.values import split_address
+from kvorum.placement.plan import apply, plan
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 
 
 def grid(zones: int, shards: int, slots: SlotMap | None = None) -> ClusterMap:

@@ -3,8 +3,8 @@
 import pytest
 
 from kvorum.core.errors import DrainingError
-from kvorum.v1.bulk.errors import pack_error, parse_error
 from kvorum.v1.status import from_detail, to_detail
+from kvorum.wire.frames.errors import pack_error, parse_error
 
 
 @pytest.mark.parametrize("hint", ["", "retry on another replica"])

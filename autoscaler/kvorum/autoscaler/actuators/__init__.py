@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol
 
-from kvorum.placement import ClusterMap
+from kvorum.placement.topology import ClusterMap
 
 
 class Instance(NamedTuple):

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from kvorum.autoscaler.actuators import Instance
 from kvorum.core.errors import InvalidArgumentError, UnavailableError, install_hint, shown
 from kvorum.core.parsing.values import split_list
-from kvorum.placement import ClusterMap
+from kvorum.placement.topology import ClusterMap
 
 SHARD_TAG: Final = "kvorum-shard"
 STEP_INSTANCES: Final = 2

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from kvorum.autoscaler.actuators import Instance
-from kvorum.placement import ClusterMap
+from kvorum.placement.topology import ClusterMap
 
 _LOG: Final = logging.getLogger(__name__)
 

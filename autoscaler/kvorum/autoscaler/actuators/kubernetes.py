@@ -15,7 +15,7 @@ from kvorum.autoscaler.resize.steps import Goal, Step
 from kvorum.client import AsyncAdmin
 from kvorum.core.config.settings import BOOLEAN, check_fields, require, setting
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.placement import ClusterMap
+from kvorum.placement.topology import ClusterMap
 
 if TYPE_CHECKING:
     from kvorum.autoscaler.kubernetes.api import Kubernetes

@@ -15,7 +15,7 @@ from typing import Final
 
 from kvorum.autoscaler.actuators import Instance
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.placement import ClusterMap
+from kvorum.placement.topology import ClusterMap
 
 _SHARD_FILE: Final = re.compile(r"shard-([0-9]{1,5})-[0-9a-f]+")
 

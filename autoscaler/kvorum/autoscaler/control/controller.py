@@ -10,7 +10,7 @@ import msgspec
 
 from kvorum.autoscaler.control.pid import Pid
 from kvorum.autoscaler.control.settings import ControlSettings
-from kvorum.autoscaler.forecast import Forecast, Forecaster
+from kvorum.autoscaler.forecast.forecaster import Forecast, Forecaster
 from kvorum.autoscaler.model import Decision, Observation
 from kvorum.core.errors import InvalidArgumentError
 

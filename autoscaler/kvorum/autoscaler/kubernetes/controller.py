@@ -19,7 +19,8 @@ from kvorum.autoscaler.kubernetes.stateful_sets import StatefulSets
 from kvorum.autoscaler.kubernetes.status import Report, events_between, status_of
 from kvorum.autoscaler.resize.resizer import Resizer, Survey
 from kvorum.autoscaler.resize.steps import Goal, Step
-from kvorum.autoscaler.signals import SignalSettings, SignalSource
+from kvorum.autoscaler.signals.settings import SignalSettings
+from kvorum.autoscaler.signals.source import SignalSource
 from kvorum.client import AsyncAdmin
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.status.conditions import SMALLER_PEER

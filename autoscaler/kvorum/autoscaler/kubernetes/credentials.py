@@ -20,9 +20,11 @@ from kvorum.autoscaler.kubernetes.objects import KNOWS_HOST_TOKEN, Cluster, Vers
 from kvorum.client import AsyncAdmin, Tls
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import SECRET_BYTES
-from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import initial_host_token
 from kvorum.placement.edges import EDGES_MAX
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 
 _LOG: Final = logging.getLogger(__name__)
 

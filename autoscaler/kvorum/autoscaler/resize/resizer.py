@@ -10,7 +10,7 @@ from kvorum.autoscaler.actuators import Instance, NodeProvider
 from kvorum.autoscaler.resize.steps import Batch, Goal, Observed, Step, next_step, wanted_shards
 from kvorum.client import AsyncAdmin
 from kvorum.core.errors import KvorumError
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 
 _PENDING = frozenset({"planned", "prepare", "copy", "verify"})
 

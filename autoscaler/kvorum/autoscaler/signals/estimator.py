@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from kvorum.autoscaler.control import ControlSettings
 from kvorum.autoscaler.control.controller import strong_tier_shards
+from kvorum.autoscaler.control.settings import ControlSettings
 from kvorum.autoscaler.cost import CostModel, CostSettings
 from kvorum.autoscaler.model import NO_FLOOR, Floor, HostTraffic, MissRatioCurve
 from kvorum.autoscaler.signals.catalog import SIGNALS
@@ -23,7 +23,7 @@ from kvorum.core import limits
 from kvorum.core.config.zone_prices import GB
 from kvorum.core.errors import KvorumError, ProtocolVersionError
 from kvorum.core.status.histogram import Histogram
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1.load_pb2 import GetLoadResponse
 
 if TYPE_CHECKING:

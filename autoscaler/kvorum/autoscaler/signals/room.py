@@ -9,9 +9,10 @@ from functools import lru_cache
 from typing import Final
 
 from kvorum.autoscaler.model import Floor
-from kvorum.placement import Member, SlotMap
 from kvorum.placement.pin_room import PINNED_MAX, PinUsage, shortfalls
 from kvorum.placement.plan import apply, plan
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 from kvorum.v1.load_pb2 import GetLoadResponse
 
 FILL_MAX: Final = 0.8

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Final
 
-from kvorum.autoscaler.control import Controller, ControlSettings
-from kvorum.autoscaler.forecast import Forecaster, ForecastSettings, Score
+from kvorum.autoscaler.control.controller import Controller
+from kvorum.autoscaler.control.settings import ControlSettings
+from kvorum.autoscaler.forecast.forecaster import Forecaster, ForecastSettings, Score
 from kvorum.autoscaler.simulation.hpa import Hpa
 from kvorum.autoscaler.simulation.plant import RAMP_S, STEP_S, ZONES, Plant
 

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import json
-import shutil
 import sys
-import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from decimal import Decimal
-from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 import click
 
-from kvorum.cli.errors import FileError
-from kvorum.cli.output import Table, common_options, format_size
+from kvorum.cli.output import common_options
 from kvorum.cli.parameters import SIZE
 from kvorum.client.prompts.analysis import Cause, Report, Reuse, analyze
 from kvorum.core import limits
 from kvorum.core.pricing import PriceList, format_amount, parse_price
+from kvorum.tools.inputs import open_log
+from kvorum.tools.text import Table, format_size
 
 _SHOWN_MAX: Final = 10
 """Bad lines and models in the text report."""
@@ -119,23 +116,6 @@ def command(  # noqa: PLR0913  # one per flag
         click.echo(json.dumps(value))
     else:
         click.echo("\n".join(map(_printable, _lines(report, value, top))))
-
-
-@contextmanager
-def open_log(name: str) -> Iterator[BinaryIO]:
-    """Open the log. A pipe is copied to a temporary file, because the log is read twice."""
-    if name == "-" and sys.stdin.isatty():
-        raise click.UsageError("Missing argument 'LOG'.", click.get_current_context())
-    try:
-        with ExitStack() as stack:
-            file = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
-            if not file.seekable():
-                copy = stack.enter_context(tempfile.TemporaryFile())
-                shutil.copyfileobj(file, copy)
-                file = copy
-            yield file
-    except OSError as error:
-        raise FileError(f"cannot read {name}: {error.strerror or error}", field="log") from error
 
 
 def _has_text(report: Report) -> bool:

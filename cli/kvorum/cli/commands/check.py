@@ -6,11 +6,13 @@ from pathlib import Path
 
 import click
 
-from kvorum.cli.errors import ExitCode, FileError
 from kvorum.cli.options import common_options
-from kvorum.cli.output import format_count, print_result
-from kvorum.client.history import History, Report, check, read_histories
+from kvorum.cli.output import print_result
+from kvorum.client.history import History, Report, read_histories
+from kvorum.client.history.check import judge
 from kvorum.client.history.linearizability import STEPS_MAX
+from kvorum.tools.errors import ExitCode, FileError
+from kvorum.tools.text import format_count
 
 
 @click.command("check")
@@ -38,11 +40,6 @@ def command(files: tuple[Path, ...], steps: int, as_json: bool) -> int:
     report = judge(_read(files), steps)
     print_result(as_json, report.as_json(), _text(report))
     return ExitCode.OK if report.ok else ExitCode.FAILURE
-
-
-def judge(history: History, steps: int) -> Report:
-    """Check a history; one that is incomplete or empty leaves the result undecided."""
-    return check(history.by_key, undecided=history.gaps(), steps_max=steps)
 
 
 def _read(files: tuple[Path, ...]) -> History:

@@ -2,69 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Collection, Sequence
 from typing import Final
 
 import click
 
-from kvorum.cli.errors import ExitCode
-from kvorum.cli.options import (
-    ConnectionOptions,
-    common_options,
-    connection_options,
-    observer_options,
-    run_admin,
-)
+from kvorum.cli.options import common_options, connection_options, observer_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import duration
-from kvorum.client import AsyncAdmin, NodeHealth
-from kvorum.core import error_fields
-from kvorum.core.errors import DeadlineError, InvalidArgumentError, UnavailableError
+from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.errors import ExitCode
+from kvorum.tools.health import describe, passes, reasons, wait_for
 
-_POLL_S: Final = 0.25
 _WAIT_S_MAX: Final = 86_400.0
-
-
-def reasons(node: NodeHealth) -> dict[str, tuple[str, ...]]:
-    """Return why each check fails, by its name in JSON."""
-    return {"live": node.not_live, "ready": node.not_ready, "safe_to_stop": node.not_safe_to_stop}
-
-
-def passes(nodes: Sequence[NodeHealth], checks: Collection[str]) -> bool:
-    """Return whether all nodes pass the named checks."""
-    return not any(reasons(node)[check] for node in nodes for check in checks)
-
-
-async def wait_for(
-    admin: AsyncAdmin, names: Sequence[str], checks: Collection[str], wait_s: float
-) -> list[NodeHealth]:
-    """Return the nodes' health once they pass `checks`, or as it is after `wait_s`."""
-    end_s = time.monotonic() + wait_s
-    while True:
-        is_last = time.monotonic() >= end_s
-        try:
-            nodes = await admin.health(*names)
-        except (UnavailableError, DeadlineError):  # the only endpoint may be restarting
-            if is_last:
-                raise
-        except InvalidArgumentError as error:  # the node may not have joined yet
-            if is_last or error.field != error_fields.NODE:
-                raise
-        else:
-            if is_last or passes(nodes, checks):
-                return nodes
-        await asyncio.sleep(_POLL_S)
-
-
-def describe(node: NodeHealth, checks: Collection[str]) -> str:
-    """Return a line with the results of `checks`, and one for each reason and cost."""
-    shown = {check: why for check, why in reasons(node).items() if check in checks}
-    results = [f"{'not ' if why else ''}{check.replace('_', ' ')}" for check, why in shown.items()]
-    lines = dict.fromkeys(f"  {line}" for why in shown.values() for line in why)
-    costs = [f"  note: {cost}" for cost in node.stop_costs] if "safe_to_stop" in shown else []
-    return "\n".join([f"{node.node}: {', '.join(results)}", *lines, *costs])
 
 
 @click.command("health")

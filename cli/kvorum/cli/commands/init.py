@@ -23,18 +23,28 @@ from kvorum.cli.commands.security.certs import (
     open_authority,
     open_bundles,
 )
-from kvorum.cli.errors import FileError, UsageError
-from kvorum.cli.machine.inventory import Inventory, Node, address_of, parse_gpu_hosts, parse_member
-from kvorum.cli.options import read_cluster_file
-from kvorum.cli.output import common_options, format_count, print_result
+from kvorum.cli.output import common_options, print_result
 from kvorum.cli.parameters import GB_PRICE
 from kvorum.core import limits
 from kvorum.core.config.bundle import Bundle
 from kvorum.core.errors import shown
 from kvorum.core.keys import SECRET_BYTES
 from kvorum.core.parsing.values import is_loopback_host, split_address, split_list
-from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, Tenant
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import initial_host_token
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.tenancy import Tenant
+from kvorum.placement.topology import ClusterMap, Member
+from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.inputs import read_cluster_file
+from kvorum.tools.install.inventory import (
+    Inventory,
+    Node,
+    address_of,
+    parse_gpu_hosts,
+    parse_member,
+)
+from kvorum.tools.text import format_count
 
 _ADMIN: Final = "admin"
 _NODES_SHOWN_MAX: Final = 9
@@ -287,7 +297,7 @@ def _write(
     hosts: Sequence[str],
     lifetime_s: float,
 ) -> None:
-    from kvorum.cli.authority import write_files  # noqa: PLC0415  # loads cryptography
+    from kvorum.tools.authority import write_files  # noqa: PLC0415  # loads cryptography
 
     authority = open_authority(directory)
     if not (directory / "ca.pem").exists():  # files that exist were recovered

@@ -14,15 +14,16 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from kvorum.cli.local.watchdog import start_watchdog
-from kvorum.cli.output import common_options, format_size, print_result
-from kvorum.cli.parameters import read_file
+from kvorum.cli.output import common_options, print_result
 from kvorum.core.config.setting_scopes import NODE_SCOPES
 from kvorum.core.config.settings import SIZE, SIZE_PER_S, declaration
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
-from kvorum.node.config import ENVIRONMENT_PREFIX, NodeConfig, load_config
+from kvorum.node.config import NodeConfig, environment_of, load_config
 from kvorum.node.main import run
 from kvorum.node.runtime.logs import use_json_logs
+from kvorum.tools.inputs import read_file
+from kvorum.tools.local.watchdog import start_watchdog
+from kvorum.tools.text import format_size
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
@@ -56,11 +57,6 @@ def _metavar(setting: Field[Any]) -> str:
 def flag_of(name: str) -> str:
     """Return the flag of the setting `name`."""
     return "--" + name.replace("_", "-")
-
-
-def environment_of(name: str) -> str:
-    """Return the environment variable of the setting `name`."""
-    return ENVIRONMENT_PREFIX + name.upper()
 
 
 def descriptions(cls: type) -> Mapping[str, str]:

@@ -14,21 +14,22 @@ from typing import Any, Final
 
 import click
 
-from kvorum.cli.autoscale.options import read_settings, settings_flags
-from kvorum.cli.errors import ExitCode, UsageError
-from kvorum.cli.local.cluster import DRAIN_S_DEFAULT, PROCESSES_MAX, LocalCluster, LocalSettings
-from kvorum.cli.local.node_process import CancelledError
-from kvorum.cli.local.single_host import SingleHost
-from kvorum.cli.local.supervisor import Supervisor
-from kvorum.cli.machine.node_settings import Resources, drives_option
-from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options
-from kvorum.cli.output import format_count, format_size, print_json, print_result
+from kvorum.cli.commands.autoscale.options import read_settings, settings_flags
+from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options, drives_option
+from kvorum.cli.output import print_json, print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.core.errors import UnavailableError
 from kvorum.core.validation import check_range
 from kvorum.node.config import MEMORY_MIN
 from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
+from kvorum.tools.errors import ExitCode, UsageError
+from kvorum.tools.install.node_settings import Resources
+from kvorum.tools.local.cluster import DRAIN_S_DEFAULT, PROCESSES_MAX, LocalCluster, LocalSettings
+from kvorum.tools.local.node_process import CancelledError
+from kvorum.tools.local.single_host import SingleHost
+from kvorum.tools.local.supervisor import Supervisor
+from kvorum.tools.text import format_count, format_size
 
 _POLL_S: Final = 0.2
 _RESP_PORT_DEFAULT: Final = 6379

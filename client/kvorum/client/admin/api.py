@@ -10,7 +10,6 @@ from typing import Final, Self, TypeAlias
 
 import grpc.aio
 
-from kvorum.client import environment
 from kvorum.client.admin.backups import Backups
 from kvorum.client.admin.billing import Billing
 from kvorum.client.admin.credentials import Credentials
@@ -24,20 +23,22 @@ from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.load import LoadReports
 from kvorum.client.cluster.status import node_statuses
+from kvorum.client.config import environment
+from kvorum.client.config.policy import Consistency, NamespacePolicy, check_consistency
+from kvorum.client.config.settings import ClientSettings, Tls, call_metadata
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops import calls
-from kvorum.client.policy import Consistency, NamespacePolicy, check_consistency
-from kvorum.client.settings import ClientSettings, Tls, call_metadata
-from kvorum.client.stats import ClientStats
-from kvorum.client.topology import NodeStatus
 from kvorum.client.transport.health import HealthTracker
-from kvorum.client.transport.rpc import ChannelPool, RpcClient, request_context
+from kvorum.client.transport.rpc import ChannelPool, RpcClient
+from kvorum.client.types.topology import NodeStatus
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.limits import CALL_S_MAX
 from kvorum.core.validation import check_integer, check_name
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cluster_pb2, namespace_pb2, namespace_pb2_grpc
+from kvorum.v1.context import request_context
 
 _Method: TypeAlias = (
     "Callable[[namespace_pb2_grpc.NamespaceServiceAsyncStub], "

@@ -8,11 +8,12 @@ import grpc.aio
 
 from kvorum.client.admin.failover import FailoverCaller
 from kvorum.client.cluster.discovery import MapDiscovery
-from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import UnavailableError
 from kvorum.core.limits import CALL_S_MAX
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import backup_pb2, namespace_pb2
+from kvorum.v1.context import request_context
 from kvorum.v1.status import from_rpc_error
 
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from kvorum.client.admin.policies import Policies
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.status import member_statuses
-from kvorum.client.topology import NodeStatus
 from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.types.topology import NodeStatus
 from kvorum.placement.edges import SHARE_POLICY, decode_share, encode_share
 
 

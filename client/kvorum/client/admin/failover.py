@@ -11,9 +11,10 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from kvorum.client.cluster.discovery import MapDiscovery
-from kvorum.client.errors import grpc_write_error
-from kvorum.client.transport.rpc import NodeStubs, RpcClient, request_context
+from kvorum.client.transport.errors import grpc_write_error
+from kvorum.client.transport.rpc import NodeStubs, RpcClient
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.v1.context import request_context
 
 CONTROL_SHARD: Final = 0
 RequestT = TypeVar("RequestT", bound=Any)

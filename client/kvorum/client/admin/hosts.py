@@ -10,12 +10,13 @@ from typing import Final
 from kvorum.client.cluster.attempts import successes
 from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
-from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import ProtocolVersionError, UnauthenticatedError
 from kvorum.core.limits import CALL_S_MAX
 from kvorum.core.status.host_status import current_problem
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import host_pb2
+from kvorum.v1.context import request_context
 
 _CONTROL_SHARD: Final = 0
 _GRACE_S: Final = 0.2

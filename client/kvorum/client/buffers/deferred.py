@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, ClassVar, overload
 
 if TYPE_CHECKING:
-    from kvorum.client.buffers.shm import StagingArea
+    from kvorum.wire.connections.shared_memory import StagingArea
 
 
 class DeferredBlocks(Sequence[memoryview]):

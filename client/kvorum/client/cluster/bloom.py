@@ -16,17 +16,18 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, NoReturn
 
-from kvorum.client.metadata import ClusterMetadata, Prompt
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
-from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
+from kvorum.client.transport.rpc import RpcClient, namespace_ref
+from kvorum.client.types.metadata import ClusterMetadata, Prompt
 from kvorum.core import limits
 from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import KnownKeys, OpaqueKeys, chain_from, slot_of
 from kvorum.core.structures.bloom import Bloom
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import bulk_pb2
+from kvorum.v1.context import request_context
 
 _POLLS: Final = 4
 """Refreshes per `filter_age_s`."""

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import (
     DeadlineError,
     IncarnationError,
     ProtocolVersionError,
     UnavailableError,
 )
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import node_health_pb2
+from kvorum.v1.context import request_context
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,10 @@ from typing import Final, NamedTuple
 
 from kvorum.client.cluster.attempts import first_success, successes
 from kvorum.client.cluster.home import HomeFinder
-from kvorum.client.metadata import (
+from kvorum.client.config.policy import Locality, NamespacePolicy, StatedPolicy, Tier, locality_of
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.types.metadata import (
     ClusterMetadata,
     check_namespace,
     choose_map,
@@ -27,9 +30,6 @@ from kvorum.client.metadata import (
     parse_map,
     replica_count,
 )
-from kvorum.client.policy import Locality, NamespacePolicy, StatedPolicy, Tier, locality_of
-from kvorum.client.settings import ClientSettings
-from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.config.codec_policy import codec_policy_of
 from kvorum.core.config.setting_scopes import locality_warnings
 from kvorum.core.errors import (
@@ -41,9 +41,10 @@ from kvorum.core.errors import (
 )
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.parsing.values import split_address
-from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EDGES_MAX, Edge
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cluster_pb2, namespace_pb2
+from kvorum.v1.context import request_context
 
 _GRACE_S: Final = 0.1
 """Wait for other nodes after the first response, because one may have a newer map."""

@@ -16,12 +16,13 @@ from functools import partial
 from types import TracebackType
 from typing import Final
 
-from kvorum.client.transport.bulk.stream import CHECK_S
-from kvorum.client.transport.rpc import RpcClient, request_context
-from kvorum.client.transport.timers import SharedTimer
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import DeadlineError, KvorumError
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cluster_pb2
+from kvorum.v1.context import request_context
+from kvorum.wire.connections.stream import CHECK_S
+from kvorum.wire.timers import SharedTimer
 
 _CLIENT_STALL_S: Final = 0.1
 """A timeout that is delivered this many seconds late shows that the client was not running."""

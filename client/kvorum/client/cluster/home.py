@@ -12,15 +12,16 @@ from functools import partial
 from typing import Final
 
 from kvorum.client.cluster.attempts import successes
-from kvorum.client.options import Transport
-from kvorum.client.transport.bulk.endpoints import boot_id
-from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
+from kvorum.client.transport.rpc import RpcClient, namespace_ref
 from kvorum.core import error_fields
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.limits import KEY_BYTES
 from kvorum.core.status.host_status import LEAVING
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, host_pb2
+from kvorum.v1.context import request_context
+from kvorum.wire.connections.endpoints import boot_id
+from kvorum.wire.options import Transport
 
 _LOG: Final = logging.getLogger(__name__)
 

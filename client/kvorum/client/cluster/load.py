@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from kvorum.client.cluster.discovery import MapDiscovery
-from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import DeadlineError, KvorumError
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import load_pb2
+from kvorum.v1.context import request_context
 
 CALLS_MAX: Final = 256
 """Concurrent requests for load reports; more than the nodes of one zone in the largest cluster."""

@@ -27,12 +27,11 @@ import grpc.aio
 from kvorum.client.cluster.bloom import BloomFilterCache
 from kvorum.client.cluster.discovery import Bootstrap, ClientTarget
 from kvorum.client.cluster.usage_meter import UsageMeter
-from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.bulk.sessions import Transports
-from kvorum.client.transport.exceptions import raise_if_cancelled
-from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -51,12 +50,14 @@ from kvorum.core.errors import (
 )
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EdgeMap
 from kvorum.placement.mirrors import MirrorPlan
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
+from kvorum.v1.context import request_context
 from kvorum.v1.mirrors import parse_mirrors
 from kvorum.v1.status import from_rpc_error
+from kvorum.wire.exceptions import raise_if_cancelled
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -8,8 +8,9 @@ from dataclasses import fields
 from typing import Final
 
 from kvorum.client.cluster.hangs import hung_error, ignores_ping
-from kvorum.client.metadata import STATES
-from kvorum.client.topology import (
+from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.types.metadata import STATES
+from kvorum.client.types.topology import (
     GroupReplica,
     NamespaceUse,
     NodeInfo,
@@ -17,13 +18,13 @@ from kvorum.client.topology import (
     NodeStatus,
     PeerLag,
 )
-from kvorum.client.transport.rpc import RpcClient, request_context
 from kvorum.core.config.zone_prices import ZonePrices
 from kvorum.core.errors import KvorumError
 from kvorum.core.status.host_status import USAGE
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.audit_status import describe_audit
+from kvorum.v1.context import request_context
 
 _SLOW_S: Final = 0.25
 """A node that has not sent its status after this long is pinged."""

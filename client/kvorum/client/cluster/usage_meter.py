@@ -19,9 +19,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
-from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.results import Hit, LocatedBlock
-from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import Hit, LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import (
     InvalidArgumentError,
@@ -32,6 +32,7 @@ from kvorum.core.errors import (
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
 from kvorum.v1 import usage_pb2
+from kvorum.v1.context import request_context
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import torch
 
-from kvorum.client.engines.huggingface.kv_cache import Model, base_model, text_config
+from kvorum.client.engines.transformers.kv_cache import Model, base_model, text_config
 from kvorum.core.codecs import Calibration
 from kvorum.core.errors import InvalidArgumentError
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from kvorum.client.history import linearizability
+from kvorum.client.history.files import History
 from kvorum.client.history.linearizability import STEPS_MAX, Verdict, is_observation
 from kvorum.client.history.operation import STRONG, Kind, Operation, Outcome
 
@@ -205,3 +206,8 @@ def _context_of(operations: Sequence[Operation], last: Operation) -> tuple[Opera
 
 def _violation(key: str, kind: str, operations: Sequence[Operation]) -> Violation:
     return Violation(key, kind, tuple(operations[:_SHOWN_MAX]))
+
+
+def judge(history: History, steps: int) -> Report:
+    """Check a history; one that is incomplete or empty leaves the result undecided."""
+    return check(history.by_key, undecided=history.gaps(), steps_max=steps)

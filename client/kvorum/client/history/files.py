@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import io
 import itertools
+import json
 import logging
 import threading
 import time
@@ -21,7 +22,6 @@ import msgspec
 
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.core.parsing.documents import encoding_of
 
 BUFFER_LINES: Final = 512
 HISTORY_BYTES_MAX: Final = 4 << 30
@@ -296,7 +296,7 @@ def _operations(path: Path, torn: list[str]) -> Iterable[Operation]:
 
 def _lines(path: Path) -> Iterable[tuple[int, str]]:
     """Yield the numbered lines that are not blank, whatever their encoding and line ending."""
-    with path.open("rb") as raw, io.TextIOWrapper(raw, encoding_of(raw.peek(2))) as file:
+    with path.open("rb") as raw, io.TextIOWrapper(raw, json.detect_encoding(raw.peek(4))) as file:
         try:
             for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES_MAX + 1), ""), 1):
                 if len(line) > LINE_BYTES_MAX:

@@ -22,9 +22,10 @@ from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.cluster.refresher import STALE_MAP_ERRORS, MetadataRefresher, needs_refresh
 from kvorum.client.cluster.status import node_statuses
-from kvorum.client.errors import miss_reason_of
-from kvorum.client.metadata import ClusterMetadata, Prompt, to_topology
-from kvorum.client.metrics import ClientMetrics
+from kvorum.client.config.policy import Consistency
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.metrics import ClientMetrics
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids
 from kvorum.client.ops.calls import FailedAttempts, FetchCall, LookupCall, StoreCall
 from kvorum.client.ops.codec import BlockCodec
@@ -37,8 +38,15 @@ from kvorum.client.ops.recording import BlockRecorder
 from kvorum.client.ops.remote_hits import HomeCopies, RemoteHits, may_extend
 from kvorum.client.ops.store import NO_CAPACITY, StoreRunner
 from kvorum.client.ops.tallies import TallySender
-from kvorum.client.policy import Consistency
-from kvorum.client.results import (
+from kvorum.client.transport.bulk.sessions import BulkTransport, Transports
+from kvorum.client.transport.bulk.store import is_large_store
+from kvorum.client.transport.errors import miss_reason_of
+from kvorum.client.transport.health import HealthTracker
+from kvorum.client.transport.lookup_messages import LookupQuery
+from kvorum.client.transport.rpc import ChannelPool, RpcClient
+from kvorum.client.transport.store_messages import PutContext
+from kvorum.client.types.metadata import ClusterMetadata, Prompt, to_topology
+from kvorum.client.types.results import (
     BlockStat,
     Fetched,
     FetchOutcome,
@@ -48,15 +56,7 @@ from kvorum.client.results import (
     StoreOutcome,
     StoreResult,
 )
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
-from kvorum.client.topology import NodeStatus, Topology
-from kvorum.client.transport.bulk.sessions import BulkTransport, Transports
-from kvorum.client.transport.bulk.store import is_large_store
-from kvorum.client.transport.health import HealthTracker
-from kvorum.client.transport.lookup_messages import LookupQuery
-from kvorum.client.transport.rpc import ChannelPool, RpcClient
-from kvorum.client.transport.store_messages import PutContext
+from kvorum.client.types.topology import NodeStatus, Topology
 from kvorum.core import limits
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import (

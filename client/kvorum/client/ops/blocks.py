@@ -23,21 +23,22 @@ from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.cluster.hangs import HangDetector, cancel_all, hung_error
 from kvorum.client.cluster.refresher import STALE_MAP_ERRORS
-from kvorum.client.errors import grpc_write_error, miss_reason_of, parse_miss_reason
-from kvorum.client.metadata import ClusterMetadata, Prompt
+from kvorum.client.config.policy import Consistency
 from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.ops.planner.budgets import share_deadline
-from kvorum.client.policy import Consistency
-from kvorum.client.results import BlockStat, Hit, Pinned
-from kvorum.client.transport.bulk.stream import CHECK_S
-from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref, request_context
+from kvorum.client.transport.errors import grpc_write_error, miss_reason_of, parse_miss_reason
+from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref
 from kvorum.client.transport.write_ids import WriteAttempt
+from kvorum.client.types.metadata import ClusterMetadata, Prompt
+from kvorum.client.types.results import BlockStat, Hit, Pinned
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, NotOwnerError, OutcomeUnknownError, UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2
+from kvorum.v1.context import request_context
+from kvorum.wire.connections.stream import CHECK_S
 
 T = TypeVar("T")
 

@@ -21,15 +21,15 @@ from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.destinations import Destination, open_destination
 from kvorum.client.buffers.sources import BufferSource, Source, open_source
 from kvorum.client.buffers.tensors import Into, Kv
+from kvorum.client.config.policy import Consistency, check_consistency
+from kvorum.client.config.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.history.operation import Operation
-from kvorum.client.metadata import Prompt
 from kvorum.client.ops.codec import decoding_destination
 from kvorum.client.ops.planner.budgets import LookupBudget
 from kvorum.client.ops.planner.lookup import LookupPlan
-from kvorum.client.policy import Consistency, check_consistency
-from kvorum.client.results import FetchOutcome, Hit, StoredBlock
-from kvorum.client.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.transport.write_ids import WriteAttempt
+from kvorum.client.types.metadata import Prompt
+from kvorum.client.types.results import FetchOutcome, Hit, StoredBlock
 from kvorum.core import limits
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import (
@@ -43,10 +43,9 @@ from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import Chain
 from kvorum.core.layout import BlockLayout
-from kvorum.core.parsing.values import is_loopback_host, split_list
+from kvorum.core.parsing.values import is_loopback_host, split_address, split_list
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_integer, check_name
-from kvorum.placement import split_address
 
 _ENDPOINTS_MAX: Final = 64
 _SECONDS_MAX: Final = 3_600.0

@@ -21,7 +21,7 @@ import numpy as np
 from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.sources import Source
 from kvorum.client.buffers.tensors import Array
-from kvorum.client.stats import ClientStats
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.block_outcome import RECEIVED, BlockOutcome
 from kvorum.core import limits
 from kvorum.core.checksum import frame_views

@@ -21,38 +21,40 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.errors import miss_reason_of
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.config.policy import Consistency
+from kvorum.client.config.settings import Transport
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.calls import FetchCall
 from kvorum.client.ops.codec import BlockCodec, with_decoding
 from kvorum.client.ops.planner.budgets import is_overloaded
 from kvorum.client.ops.planner.fetch import FetchPlan
 from kvorum.client.ops.planner.requests import RequestPlanner
-from kvorum.client.policy import Consistency
-from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
-from kvorum.client.settings import Transport
-from kvorum.client.stats import ClientStats
 from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
 from kvorum.client.transport.bulk import exchange
-from kvorum.client.transport.bulk.call import AsyncCall
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.get import BulkGet, GetRequest, get_items
-from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.sessions import BulkTransport, Transports
-from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
+from kvorum.client.transport.errors import miss_reason_of
 from kvorum.client.transport.grpc_blocks import ExpectedItem, GetAssembler
-from kvorum.client.transport.rpc import CALL_S_MIN, namespace_ref, request_context
+from kvorum.client.transport.rpc import CALL_S_MIN, namespace_ref
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError, UnavailableError
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2
-from kvorum.v1.bulk import GetItem, Opcode, pack_read
-from kvorum.v1.bulk.calls import Method
+from kvorum.v1.context import request_context
 from kvorum.v1.frames import Frame, decode_get_response
 from kvorum.v1.status import from_rpc_error
+from kvorum.wire.connections.call import AsyncCall
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.executor import CancelHandle
+from kvorum.wire.connections.pool import ConnectionPool
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.exceptions import clear_tracebacks, raise_if_cancelled
+from kvorum.wire.frames.calls import Method
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.reads import GetItem, pack_read
 
 _EOF_WAIT_S: Final = 0.01
 _THREAD_STALLS: Final = 2.0

@@ -15,21 +15,21 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final, NoReturn
 
-from kvorum.client.errors import parse_miss_reason
+from kvorum.client.config.settings import Transport
 from kvorum.client.ops.planner.budgets import LookupBudget
 from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import QUIET_S, LookupRequests, RequestPlanner
-from kvorum.client.results import Hit, NodeLease
-from kvorum.client.settings import Transport
 from kvorum.client.transport.bulk.lookup import lookup, lookup_all
 from kvorum.client.transport.bulk.sessions import Transports
+from kvorum.client.transport.errors import parse_miss_reason
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.client.types.results import Hit, NodeLease
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.keys import Chain
 from kvorum.core.lookups.block_states import STATE, with_cold_flags
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -15,15 +15,13 @@ import grpc
 import grpc.aio
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.errors import had_no_effect
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.config.policy import Consistency
 from kvorum.client.ops.outcomes import OutcomeResolver
-from kvorum.client.policy import Consistency
-from kvorum.client.results import NamedChange, NamedEntry, NamedValue, NamedWrite
-from kvorum.client.transport.batch import BatchStream, only_response, parse_response
-from kvorum.client.transport.exceptions import raise_if_cancelled
-from kvorum.client.transport.rpc import RpcClient, request_context
+from kvorum.client.transport.errors import had_no_effect
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.client.transport.write_ids import WriteAttempt
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import NamedChange, NamedEntry, NamedValue, NamedWrite
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
@@ -39,11 +37,14 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import named_slot
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import named_pb2, named_pb2_grpc
 from kvorum.v1.batching import PAYLOAD_BYTES_MAX
+from kvorum.v1.context import request_context
 from kvorum.v1.status import from_rpc_error
 from kvorum.v1.stream_status import prefer_server_status
+from kvorum.wire.batch import BatchStream, only_response, parse_response
+from kvorum.wire.exceptions import raise_if_cancelled
 
 NAME_BYTES_MAX: Final = 512
 VALUE_BYTES_MAX: Final = 64 << 20

@@ -7,14 +7,15 @@ import time
 from collections.abc import Iterable
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.planner.budgets import share_deadline
 from kvorum.client.transport.grpc_blocks import put_results
-from kvorum.client.transport.rpc import RpcClient, namespace_ref, request_context
+from kvorum.client.transport.rpc import RpcClient, namespace_ref
 from kvorum.client.transport.write_ids import WriteAttempt
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.v1 import cache_pb2
-from kvorum.v1.bulk import REFUSED, PutResult
+from kvorum.v1.context import request_context
+from kvorum.wire.frames.writes import REFUSED, PutResult
 
 
 class OutcomeResolver:

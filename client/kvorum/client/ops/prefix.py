@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvorum.client.errors import parse_miss_reason
-from kvorum.client.results import ColdBlock, LocatedBlock
+from kvorum.client.transport.errors import parse_miss_reason
 from kvorum.client.transport.lookup_messages import Span
+from kvorum.client.types.results import ColdBlock, LocatedBlock
 from kvorum.core.keys import slot_of
 from kvorum.core.lookups.block_states import COLD_FLAGS, STATE, STATE_BYTES, with_cold_flags
 from kvorum.core.lookups.miss_reason import MissReason

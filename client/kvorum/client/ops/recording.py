@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final, TypeAlias
 
+from kvorum.client.config.policy import Consistency
 from kvorum.client.history.files import Recorder, value_digest
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.calls import FetchCall, StoreCall
-from kvorum.client.policy import Consistency
-from kvorum.client.results import (
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import (
     Fetched,
     NamedValue,
     NamedWrite,

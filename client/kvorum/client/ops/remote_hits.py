@@ -18,26 +18,27 @@ from typing import Final, TypeVar
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.calls import FetchCall
 from kvorum.client.ops.planner.budgets import LookupBudget
 from kvorum.client.ops.prefix import locate_blocks
-from kvorum.client.results import FetchOutcome, Hit, LocatedBlock
-from kvorum.client.transport.bulk.call import AsyncCall, Call
-from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import run_on_connection
 from kvorum.client.transport.bulk.sessions import Transports
-from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.lookup_messages import LookupQuery
-from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.transport.rpc import namespace_ref
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.keys import Chain
 from kvorum.core.lookups.block_states import STATE_BYTES
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
-from kvorum.v1.bulk.calls import CALLS_FIELD, Method
+from kvorum.v1.context import request_context
+from kvorum.wire.connections.call import AsyncCall, Call
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.frames.calls import CALLS_FIELD, Method
 
 RequestT = TypeVar("RequestT", bound=Message)
 ResponseT = TypeVar("ResponseT", bound=Message)

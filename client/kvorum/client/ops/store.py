@@ -19,20 +19,18 @@ from typing import Final
 
 from kvorum.client.buffers.sources import Source
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.config.settings import Transport
 from kvorum.client.ops.outcomes import OutcomeResolver
 from kvorum.client.ops.planner.budgets import can_fail_over
 from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.ops.planner.store import StorePlan
-from kvorum.client.results import StoredBlock, StoreOutcome
-from kvorum.client.settings import Transport
-from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.bulk.strong_put import open_put
-from kvorum.client.transport.exceptions import clear_tracebacks
 from kvorum.client.transport.grpc_blocks import batch_for_put, put_grpc
 from kvorum.client.transport.store_messages import PutContext
 from kvorum.client.transport.write_ids import WriteAttempt
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import StoredBlock, StoreOutcome
 from kvorum.core import limits
 from kvorum.core.errors import (
     ArenaFullError,
@@ -46,10 +44,12 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import Chain
 from kvorum.core.structures.columns import records
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2
-from kvorum.v1.bulk import REFUSED, PutResult
 from kvorum.v1.frames import Frame
+from kvorum.wire.connections.executor import CancelHandle
+from kvorum.wire.exceptions import clear_tracebacks
+from kvorum.wire.frames.writes import REFUSED, PutResult
 
 NO_CAPACITY: Final = (ArenaFullError, QuotaError)
 """Errors after which the rest of a prompt is not sent: no lookup could reach it."""

@@ -19,15 +19,12 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Final, NoReturn
 
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.calls import FetchCall, LookupCall
-from kvorum.client.results import FetchOutcome, Hit
-from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import run_on_connection
-from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.sessions import Transports
-from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.transport.rpc import namespace_ref
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import FetchOutcome, Hit
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
@@ -35,11 +32,14 @@ from kvorum.core.layout import BlockLayout
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.status.supply import Source
 from kvorum.core.status.tally import Tally
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import bulk_pb2
-from kvorum.v1.bulk import QUIET, Opcode
-from kvorum.v1.bulk.header import SUPPLY
-from kvorum.v1.bulk.tallies import pack_tally
+from kvorum.v1.context import request_context
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.pool import ConnectionPool
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.frames.header import QUIET, SUPPLY, Opcode
+from kvorum.wire.frames.tallies import pack_tally
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -10,18 +10,18 @@ import numpy as np
 
 from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.buffers.tensors import STORAGE_DTYPE, Array
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import ViewCall
-from kvorum.client.results import Fetched, KvView, LocatedBlock, SharedLeases
 from kvorum.client.transport.bulk import exchange
 from kvorum.client.transport.bulk.get import ViewRequest, ViewResponse, view_blocks
-from kvorum.client.transport.bulk.stream import Timeouts
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import Fetched, KvView, LocatedBlock, SharedLeases
 from kvorum.core.errors import KvorumError
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.layout import BlockLayout
-from kvorum.placement import Member
-from kvorum.v1.bulk.frame_sizes import repeated
+from kvorum.placement.topology import Member
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.frames.frame_sizes import repeated
 
 
 def view_shared(driver: AsyncDriver, call: ViewCall) -> KvView | None:

@@ -6,11 +6,13 @@ from kvorum.client.prompts.conversations import Conversation, ConversationIndex,
 from kvorum.client.prompts.delta import DeltaValues
 from kvorum.client.prompts.images import FeatureLevel, ImageFeatures, image_bytes, image_key
 from kvorum.client.prompts.pins import PinnedPrefixes
-from kvorum.client.prompts.semantic import Embedder, SemanticCache, SemanticResult, Verifier
+from kvorum.client.prompts.semantic.cache import SemanticCache, SemanticResult
+from kvorum.client.prompts.semantic.embedder import Embedder
+from kvorum.client.prompts.semantic.verifier import Verifier
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.template import Dynamic, PromptTemplate, RenderedPrompt, Static
 from kvorum.client.prompts.tools import ToolCache
-from kvorum.client.results import Deletion
+from kvorum.client.types.results import Deletion
 
 __all__ = [
     "ContextMatch",

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
+from kvorum.client.api.sync import Client
 from kvorum.client.cluster.usage_meter import unmetered
+from kvorum.client.config.policy import Consistency
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import LookupCall
-from kvorum.client.policy import Consistency
-from kvorum.client.results import BlockStat, Hit
-from kvorum.client.sync import Client
+from kvorum.client.types.results import BlockStat, Hit
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.extras import KeyExtras, check_extras

@@ -23,7 +23,7 @@ from kvorum.client.prompts.records import Id, decode_record, hashed_name, short_
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.prompts.users import delete_values
-from kvorum.client.results import Deletion, Hit
+from kvorum.client.types.results import Deletion, Hit
 from kvorum.core import limits
 from kvorum.core.errors import DrainingError, KvorumError, UnavailableError
 from kvorum.core.extras import KeyExtras

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from kvorum.client.policy import Tier
+from kvorum.client.config.policy import Tier
 from kvorum.client.prompts.records import decode_record, hashed_name, short_name
 from kvorum.client.prompts.store import PromptStore
 from kvorum.core.codecs import Codec, FrameShape, decode_frame, encode_frame

@@ -18,7 +18,7 @@ from types import MappingProxyType
 from typing import IO, Any, Final, TypeAlias, TypeVar, cast
 from urllib.parse import unquote_to_bytes
 
-from kvorum.client.policy import Tier
+from kvorum.client.config.policy import Tier
 from kvorum.client.prompts.records import Id, hashed_name
 from kvorum.client.prompts.store import PromptStore, Table
 from kvorum.client.prompts.tensors import deserialize, serialize

@@ -20,12 +20,12 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from kvorum.client.api.sync import Client
 from kvorum.client.prompts.chains import ChainOps
 from kvorum.client.prompts.records import Id, decode_record, hashed_name
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
-from kvorum.client.results import Pinned
-from kvorum.client.sync import Client
+from kvorum.client.types.results import Pinned
 from kvorum.core.errors import UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.lookups.miss_reason import MissReason

@@ -17,12 +17,11 @@ from types import TracebackType
 from typing import Final, ParamSpec, Self, TypeVar
 
 from kvorum.client.admin.api import AsyncAdmin
-from kvorum.client.forks import ForkState, reset_after_fork
-from kvorum.client.named import AsyncNamedValues
-from kvorum.client.policy import Consistency, NamespacePolicy, Tier
-from kvorum.client.results import NamedEntry, NamedValue, NamedWrite
-from kvorum.client.settings import Tls, call_metadata
-from kvorum.client.sync import Client
+from kvorum.client.api.named import AsyncNamedValues
+from kvorum.client.api.sync import Client
+from kvorum.client.config.policy import Consistency, NamespacePolicy, Tier
+from kvorum.client.config.settings import Tls, call_metadata
+from kvorum.client.types.results import NamedEntry, NamedValue, NamedWrite
 from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,
@@ -36,6 +35,7 @@ from kvorum.core.errors import (
 from kvorum.core.fingerprint import opaque_fingerprint
 from kvorum.core.keys import KnownKeys, named_block_key
 from kvorum.core.validation import check_duration, check_name
+from kvorum.system.forks import ForkState, reset_after_fork
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client.prompts.tokenization import PrefixTokenizer, special_tokens
-from kvorum.client.results import Pinned
+from kvorum.client.types.results import Pinned
 from kvorum.core.errors import InvalidArgumentError, shown
 
 if TYPE_CHECKING:

@@ -25,13 +25,13 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from kvorum.client.forks import reset_after_fork
 from kvorum.client.prompts.canonical import canonical
 from kvorum.client.prompts.records import decode_record, hashed_name
 from kvorum.client.prompts.schemas import compile_schema
 from kvorum.client.prompts.store import PromptStore
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.validation import check_duration
+from kvorum.system.forks import reset_after_fork
 
 _LOG: Final = logging.getLogger(__name__)
 

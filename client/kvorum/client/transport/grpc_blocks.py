@@ -17,10 +17,8 @@ from typing import Any, Final
 import grpc.aio
 
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.errors import grpc_write_error, parse_miss_reason
-from kvorum.client.transport.batch import BatchStream, only_response
 from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
-from kvorum.client.transport.exceptions import raise_if_cancelled
+from kvorum.client.transport.errors import grpc_write_error, parse_miss_reason
 from kvorum.client.transport.rpc import CALL_S_MIN, RpcClient
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
@@ -32,13 +30,15 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
-from kvorum.v1 import bulk, cache_pb2
+from kvorum.placement.topology import Member
+from kvorum.v1 import cache_pb2
 from kvorum.v1.batching import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
-from kvorum.v1.bulk import PutResult
 from kvorum.v1.frames import Frame, encode
 from kvorum.v1.status import from_detail, from_rpc_error
 from kvorum.v1.stream_status import prefer_server_status
+from kvorum.wire.batch import BatchStream, only_response
+from kvorum.wire.exceptions import raise_if_cancelled
+from kvorum.wire.frames.writes import REFUSED, PutResult
 
 _RESPONSE_STALLS: Final = 2
 _PUT: Final = "/kvorum.v1.CacheService/Put"
@@ -277,7 +277,7 @@ def put_results(
 
 def _result(result: cache_pb2.PutResult) -> PutResult:
     error = None
-    if result.outcome == bulk.REFUSED or result.HasField("error"):
+    if result.outcome == REFUSED or result.HasField("error"):
         error = from_detail(result.error)
     return PutResult(
         result.outcome, error, result.tier, result.group, tuple(result.zones), result.replicas

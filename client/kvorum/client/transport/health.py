@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.core.errors import (
     DeadlineError,
     DrainingError,

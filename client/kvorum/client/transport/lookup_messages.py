@@ -7,14 +7,15 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, Self
 
 from kvorum.client.buffers.shm import PartLocations, ShmLocations
-from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.policy import Consistency
-from kvorum.client.results import NodeLease
-from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.config.policy import Consistency
+from kvorum.client.transport.rpc import namespace_ref
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import NodeLease
 from kvorum.core import limits
 from kvorum.core.keys import Chain
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.v1 import cache_pb2
+from kvorum.v1.context import request_context
 
 _NEW: Final = tuple.__new__  # skips the NamedTuple constructor
 _USE: Final = LookupMode.USE  # an enum member lookup costs 0.3 µs

@@ -14,10 +14,6 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from kvorum.client.forks import ForkState, check_grpc_usable, small_poller_stack
-from kvorum.client.options import Tls, call_metadata
-from kvorum.client.transport.batch import BatchChannel
-from kvorum.client.transport.exceptions import clear_tracebacks, raise_if_cancelled
 from kvorum.client.transport.write_ids import WriteIds
 from kvorum.core import limits
 from kvorum.core.errors import (
@@ -27,9 +23,10 @@ from kvorum.core.errors import (
     NotOwnerError,
     UnavailableError,
 )
-from kvorum.placement import Member
 from kvorum.placement.credentials import concealed
+from kvorum.placement.topology import Member
 from kvorum.system.channels import open_channel
+from kvorum.system.forks import ForkState, check_grpc_usable, small_poller_stack
 from kvorum.v1 import (
     audit_pb2_grpc,
     autoscaler_pb2_grpc,
@@ -50,6 +47,9 @@ from kvorum.v1 import (
 from kvorum.v1.frames import get_frames, put_frames
 from kvorum.v1.status import from_rpc_error
 from kvorum.v1.zone_traffic import ZONE_HEADER
+from kvorum.wire.batch import BatchChannel
+from kvorum.wire.exceptions import clear_tracebacks, raise_if_cancelled
+from kvorum.wire.options import Tls, call_metadata
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
     from kvorum.client.transport.health import HealthTracker
@@ -349,13 +349,6 @@ class RpcClient:
         self.health.record_failure(node, error, time.monotonic())
         self.on_error(error)
         return error
-
-
-def request_context(map_digest: bytes) -> common_pb2.RequestContext:
-    """Return the context that every request carries."""
-    return common_pb2.RequestContext(
-        protocol_version=limits.PROTOCOL_VERSION, map_digest=map_digest
-    )
 
 
 def namespace_ref(name: str, fingerprint_digest: bytes) -> common_pb2.NamespaceRef:

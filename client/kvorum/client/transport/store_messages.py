@@ -12,21 +12,22 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.deferred import DeferredBlocks
-from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.buffers.sources import Source, checksums, positions_of
-from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.transport.rpc import namespace_ref, request_context
+from kvorum.client.transport.rpc import namespace_ref
 from kvorum.client.transport.write_ids import WriteAttempt
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.checksum import FrameSums
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.structures.columns import records, split
 from kvorum.core.structures.runs import split_rows
 from kvorum.native import accelerated
-from kvorum.v1 import bulk, cache_pb2, common_pb2
-from kvorum.v1.bulk import PutItem
-from kvorum.v1.bulk.frame_sizes import CRC_BYTES
+from kvorum.v1 import cache_pb2, common_pb2
+from kvorum.v1.context import request_context
 from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
+from kvorum.wire.connections.shared_memory import StagingArea
+from kvorum.wire.frames.frame_sizes import CRC_BYTES
+from kvorum.wire.frames.writes import IF_ABSENT, OVERWRITE, PutItem
 
 _FLATTEN: Final = itertools.chain.from_iterable
 _SIZE: Final = attrgetter("size")
@@ -115,7 +116,7 @@ class PutContext(NamedTuple):
         items = put_items(
             chain, indices, frames, meta.segment_blocks, self.part, meta.parts, source.codec
         )
-        condition = bulk.OVERWRITE if self.overwrite else bulk.IF_ABSENT
+        condition = OVERWRITE if self.overwrite else IF_ABSENT
         writer = self._writer(indices)
         return PutBatch(items, runs, writer, condition, handle, sent, not meta.strong, gather)
 

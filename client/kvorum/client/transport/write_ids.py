@@ -11,7 +11,7 @@ from typing import Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.write_id import WRITE_ID_FIELD, WriteId
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import common_pb2
 
 _OUTSTANDING_MAX: Final = 1_024

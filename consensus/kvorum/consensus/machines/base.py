@@ -44,7 +44,7 @@ Views = list[MapView[Any]]
 
 
 class Machine(ABC):
-    """A `kvorum.consensus.StateMachine` whose state is a pure function of its commands.
+    """A `kvorum.consensus.interface.StateMachine` whose state is a pure function of its commands.
 
     Attributes:
         applied: index of the last command applied; 0 initially.

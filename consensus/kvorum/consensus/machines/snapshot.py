@@ -112,7 +112,7 @@ def trailer_digest(chunks: Iterable[bytes]) -> bytes:
 
 
 class SnapshotRestoration:
-    """Implements `kvorum.consensus.Restoration`.
+    """Implements `kvorum.consensus.interface.Restoration`.
 
     Chunks of the machine `name` are loaded into `fresh`, and `install` then swaps it in.
     """

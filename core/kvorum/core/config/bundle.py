@@ -14,7 +14,7 @@ import msgspec
 import tomli_w
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.parsing.documents import encoding_of, parse_toml
+from kvorum.core.parsing.documents import parse_toml
 
 _VERSION_KEY: Final = "kvorum_bundle"
 _VERSION: Final = 1
@@ -137,7 +137,7 @@ def client_credential(data: bytes, name: str, field: str) -> bytes:
 
 
 def _decode(data: bytes) -> str:
-    return data.decode(encoding_of(data), errors="replace")
+    return data.decode(json.detect_encoding(data), errors="replace")
 
 
 def _checksum(values: dict[str, Any]) -> str:

@@ -6,19 +6,3 @@ control process supplies the `Sessions` and this node's `Role`.
 
 Runs in the data process.
 """
-
-from kvorum.node.bulk.cold_tier import Promote
-from kvorum.node.bulk.role import Role, shards_of
-from kvorum.node.bulk.server import BulkServer, Endpoints
-from kvorum.node.bulk.sessions import Sessions
-from kvorum.node.bulk.settings import BulkSettings
-
-__all__ = [
-    "BulkServer",
-    "BulkSettings",
-    "Endpoints",
-    "Promote",
-    "Role",
-    "Sessions",
-    "shards_of",
-]

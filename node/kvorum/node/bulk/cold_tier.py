@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol, TypeAlias
 
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.tiers import Purpose
 
 Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"

@@ -21,11 +21,12 @@ from kvorum.node.bulk.role import Role
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.bulk.shm import LeaseBoard
-from kvorum.node.engine.events import EndRead, NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.blocks import EndRead
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.driver import Driver
 from kvorum.system import cgroups
-from kvorum.v1.bulk import Opcode
+from kvorum.wire.frames.header import Opcode
 
 _now: Final = time.monotonic
 

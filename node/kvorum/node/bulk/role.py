@@ -18,7 +18,8 @@ from kvorum.core.errors import (
     NotOwnerError,
 )
 from kvorum.node.runtime.driver import not_synced
-from kvorum.v1 import bulk
+from kvorum.wire.frames.errors import pack_error
+from kvorum.wire.frames.header import FATAL, LAST, REPLY, Opcode, pack_plain
 
 _EPOCH_BYTES = 8
 _STALENESS_MAX = 2**32 - 1
@@ -133,9 +134,9 @@ def reply(  # noqa: PLR0913  # the header's fields
     staleness_ms: int = 0,
 ) -> bytes:
     """Return the header and body of a response."""
-    return bulk.pack_plain(
+    return pack_plain(
         opcode,
-        flags | (bulk.REPLY | bulk.LAST if is_last else bulk.REPLY),
+        flags | (REPLY | LAST if is_last else REPLY),
         request_id,
         role.epoch,
         role.incarnation,
@@ -151,7 +152,5 @@ def error_frame(
     role: Role, request_id: int, error: KvorumError, *, is_fatal: bool = False
 ) -> bytes:
     """Return an error frame; `is_fatal` ends the connection instead of one request."""
-    flags = bulk.FATAL if is_fatal else 0
-    return reply(
-        role, bulk.Opcode.ERROR, request_id, bulk.pack_error(role.client_error(error)), flags=flags
-    )
+    flags = FATAL if is_fatal else 0
+    return reply(role, Opcode.ERROR, request_id, pack_error(role.client_error(error)), flags=flags)

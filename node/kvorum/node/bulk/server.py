@@ -42,8 +42,9 @@ from kvorum.node.runtime.process import descriptor_limit
 from kvorum.node.runtime.tls_checks import node_files
 from kvorum.system import cgroups, periodic
 from kvorum.system.tls_files import TlsFiles
-from kvorum.v1.bulk import ARENA_HEAD_BYTES, Opcode
-from kvorum.v1.bulk.stream import open_stream, tls_context
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.session import ARENA_HEAD_BYTES
+from kvorum.wire.stream import open_stream, tls_context
 
 if TYPE_CHECKING:
     from kvorum.node.bulk.one_sided import ArenaRegistration

@@ -15,14 +15,12 @@ from typing import Final
 import numpy as np
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine.events import PartSpan
-from kvorum.node.engine.events.blocks import LocatedParts
+from kvorum.node.engine.events.blocks import LocatedParts, PartSpan
 from kvorum.node.engine.memory.allocator import generation_index
 from kvorum.system import memfd
 from kvorum.system.huge_pages import map_aligned
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.frame_sizes import equal_size
-from kvorum.v1.bulk.shm_locations import PARTS_HEAD
+from kvorum.wire.frames.frame_sizes import equal_size
+from kvorum.wire.frames.shm_locations import PARTS_HEAD, PLACES_BYTES_MAX, pack_places, places_bytes
 
 _WORD: Final = 4
 _END: Final = 1 << 32
@@ -127,7 +125,7 @@ def pack_locations(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes
     """
     _, _, sizes, _, _, codec = spans[0]
     frame_bytes, frames = equal_size(sizes), len(sizes)
-    is_short = bulk.places_bytes(len(spans), frames) <= bulk.PLACES_BYTES_MAX
+    is_short = places_bytes(len(spans), frames) <= PLACES_BYTES_MAX
     if board is None or not frame_bytes or not is_short:
         return b""
     locations, checksums = [], []
@@ -136,7 +134,7 @@ def pack_locations(board: LeaseBoard | None, spans: Sequence[PartSpan]) -> bytes
             return b""
         locations.append(board.entry(offset))
         checksums.append(span_checksums)
-    return bulk.pack_places((codec, frames, frame_bytes), locations, checksums)
+    return pack_places((codec, frames, frame_bytes), locations, checksums)
 
 
 def pack_part_locations(board: LeaseBoard, located: LocatedParts, now_ms: int) -> bytes:

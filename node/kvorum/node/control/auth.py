@@ -18,7 +18,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     shown,
 )
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
     ANONYMOUS,

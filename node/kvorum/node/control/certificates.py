@@ -15,7 +15,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.runtime import tls_checks
-from kvorum.placement import ClusterMap
+from kvorum.placement.topology import ClusterMap
 from kvorum.system import periodic
 from kvorum.system.tls_files import TlsMaterial
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.ipc.client import ENDED, RemoteDriver
@@ -23,7 +24,8 @@ from kvorum.node.ipc.messages import Boot
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.driver import start_offloader
 from kvorum.node.runtime.process import malloc_environment
-from kvorum.placement import ClusterMap, SlotMap, split_address
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap
 
 _LOG: Final = logging.getLogger(__name__)
 

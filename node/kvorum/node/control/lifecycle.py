@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kvorum.core.errors import DrainingError
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import common_pb2
 
 

@@ -36,14 +36,8 @@ from kvorum.node.data.tombstone_log import (
     namespace_digest,
 )
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import (
-    ApplyTombstone,
-    ColdRows,
-    NamespaceId,
-    NamespaceRecord,
-    Policy,
-    RestoreColdBatch,
-)
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyTombstone
 from kvorum.node.engine.events.cluster import (
     Block,
     DropOlder,
@@ -51,6 +45,7 @@ from kvorum.node.engine.events.cluster import (
     ListLastUse,
     SetLastUse,
 )
+from kvorum.node.engine.events.tiers import ColdRows, RestoreColdBatch
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.ipc.change_messages import (
@@ -67,9 +62,9 @@ from kvorum.node.ipc.host_messages import DiscardMissed
 from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.node.runtime.storage.files import read_checksummed, write_checksummed
 from kvorum.node.tiers.tiers import Tiers
 from kvorum.system import periodic
+from kvorum.system.files import read_checksummed, write_checksummed
 from kvorum.system.paths import exists
 
 _LOG: Final = logging.getLogger(__name__)

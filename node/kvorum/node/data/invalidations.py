@@ -9,21 +9,23 @@ from typing import Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.structures.fair_record import FairRecord, HighWaterMarks
-from kvorum.node.engine.events import (
-    AbortReplica,
-    BeginReplica,
-    CommitReplica,
+from kvorum.node.engine.events.base import (
     Effect,
     NamespaceId,
     Outcome,
     PersistTombstone,
     ReplicaBlock,
-    ReplicaGrant,
     Replicate,
     ReplicateTombstone,
+)
+from kvorum.node.engine.events.blocks import (
+    AbortReplica,
+    BeginReplica,
+    CommitReplica,
+    DropOverwritten,
+    ReplicaGrant,
     Stat,
 )
-from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import POLL_S, Invalidations, ReadInvalidations
 from kvorum.node.ipc.server import Handlers

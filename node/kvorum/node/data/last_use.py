@@ -8,8 +8,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.node.engine.events import ColdRows
-from kvorum.node.runtime.storage.files import read_checksummed, write_checksummed
+from kvorum.node.engine.events.tiers import ColdRows
+from kvorum.system.files import read_checksummed, write_checksummed
 from kvorum.system.paths import exists
 
 _MAGIC: Final = b"KVL1"

@@ -13,20 +13,19 @@ from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
 from kvorum.core.lookups.block_states import STATE_BYTES
 from kvorum.core.status.tally import saturating_add
-from kvorum.node.engine import Engine, EngineSettings, EngineStatus
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Effect, Event, NamespaceId, Refetch
+from kvorum.node.engine.events.blocks import (
     BeginReadBatch,
-    Effect,
-    Event,
+    LocateParts,
     Lookup,
     LookupReply,
-    NamespaceId,
     PartSpan,
-    Refetch,
 )
-from kvorum.node.engine.events.blocks import LocateParts
 from kvorum.node.engine.events.cluster import Block, SetMirroredSlots
 from kvorum.node.engine.index.table import LIVE
+from kvorum.node.engine.settings import EngineSettings
+from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.mirror_messages import ListUsed, UsedBlocks
 
 ReplyT = TypeVar("ReplyT")

@@ -14,17 +14,17 @@ from pathlib import Path
 
 import numpy as np
 
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError
 from kvorum.node.bulk.requests.strong_put import StrongPutReceiver
 from kvorum.node.data.peer_reader import PULL_S_MAX, STALL_S, PeerReader
 from kvorum.node.ipc.messages import PayloadCopy, PullSource, WritePayloads
-from kvorum.node.runtime.storage.files import write_all
 from kvorum.node.runtime.storage.payload_paths import segment_path
-from kvorum.v1.bulk import Opcode
-from kvorum.v1.bulk.pulls import CHUNK_BYTES, pack_file_pull
+from kvorum.system.files import write_all
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.pulls import CHUNK_BYTES, pack_file_pull
 
 
 class _Sink:

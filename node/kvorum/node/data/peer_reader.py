@@ -10,23 +10,22 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from kvorum.client.options import Tls, Transport
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.endpoints import Endpoint
-from kvorum.client.transport.bulk.executor import CancelHandle, IoExecutor
-from kvorum.client.transport.bulk.pool import IDLE_S_MAX, ConnectionPool
-from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.bulk.stripes import Move, StripedTransfer, is_large
 from kvorum.core.errors import UnavailableError
 from kvorum.core.pacing.stripe_width import StripeWidth
-from kvorum.core.parsing.values import is_loopback_host
+from kvorum.core.parsing.values import is_loopback_host, split_address
 from kvorum.node.ipc.messages import PEER_FLOWS_MAX, PULL_FLOWS_MAX, PullSource
-from kvorum.placement import split_address
 from kvorum.system.proxy import peer_proxy
 from kvorum.system.tls_files import TlsFiles
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.endpoints import Endpoint
+from kvorum.wire.connections.executor import CancelHandle, IoExecutor
+from kvorum.wire.connections.pool import IDLE_S_MAX, ConnectionPool
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.connections.stripes import Move, StripedTransfer, is_large
+from kvorum.wire.options import Tls, Transport
 
 if TYPE_CHECKING:  # it loads the plug-in modules, which take memory
-    from kvorum.client.transport.bulk.one_sided import OneSidedReader
+    from kvorum.wire.connections.one_sided import OneSidedReader
 
 PULL_S_MAX: Final = 8.0
 """Timeout of one batch; below those of the IPC request and of the replication stream."""
@@ -145,7 +144,7 @@ class PeerReader:
         if access is None:
             return
         if pool.remote is None:
-            from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # takes memory
+            from kvorum.wire.connections.one_sided import RemoteArena  # noqa: PLC0415  # takes memory
 
             pool.remote = RemoteArena(
                 access.transport, pool.node, STALL_S / 2, self._executor.submit
@@ -173,7 +172,7 @@ def _one_sided_reader(
     link = None if pool.remote is None else pool.remote.link
     if pool.remote is None or link is None or link.incarnation != conn.incarnation:
         return None
-    from kvorum.client.transport.bulk.one_sided import OneSidedReader  # noqa: PLC0415  # takes memory
+    from kvorum.wire.connections.one_sided import OneSidedReader  # noqa: PLC0415  # takes memory
 
     halfway = (time.monotonic() + timeouts.deadline) / 2
     return OneSidedReader(pool.remote, link, conn.stream, halfway)

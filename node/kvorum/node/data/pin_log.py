@@ -22,13 +22,14 @@ from typing import Final, TypeAlias
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.node.data.tombstone_log import namespace_digest
-from kvorum.node.engine.events import PINS_MAX, ListPrefixes, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.cluster import PINS_MAX, ListPrefixes
 from kvorum.node.engine.index.pins import MarkState, RestorePins, SavedMark, TakePinChanges
 from kvorum.node.runtime.driver import Driver
-from kvorum.node.runtime.storage.files import errno_name, sync_path
 from kvorum.node.runtime.storage.group_commit import GroupCommit
 from kvorum.node.runtime.storage.record_log import RecordLog, read_log, replace_log
 from kvorum.system import periodic
+from kvorum.system.files import errno_name, sync_path
 
 _LOG: Final = logging.getLogger(__name__)
 

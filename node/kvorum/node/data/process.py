@@ -24,10 +24,10 @@ from kvorum.node.bulk.server import BulkServer
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.data.change_history import ChangeHistory
-from kvorum.node.data.host_engine import HostEngine, LocationLog
-from kvorum.node.data.host_feed import HeldChanges, HostFeed
-from kvorum.node.data.host_outbox import HostOutbox
-from kvorum.node.data.host_progress import HostProgress
+from kvorum.node.data.host.engine import HostEngine, LocationLog
+from kvorum.node.data.host.feed import HeldChanges, HostFeed
+from kvorum.node.data.host.outbox import HostOutbox
+from kvorum.node.data.host.progress import HostProgress
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.leased_engine import EdgeEngine
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
@@ -36,26 +36,20 @@ from kvorum.node.data.pin_log import PinLog
 from kvorum.node.data.puller import ReplicaPuller
 from kvorum.node.data.scrubber import Scrubber
 from kvorum.node.data.tombstone_log import TombstoneLog
-from kvorum.node.engine import Engine, EngineSettings, EngineStatus
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    Delete,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
     DropCold,
-    DropSlots,
     Effect,
     Miss,
     NamespaceId,
     PersistTombstone,
-    Pin,
+    ReadAhead,
     Replicate,
     ReplicateTombstone,
-    SetEviction,
-    SetSampledSlots,
-    Snapshot,
-    Tick,
 )
-from kvorum.node.engine.events.base import ReadAhead
+from kvorum.node.engine.events.blocks import ApplyNamespace, Delete, Pin, Snapshot, Tick
 from kvorum.node.engine.events.cluster import (
+    DropSlots,
     DropSuspects,
     FindSavedPins,
     GetDigest,
@@ -64,9 +58,12 @@ from kvorum.node.engine.events.cluster import (
     NamespaceDigest,
     NamespaceVersion,
 )
+from kvorum.node.engine.events.load import SetEviction, SetSampledSlots
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones
+from kvorum.node.engine.settings import EngineSettings
+from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.calls import CallInput, CallOutput
 from kvorum.node.ipc.change_messages import ChangeKind
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
@@ -111,7 +108,7 @@ from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.tiers import ReadThroughDriver, Tiers, build_tiers
 from kvorum.node.tiers.warm import WarmTier
-from kvorum.placement.host_changes import Action, HostChange
+from kvorum.placement.hosts.changes import Action, HostChange
 from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)

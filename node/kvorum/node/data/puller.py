@@ -14,30 +14,28 @@ from itertools import chain, groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.stream import LONG_SLICE_S, Timeouts
-from kvorum.client.transport.bulk.stripes import windows_of
 from kvorum.core import limits
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.data.peer_reader import PULL_S_MAX, STALL_S, PeerReader
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Miss, NamespaceId, Outcome, ReplicaBlock
+from kvorum.node.engine.events.blocks import (
     AbortReplica,
+    BeginReplicas,
+    CommitReplicas,
     EvictAhead,
-    Miss,
-    NamespaceId,
-    Outcome,
-    ReplicaBlock,
     ReplicaGrant,
 )
-from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas
 from kvorum.node.ipc.messages import PullReplicas
 from kvorum.node.runtime.driver import Driver
-from kvorum.v1.bulk import LOCATE, Header, Opcode
-from kvorum.v1.bulk.pulls import PullArgs, PullItem, PullLocation, pack_pull, parse_location
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.stream import LONG_SLICE_S, Timeouts
+from kvorum.wire.connections.stripes import windows_of
+from kvorum.wire.frames.header import LOCATE, Header, Opcode
+from kvorum.wire.frames.pulls import PullArgs, PullItem, PullLocation, pack_pull, parse_location
 
 if TYPE_CHECKING:  # it loads the plug-in modules, which take memory
-    from kvorum.client.transport.bulk.one_sided import OneSidedReader
+    from kvorum.wire.connections.one_sided import OneSidedReader
 
 _Result: TypeAlias = "Outcome | Miss | KvorumError"
 

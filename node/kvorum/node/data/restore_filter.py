@@ -21,10 +21,11 @@ from kvorum.node.data.tombstone_log import (
     namespace_digest,
 )
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import ColdRows, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceRecord
+from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangeKind
-from kvorum.placement.host_changes import Action, HostChange
+from kvorum.placement.hosts.changes import Action, HostChange
 
 CHANGES_MAX: Final = 1 << 20
 """Changes of each kind that are kept by key. Beyond it, a namespace's excess raises watermarks."""

@@ -16,7 +16,7 @@ from typing import Final
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
-from kvorum.node.engine.events import Extent
+from kvorum.node.engine.events.base import Extent
 from kvorum.node.engine.handlers.reads import BeginScrub, EndScrub
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.tiers import Tiers

@@ -28,11 +28,11 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.structures.fair_record import FairRecord
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangePage
-from kvorum.node.runtime.storage.files import errno_name, sync_existing
 from kvorum.node.runtime.storage.record_log import CRC_BYTES, RecordLog, parse_log, read_log
+from kvorum.system.files import errno_name, sync_existing
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -14,11 +14,11 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.control.copies.fills import block_messages
 from kvorum.node.control.copies.mirror import Mirror, Source
-from kvorum.node.engine.events import ListOccupiedSlots, Pin
-from kvorum.node.engine.events.cluster import Block
+from kvorum.node.engine.events.blocks import Pin
+from kvorum.node.engine.events.cluster import Block, ListOccupiedSlots
 from kvorum.node.ipc.mirror_messages import ListUsed, SetLease
-from kvorum.placement import ClusterMap, Member
 from kvorum.placement.edges import EdgeMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.system import periodic
 from kvorum.v1 import edge_pb2
 

@@ -10,7 +10,8 @@ from kvorum.node.control.copies.fills import FillSource
 from kvorum.node.control.copies.mirror import Mirror
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.proto_conversion import check_blocks
-from kvorum.node.engine.events import BlockInfo, NamespaceRecord, Refetch, Touch
+from kvorum.node.engine.events.base import BlockInfo, NamespaceRecord, Refetch
+from kvorum.node.engine.events.blocks import Touch
 from kvorum.v1 import edge_pb2
 
 

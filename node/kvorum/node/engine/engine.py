@@ -17,41 +17,101 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from kvorum.core.errors import InternalError
-from kvorum.node.engine import events
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import (
     Effect,
     Event,
+    FilterView,
+    Miss,
     NamespaceId,
     NamespaceRecord,
-    PartSpan,
-    SetHotSlots,
-    Snapshot,
 )
 from kvorum.node.engine.events.blocks import (
+    AbortReplica,
+    AbortWriteBatch,
+    ApplyNamespace,
+    ApplyTombstone,
+    BeginReadBatch,
+    BeginReplica,
     BeginReplicas,
+    BeginWriteBatch,
+    CommitReplica,
     CommitReplicas,
+    CommitWriteBatch,
+    Corrupt,
+    CorruptPart,
+    Delete,
     DescribeReplicas,
     DropOverwritten,
+    EndRead,
+    EvictAhead,
+    GetFilter,
     LocateParts,
+    Lookup,
+    PartSpan,
+    Pin,
+    Prune,
+    SetQuota,
+    SetSkew,
+    Snapshot,
+    Stat,
+    Tick,
+    Touch,
 )
 from kvorum.node.engine.events.cluster import (
+    CheckClaims,
+    DropBlocks,
     DropOlder,
+    DropSlots,
     DropSuspects,
+    FindMissing,
     FindSavedPins,
+    GetDigest,
     GetHeldSlots,
     GetPinRoom,
     GetReadLoad,
+    GetSketch,
     Invalidate,
+    ListBlocks,
     ListChangedPins,
     ListLastUse,
     ListMostUsed,
+    ListOccupiedSlots,
+    ListPins,
+    ListPrefixes,
+    ListTombstones,
     ListVersions,
+    MergePins,
     ReleasePins,
+    SetHotSlots,
     SetLastUse,
     SetMirroredSlots,
 )
-from kvorum.node.engine.events.load import AddTally, GetPinnedBytes
-from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, SetColdCapacity
+from kvorum.node.engine.events.load import (
+    AddTally,
+    GetPinnedBytes,
+    GetReuse,
+    ListPopular,
+    MakeRoom,
+    SetEviction,
+    SetSampledSlots,
+)
+from kvorum.node.engine.events.tiers import (
+    AbortPromote,
+    AbortRecode,
+    BeginDemote,
+    BeginPromote,
+    BeginRecode,
+    CommitPromote,
+    CommitRecode,
+    DemoteBlocks,
+    ForgetCold,
+    ListInUse,
+    MarkInUse,
+    RestoreColdBatch,
+    SetCold,
+    SetColdCapacity,
+    StageRecode,
+)
 from kvorum.node.engine.handlers import reads
 from kvorum.node.engine.handlers.admin import AdminHandler
 from kvorum.node.engine.handlers.anti_entropy import (
@@ -263,9 +323,9 @@ class Engine:
 
     def end_writes(self) -> None:
         """Reject all further write commits, including those of open grants."""
-        self._handlers[events.CommitWriteBatch] = self._batch_writes.reject
+        self._handlers[CommitWriteBatch] = self._batch_writes.reject
 
-    def snapshot(self, namespace: NamespaceId, key: bytes, now_ms: int) -> Snapshot | events.Miss:
+    def snapshot(self, namespace: NamespaceId, key: bytes, now_ms: int) -> Snapshot | Miss:
         """Open a read of a whole block for replication, without counting an access.
 
         The bytes stay valid until `EndRead`. A block that is not readable returns its miss
@@ -280,7 +340,7 @@ class Engine:
 
     def read_version(
         self, namespace: NamespaceId, item: tuple[bytes, int, int], now_ms: int
-    ) -> tuple[int, list[tuple[int, int]]] | events.Miss:
+    ) -> tuple[int, list[tuple[int, int]]] | Miss:
         """Like `snapshot`, for a peer that knows the block's (key, group, size).
 
         Returns the grant id and the offset and size of each part. Another version is EVICTED.
@@ -352,74 +412,74 @@ class Engine:
     ) -> dict[type[Event[Any]], Callable[[Any], Any]]:
         pins = PinHandler(self._state)
         return {
-            events.ApplyNamespace: self._apply_namespace,
-            events.SetQuota: self._state.reservations.quotas.set,
-            events.Lookup: lookups.lookup,
-            events.EndRead: self._reads.end,
-            events.Corrupt: self._reads.corrupt,
-            events.Touch: lookups.touch,
+            ApplyNamespace: self._apply_namespace,
+            SetQuota: self._state.reservations.quotas.set,
+            Lookup: lookups.lookup,
+            EndRead: self._reads.end,
+            Corrupt: self._reads.corrupt,
+            Touch: lookups.touch,
             LocateParts: lookups.locate_parts,
             AddTally: lookups.add_tally,
-            events.BeginReplica: self._replicas.begin,
-            events.CommitReplica: self._replicas.commit,
-            events.AbortReplica: self._replicas.abort,
+            BeginReplica: self._replicas.begin,
+            CommitReplica: self._replicas.commit,
+            AbortReplica: self._replicas.abort,
             BeginReplicas: self._replicas.begin_many,
             CommitReplicas: self._replicas.commit_many,
             DescribeReplicas: self._replicas.describe,
             DropOverwritten: self._replicas.drop_overwritten,
-            events.Pin: admin.pin,
+            Pin: admin.pin,
             GetPinnedBytes: pins.bytes_by_slot,
-            events.ListPins: pins.page,
+            ListPins: pins.page,
             ListChangedPins: pins.changed,
-            events.MergePins: pins.merge,
+            MergePins: pins.merge,
             GetPinRoom: pins.room,
             FindSavedPins: pins.find_saved,
             ReleasePins: pins.release,
             RestorePins: pins.restore,
             TakePinChanges: lambda _: self._state.pins.take_changes(),
-            events.Delete: admin.delete,
-            events.Prune: admin.prune,
-            events.ApplyTombstone: admin.apply_tombstone,
+            Delete: admin.delete,
+            Prune: admin.prune,
+            ApplyTombstone: admin.apply_tombstone,
             tombstones.RestoreTombstones: admin.restore_tombstones,
-            events.Stat: admin.stat,
-            events.BeginReadBatch: self._reads.begin_batch,
-            events.CorruptPart: self._reads.corrupt_part,
-            events.BeginWriteBatch: self._batch_writes.begin,
-            events.EvictAhead: self._batch_writes.make_room,
-            events.CommitWriteBatch: self._batch_writes.commit,
-            events.AbortWriteBatch: self._batch_writes.abort,
-            events.BeginDemote: self._cold_tier.begin_demote,
-            events.DemoteBlocks: self._cold_tier.demote_blocks,
-            events.SetCold: self._cold_tier.set_cold,
-            events.BeginPromote: self._promotions.begin,
-            events.CommitPromote: self._promotions.commit,
-            events.AbortPromote: self._promotions.abort,
-            events.RestoreColdBatch: self._cold_restore.restore,
-            events.ForgetCold: self._cold_tier.forget,
+            Stat: admin.stat,
+            BeginReadBatch: self._reads.begin_batch,
+            CorruptPart: self._reads.corrupt_part,
+            BeginWriteBatch: self._batch_writes.begin,
+            EvictAhead: self._batch_writes.make_room,
+            CommitWriteBatch: self._batch_writes.commit,
+            AbortWriteBatch: self._batch_writes.abort,
+            BeginDemote: self._cold_tier.begin_demote,
+            DemoteBlocks: self._cold_tier.demote_blocks,
+            SetCold: self._cold_tier.set_cold,
+            BeginPromote: self._promotions.begin,
+            CommitPromote: self._promotions.commit,
+            AbortPromote: self._promotions.abort,
+            RestoreColdBatch: self._cold_restore.restore,
+            ForgetCold: self._cold_tier.forget,
             SetColdCapacity: self._state.reservations.quotas.set_cold_capacity,
             ListInUse: self._cold_tier.list_in_use,
             MarkInUse: self._cold_tier.mark_in_use,
-            events.BeginRecode: self._recode.begin,
-            events.StageRecode: self._recode.stage,
-            events.CommitRecode: self._recode.commit,
-            events.AbortRecode: self._recode.abort,
+            BeginRecode: self._recode.begin,
+            StageRecode: self._recode.stage,
+            CommitRecode: self._recode.commit,
+            AbortRecode: self._recode.abort,
             reads.BeginScrub: self._scrub.begin,
             reads.EndScrub: self._scrub.end,
-            events.GetFilter: self._get_filter,
+            GetFilter: self._get_filter,
             ListVersions: anti_entropy.versions,
-            events.GetDigest: anti_entropy.digest,
-            events.GetSketch: anti_entropy.sketch,
-            events.FindMissing: anti_entropy.compare,
-            events.ListBlocks: anti_entropy.page,
-            events.ListPrefixes: anti_entropy.prefixes,
+            GetDigest: anti_entropy.digest,
+            GetSketch: anti_entropy.sketch,
+            FindMissing: anti_entropy.compare,
+            ListBlocks: anti_entropy.page,
+            ListPrefixes: anti_entropy.prefixes,
             ListMostUsed: anti_entropy.most_used,
-            events.CheckClaims: anti_entropy.check,
-            events.ListTombstones: migration.list_tombstones,
-            events.ListOccupiedSlots: migration.occupied_slots,
+            CheckClaims: anti_entropy.check,
+            ListTombstones: migration.list_tombstones,
+            ListOccupiedSlots: migration.occupied_slots,
             GetHeldSlots: migration.held_slots,
-            events.DropSlots: migration.drop,
-            events.DropBlocks: migration.drop_blocks,
-            events.SetSkew: self._clock_skew.set_skew,
+            DropSlots: migration.drop,
+            DropBlocks: migration.drop_blocks,
+            SetSkew: self._clock_skew.set_skew,
             Invalidate: migration.invalidate,
             DropOlder: self._catch_up.drop_older,
             DropSuspects: self._catch_up.drop_suspects,
@@ -430,16 +490,16 @@ class Engine:
             GetReadLoad: lambda event: self._state.slot_reads.load(
                 self._state.rows, self._clock.now_ms, event.half_life_ms
             ),
-            events.GetReuse: lambda _: self._state.reuse.sample(),
-            events.SetSampledSlots: lambda event: self._state.reuse.set_owned(event.slots),
-            events.SetEviction: self._eviction.set,
-            events.ListPopular: self._warming.list_popular,
-            events.MakeRoom: self._warming.make_room,
+            GetReuse: lambda _: self._state.reuse.sample(),
+            SetSampledSlots: lambda event: self._state.reuse.set_owned(event.slots),
+            SetEviction: self._eviction.set,
+            ListPopular: self._warming.list_popular,
+            MakeRoom: self._warming.make_room,
             ListUsage: self._list_usage,
-            events.Tick: self._tick,
+            Tick: self._tick,
         }
 
-    def _apply_namespace(self, event: events.ApplyNamespace) -> bool:
+    def _apply_namespace(self, event: ApplyNamespace) -> bool:
         state = self._state
         changed, ended = state.namespaces.apply(event.record)
         if ended is not None:
@@ -449,11 +509,11 @@ class Engine:
             state.sweeper.recheck(namespace)
         return changed
 
-    def _get_filter(self, event: events.GetFilter) -> events.FilterView:
+    def _get_filter(self, event: GetFilter) -> FilterView:
         namespace = self._state.namespaces.get(event.namespace)
         return self._filters.get(namespace, event.version)
 
-    def _tick(self, _: events.Tick) -> None:
+    def _tick(self, _: Tick) -> None:
         state = self._state
         sweeper = (
             state.staging.expire,

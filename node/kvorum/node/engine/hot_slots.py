@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from kvorum.core import limits
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import HOT_MAX, Effect, Refetch, SetHotSlots
-from kvorum.node.engine.events.cluster import USES_MIN, SetMirroredSlots
+from kvorum.node.engine.events.base import Effect, Refetch
+from kvorum.node.engine.events.cluster import HOT_MAX, USES_MIN, SetHotSlots, SetMirroredSlots
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import LIVE, BlockTable
 

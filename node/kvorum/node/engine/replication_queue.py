@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.structures.fair_record import FairRecord
-from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
+from kvorum.node.engine.events.base import NamespaceId, Replicate, ReplicateTombstone
 from kvorum.node.engine.events.blocks import DropOverwritten
 
 REFUSALS_MAX: Final = 4_096

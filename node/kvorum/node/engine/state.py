@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import Effect
+from kvorum.node.engine.events.base import Effect
 from kvorum.node.engine.eviction.adaptive_ttl import AdaptiveTtl
 from kvorum.node.engine.eviction.registry import POLICIES
 from kvorum.node.engine.eviction.retention import Retention

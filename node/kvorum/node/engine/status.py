@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from kvorum.node.engine.events import Event, Miss, NamespaceId
+from kvorum.node.engine.events.base import Event, Miss, NamespaceId
 
 
 @dataclass(slots=True)

@@ -22,8 +22,8 @@ from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableErr
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.host_changes import page_of, position_message
-from kvorum.node.engine.events import SetSkew
 from kvorum.node.engine.events.base import longest_host_lease_ms
+from kvorum.node.engine.events.blocks import SetSkew
 from kvorum.node.host import upgrade
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.change_messages import BeginRestore
@@ -31,9 +31,9 @@ from kvorum.node.ipc.host_messages import HOST_POLL_S, ApplyHostChanges, Discard
 from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
 from kvorum.node.nonvoting.refusals import refusal_of
-from kvorum.placement import Member
-from kvorum.placement.host_changes import Action, Follower, Page, Poll, lease_s
-from kvorum.placement.host_serials import Contact, ContactState
+from kvorum.placement.hosts.changes import Action, Follower, Page, Poll, lease_s
+from kvorum.placement.hosts.serials import Contact, ContactState
+from kvorum.placement.topology import Member
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)

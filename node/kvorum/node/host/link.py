@@ -15,7 +15,7 @@ from kvorum.core.errors import DeadlineError, KvorumError, OverloadedError, Unav
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.host_changes import CALLS_MAX
 from kvorum.node.control.cluster.peer import Peer, rpc_errors
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import common_pb2, host_pb2, status
 
 ENGINE_CALLS_MAX: Final = CALLS_MAX // 4

@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.node.control.holders.peers import as_holder, blocks_message
 from kvorum.node.control.holders.pins import replicas_of
-from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceRecord
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.nonvoting.follower import ControlFollower
-from kvorum.placement import Member
 from kvorum.placement.edges import EDGES_POLICY, SHARE_POLICY, EdgeMap, decode_edges, decode_share
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, host_pb2
 
 _CALL_S: Final = 2.0

@@ -25,14 +25,13 @@ from typing import Final, NoReturn
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.holders.pins import OFFER_S_MAX, PinChanges, offer_pins, pins_request
-from kvorum.node.engine.events import ListPins, MergePins, NamespaceId, NamespaceRecord, PinMark
-from kvorum.node.engine.events.base import host_leases_ms
-from kvorum.node.engine.events.cluster import GetPinRoom, ReleasePins
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, host_leases_ms
+from kvorum.node.engine.events.cluster import GetPinRoom, ListPins, MergePins, PinMark, ReleasePins
 from kvorum.node.host.member_blocks import MemberBlocks
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.placement import Member
-from kvorum.placement.host_changes import Follower
+from kvorum.placement.hosts.changes import Follower
+from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1 import host_pb2
 

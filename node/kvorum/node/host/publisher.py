@@ -11,12 +11,13 @@ from typing import Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.events import Replicate
+from kvorum.node.engine.events.base import Replicate
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.host_messages import ListLocations, LocationChanges, TakeLocations
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
-from kvorum.placement import Member, SlotMap
-from kvorum.placement.directory import IDS_MAX, location_slot, pack_ids
+from kvorum.placement.hosts.directory import IDS_MAX, location_slot, pack_ids
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 from kvorum.v1 import common_pb2, host_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -22,7 +22,8 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.node.control.holders.remote_blocks import SOURCES_MAX
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Touch
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.blocks import Touch
 from kvorum.node.ipc.messages import PEER_FLOWS_MAX, PULL_FLOWS_MAX
 from kvorum.node.runtime.driver import EngineClient
 

@@ -13,10 +13,11 @@ from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import HostPeers, as_holder, blocks_message, is_host
 from kvorum.node.control.holders.remote_blocks import Copy, FoundRun, RemoteBlocks, Source
-from kvorum.node.engine.events import Lookup, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceRecord
+from kvorum.node.engine.events.blocks import Lookup
 from kvorum.node.host.member_blocks import Held, MemberBlocks
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement.host_changes import Follower
+from kvorum.placement.hosts.changes import Follower
 from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
 
 _ROUNDS_MAX: Final = 16

@@ -38,8 +38,8 @@ from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.ipc.messages import EndWrites, SetDraining
 from kvorum.node.nonvoting.server import NonVotingNode, Services
 from kvorum.node.nonvoting.status import StatusSources
-from kvorum.placement import ClusterMap, Member
-from kvorum.placement.host_changes import HostChange
+from kvorum.placement.hosts.changes import HostChange
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cache_pb2, edge_pb2, frames, host_pb2, usage_pb2
 
 _LOG: Final = logging.getLogger(__name__)

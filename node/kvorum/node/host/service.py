@@ -19,7 +19,7 @@ from kvorum.node.control.holders.remote_blocks import FoundRun
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.control.rpc.proto_conversion import check_lease
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.read_ahead import ReadAhead
 from kvorum.node.host.remote_hits import RemoteHits

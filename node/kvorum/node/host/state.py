@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.control.cluster import state as member_state
 from kvorum.node.control.cluster.incarnation import encode_incarnation
-from kvorum.node.runtime.storage.files import read_checksummed, sync_path, write_checksummed
+from kvorum.system.files import read_checksummed, sync_path, write_checksummed
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -11,7 +11,6 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.status.compression import SAVING_COUNTS
 from kvorum.core.status.disk_status import is_disk_counter
 from kvorum.core.status.host_status import (
@@ -27,12 +26,13 @@ from kvorum.node.control.reporting.scrape import block_tokens_of, cold_disk_byte
 from kvorum.node.control.reporting.status import namespace_status
 from kvorum.node.engine.status import EngineStatus, ListUsage, NamespaceUsage
 from kvorum.node.host.changes import ChangeFollower
-from kvorum.node.http import Request, Response
+from kvorum.node.http.routes import Request, Response
 from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.nonvoting.status import BaseStatus, StatusSources, status_metric
 from kvorum.system.exposition import Metric, families
 from kvorum.v1 import cluster_pb2, host_pb2, load_pb2
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
+from kvorum.wire.connections.endpoints import boot_id
 
 _REPORT_S: Final = 1.0
 """How long the counters of a report are reused."""

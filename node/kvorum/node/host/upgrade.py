@@ -19,7 +19,7 @@ from kvorum.node.control.cluster.peer import Peer
 from kvorum.node.ipc.change_messages import ApplyChanges, ChangeKind
 from kvorum.node.ipc.host_messages import ApplyUnpins, DiscardMissed
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)

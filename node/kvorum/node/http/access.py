@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import is_loopback_host, parse_token
 from kvorum.node.control.auth import Metadata, credentials
 from kvorum.node.http.routes import Access, Request, Response
+from kvorum.system.files import read_text
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -9,8 +9,9 @@ import socket
 from typing import Final
 
 from kvorum.core.errors import UnavailableError
+from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
-from kvorum.placement import ClusterMap, split_address
+from kvorum.placement.topology import ClusterMap
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -22,13 +22,13 @@ from urllib.parse import parse_qsl
 import h11
 
 from kvorum.core.errors import KvorumError
-from kvorum.core.parsing.values import is_loopback_host
+from kvorum.core.parsing.values import is_loopback_host, split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.http import listener
 from kvorum.node.http.access import AccessPolicy
 from kvorum.node.http.routes import Request, Response, Route
 from kvorum.node.runtime.tls_checks import node_files
-from kvorum.placement import ClusterMap, split_address
+from kvorum.placement.topology import ClusterMap
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)

@@ -13,9 +13,9 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.events import Event
-from kvorum.v1.bulk import HEADER_BYTES
-from kvorum.v1.bulk.calls import WINDOW
+from kvorum.node.engine.events.base import Event
+from kvorum.wire.frames.calls import WINDOW
+from kvorum.wire.frames.header import HEADER_BYTES
 
 CALLS_MAX: Final = 16
 """Concurrent calls of all tenants, and as many of all members."""

@@ -9,7 +9,7 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvorum.node.engine.events import Event
+from kvorum.node.engine.events.base import Event
 
 
 class ChangeKind(enum.IntEnum):

@@ -18,16 +18,20 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from kvorum.core import limits
 from kvorum.core.errors import InternalError, KvorumError, OverloadedError, UnavailableError
-from kvorum.node.engine import EngineStatus, events
-from kvorum.node.engine.events import (
-    Effect,
-    Event,
-    Extent,
-    Miss,
-    NamespaceId,
-    NamespaceRecord,
+from kvorum.node.engine.events.base import Effect, Event, Extent, Miss, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.blocks import (
+    AbortReplica,
+    AbortWriteBatch,
+    BeginReadBatch,
+    BeginReplica,
+    BeginWriteBatch,
+    EndRead,
+    ReadBatch,
+    ReplicaGrant,
     Snapshot,
+    WriteBatch,
 )
+from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.calls import AREA_NUMBER, CallInput
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.forwarded_put import AREA, ForwardedPut
@@ -134,25 +138,25 @@ def release_events(request: Event[Any], reply: object) -> Iterable[Event[None]]:
 
 
 def _replica(reply: object) -> Iterable[Event[None]]:
-    return [events.AbortReplica(reply.id)] if isinstance(reply, events.ReplicaGrant) else []
+    return [AbortReplica(reply.id)] if isinstance(reply, ReplicaGrant) else []
 
 
-def _read_batch(reply: events.ReadBatch) -> Iterable[Event[None]]:
-    return [events.EndRead(reply.grant_id)] if reply.grant_id else []
+def _read_batch(reply: ReadBatch) -> Iterable[Event[None]]:
+    return [EndRead(reply.grant_id)] if reply.grant_id else []
 
 
-def _write_batch(reply: events.WriteBatch) -> Iterable[Event[None]]:
-    return [events.AbortWriteBatch(reply.grant_id)] if reply.grant_id else []
+def _write_batch(reply: WriteBatch) -> Iterable[Event[None]]:
+    return [AbortWriteBatch(reply.grant_id)] if reply.grant_id else []
 
 
-def _snapshot(reply: events.Snapshot | events.Miss) -> Iterable[Event[None]]:
-    return [events.EndRead(reply.grant_id)] if isinstance(reply, events.Snapshot) else []
+def _snapshot(reply: Snapshot | Miss) -> Iterable[Event[None]]:
+    return [EndRead(reply.grant_id)] if isinstance(reply, Snapshot) else []
 
 
 _GRANTING: Final[Mapping[type[Event[Any]], _Undo]] = {
-    events.BeginReadBatch: _read_batch,
-    events.BeginReplica: _replica,
-    events.BeginWriteBatch: _write_batch,
+    BeginReadBatch: _read_batch,
+    BeginReplica: _replica,
+    BeginWriteBatch: _write_batch,
     TakeSnapshot: _snapshot,
 }
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
-from kvorum.node.engine.events import Event, NamespaceId
-from kvorum.v1.bulk import PutItem, PutResult
+from kvorum.node.engine.events.base import Event, NamespaceId
+from kvorum.wire.frames.writes import PutItem, PutResult
 
 AREA: Final = Struct("<Q")
 """The area number that accompanies an area's file descriptor."""

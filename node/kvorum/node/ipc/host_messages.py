@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvorum.node.engine.events import Event, Replicate
-from kvorum.placement.host_changes import HostChange, Position
+from kvorum.node.engine.events.base import Event, Replicate
+from kvorum.placement.hosts.changes import HostChange, Position
 
 HOST_POLL_S: Final = 2.0
 """How long a member holds a poll that finds no change."""

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine import EngineStatus, events
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events import blocks, cluster, load, tiers
+from kvorum.node.engine.events.base import (
     Event,
     Miss,
     NamespaceId,
@@ -21,23 +21,9 @@ from kvorum.node.engine.events import (
     Replicate,
     ReplicateTombstone,
     SegmentEvicted,
-    Snapshot,
 )
-from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
-from kvorum.node.engine.events.cluster import (
-    DropSuspects,
-    FindSavedPins,
-    GetHeldSlots,
-    GetPinRoom,
-    GetReadLoad,
-    Invalidate,
-    ListChangedPins,
-    ListMostUsed,
-    ListVersions,
-    ReleasePins,
-)
-from kvorum.node.engine.events.load import AddTally, GetPinnedBytes
-from kvorum.node.engine.status import ListUsage
+from kvorum.node.engine.events.blocks import Snapshot
+from kvorum.node.engine.status import EngineStatus, ListUsage
 from kvorum.node.ipc import change_messages, host_messages
 from kvorum.node.ipc import mirror_messages as edge
 from kvorum.node.ipc.calls import CallInput, CallOutput
@@ -45,7 +31,7 @@ from kvorum.node.ipc.codec import Codec, reply_type
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints, OneSidedAccess
 from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.runtime.request_counts import DataTimings
-from kvorum.v1.bulk.pulls import FileRange
+from kvorum.wire.frames.pulls import FileRange
 
 PULL_FLOWS_MAX: Final = 16
 """Connections that one `PullReplicas` uses. Each carries whole blocks."""
@@ -262,16 +248,6 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     ListUsage,
     GetTimings,
     GetOneSided,
-    ListMostUsed,
-    GetHeldSlots,
-    GetPinRoom,
-    ListChangedPins,
-    FindSavedPins,
-    DropSuspects,
-    ReleasePins,
-    ListVersions,
-    AddTally,
-    GetPinnedBytes,
     TakeSnapshot,
     PullReplicas,
     WritePayloads,
@@ -296,10 +272,6 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     CallOutput,
     edge.ReadInvalidations,
     edge.ServedAtEdge,
-    Invalidate,
-    DropOverwritten,
-    DescribeReplicas,
-    GetReadLoad,
     edge.SetLease,
     edge.ListUsed,
     host_messages.LoadProgress,
@@ -316,11 +288,17 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
 
 def _of_engine() -> list[type[Event[Any]]]:
     """Return the engine's events, in the same order in both processes."""
-    named = (getattr(events, name) for name in sorted(events.__all__))
-    return [one for one in named if isinstance(one, type) and issubclass(one, Event)]
+    return [
+        member
+        for module in (blocks, cluster, load, tiers)
+        for member in vars(module).values()
+        if isinstance(member, type)
+        and issubclass(member, Event)
+        and member.__module__ == module.__name__
+    ]
 
 
-REQUESTS: Final = (*_OWN, *(one for one in _of_engine() if one is not Event))
+REQUESTS: Final = (*_OWN, *_of_engine())
 """Request classes by type number."""
 
 NUMBERS: Final = {request: number for number, request in enumerate(REQUESTS)}

@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvorum.node.engine.events import Event, NamespaceId
+from kvorum.node.engine.events.base import Event, NamespaceId
 from kvorum.node.engine.events.cluster import Block, SetMirroredSlots
 from kvorum.placement.mirrors import STALE_S_MAX
 

@@ -15,8 +15,7 @@ from itertools import groupby
 from typing import Any, Final, TypeAlias, cast
 
 from kvorum.core.errors import InternalError, KvorumError
-from kvorum.node.engine.events import (
-    ApplyNamespace,
+from kvorum.node.engine.events.base import (
     Event,
     NamespaceRecord,
     Refetch,
@@ -24,6 +23,7 @@ from kvorum.node.engine.events import (
     ReplicateTombstone,
     SegmentEvicted,
 )
+from kvorum.node.engine.events.blocks import ApplyNamespace
 from kvorum.node.ipc.calls import CallInput
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.forwarded_put import ForwardedPut

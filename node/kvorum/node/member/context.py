@@ -10,13 +10,13 @@ from kvorum.node.control.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission, remaining_s
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups import Groups
-from kvorum.node.groups.control_client import ControlClient
-from kvorum.node.groups.host_log import HostLog
-from kvorum.node.groups.prices import ClusterPrices
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.member.groups.control_client import ControlClient
+from kvorum.node.member.groups.groups import Groups
+from kvorum.node.member.groups.host_log import HostLog
+from kvorum.node.member.groups.prices import ClusterPrices
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,14 +20,15 @@ from kvorum.node.control.health.connections import connections_max
 from kvorum.node.control.reporting.status import resident_bytes
 from kvorum.node.control.rpc.interceptor import CallInterceptor
 from kvorum.node.control.rpc.server import listening_server, unary
-from kvorum.node.groups.audit import AuditRecorder
-from kvorum.node.groups.edge_registry import EdgeRegistry
-from kvorum.node.groups.usage import UsageRecorder
-from kvorum.node.http import Route
+from kvorum.node.http.routes import Route
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.groups.audit import AuditRecorder
+from kvorum.node.member.groups.edge_registry import EdgeRegistry
+from kvorum.node.member.groups.usage import UsageRecorder
 from kvorum.node.member.health.monitor import HealthMonitor
 from kvorum.node.member.hot.mirror import HotMirror
+from kvorum.node.member.migration.assembly import MigrationHost
 from kvorum.node.member.replication.anti_entropy import AntiEntropy
 from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.member.replication.zone_copies import ZoneCopies
@@ -56,7 +57,6 @@ from kvorum.node.member.service.strong_blocks import ForwardedPuts, StrongBlocks
 from kvorum.node.member.service.usage import UsageService
 from kvorum.node.member.strong.peer_service import StrongService
 from kvorum.node.member.strong.tier import StrongHost
-from kvorum.node.migration import MigrationHost
 from kvorum.v1 import (
     audit_pb2,
     audit_pb2_grpc,

@@ -13,6 +13,7 @@ from kvorum.core.config.setting_scopes import locality_warnings
 from kvorum.core.config.tuning import TUNING_POLICY
 from kvorum.core.config.zone_prices import PRICES_POLICY
 from kvorum.core.errors import KvorumError
+from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.blocks.bulk_sessions import BulkService
 from kvorum.node.control.certificates import NodeCertificates
@@ -28,23 +29,17 @@ from kvorum.node.control.health.resources import Resources
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission
-from kvorum.node.engine.events import (
-    ApplyNamespace,
+from kvorum.node.engine.events.base import (
     Effect,
     NamespaceId,
     NamespaceRecord,
     Refetch,
     SegmentEvicted,
 )
-from kvorum.node.groups import Groups
-from kvorum.node.groups.audit import AuditRecorder
-from kvorum.node.groups.control_client import ControlClient
-from kvorum.node.groups.edge_registry import EdgeRegistry
-from kvorum.node.groups.host_log import HostLog
-from kvorum.node.groups.housekeeping import Housekeeper
-from kvorum.node.groups.prices import ClusterPrices
-from kvorum.node.groups.usage import UsageRecorder
-from kvorum.node.http import AccessPolicy, HttpServer, Route
+from kvorum.node.engine.events.blocks import ApplyNamespace
+from kvorum.node.http.access import AccessPolicy
+from kvorum.node.http.routes import Route
+from kvorum.node.http.server import HttpServer
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import EndWrites, FlushCold, SetBehind, SetDraining
 from kvorum.node.member.cluster.heartbeat import ClockSkewEstimator, Heartbeats
@@ -54,10 +49,20 @@ from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.cluster.prefix_pruner import PrefixPruner
 from kvorum.node.member.cluster.reconfiguration import Reconfigurer
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.groups.audit import AuditRecorder
+from kvorum.node.member.groups.control_client import ControlClient
+from kvorum.node.member.groups.edge_registry import EdgeRegistry
+from kvorum.node.member.groups.groups import Groups
+from kvorum.node.member.groups.host_log import HostLog
+from kvorum.node.member.groups.housekeeping import Housekeeper
+from kvorum.node.member.groups.prices import ClusterPrices
+from kvorum.node.member.groups.usage import UsageRecorder
 from kvorum.node.member.grpc_server import SERVICES, ServerDependencies, make_server
 from kvorum.node.member.health.monitor import HealthContext, HealthMonitor
 from kvorum.node.member.hot.mirror import HotMirror
 from kvorum.node.member.hot.monitor import HotSlotMonitor
+from kvorum.node.member.migration.assembly import MigrationHost
+from kvorum.node.member.migration.context import MigrationContext
 from kvorum.node.member.replication.anti_entropy import AntiEntropy
 from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.member.replication.zone_copies import ZoneCopies
@@ -70,10 +75,10 @@ from kvorum.node.member.resp.store import KeyStore
 from kvorum.node.member.service.hosts.holder import MemberHolder
 from kvorum.node.member.strong.quotas import ArenaQuotas
 from kvorum.node.member.strong.tier import StrongHost
-from kvorum.node.migration import MigrationContext, MigrationHost
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterFile, NamespaceSpec, split_address
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.tenancy import NamespaceSpec
 
 _LOG: Final = logging.getLogger(__name__)
 

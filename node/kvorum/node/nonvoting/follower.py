@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kvorum.consensus.machines import Change
+from kvorum.consensus.machines.change_feed import Change
 from kvorum.core.errors import IncarnationError, UnavailableError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.control_view import SILENCE_S_MAX, ControlUpdate, ControlView
@@ -18,8 +18,9 @@ from kvorum.node.control.rpc.interceptor import Admission
 from kvorum.node.ipc.messages import SetTenants
 from kvorum.node.nonvoting.refusals import Refusals
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import ClusterMap, Member, SlotMap
 from kvorum.placement.credentials import Credential, RedactedFile, effective
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import group_pb2, group_pb2_grpc
 
 

@@ -25,7 +25,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.parsing.values import dial_address, split_address
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system.proxy import open_tunnel, peer_proxy
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 

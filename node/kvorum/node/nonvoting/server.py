@@ -16,6 +16,7 @@ from grpc_health.v1 import health_pb2_grpc
 
 from kvorum.core.config.setting_scopes import changed_settings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.auth import Authenticator
 from kvorum.node.control.blocks.bulk_calls import BulkCalls
@@ -34,7 +35,9 @@ from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission, CallInterceptor
 from kvorum.node.control.rpc.server import listening_server, unary
-from kvorum.node.http import Access, AccessPolicy, HttpServer, Route
+from kvorum.node.http.access import AccessPolicy
+from kvorum.node.http.routes import Access, Route
+from kvorum.node.http.server import HttpServer
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.data_settings import DataSettings
 from kvorum.node.nonvoting.follower import ControlFollower, NonVotingContext
@@ -44,7 +47,8 @@ from kvorum.node.nonvoting.successor import SuccessorSearch
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.placement import ClusterMap, Member, SlotMap, split_address
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import bulk_pb2, cache_pb2, cluster_pb2, frames, node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from kvorum.node.control.reporting.scrape import scrape
 from kvorum.node.control.reporting.status import resident_bytes
 from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.engine.status import EngineStatus
-from kvorum.node.http import Request, Response
+from kvorum.node.http.routes import Request, Response
 from kvorum.node.nonvoting.follower import NonVotingContext
 from kvorum.system.exposition import Metric, families
 from kvorum.v1 import cluster_pb2, node_health_pb2

@@ -20,7 +20,7 @@ from typing import Final, Self
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.system import cgroups, memfd
 from kvorum.system.huge_pages import advise, collapse, map_aligned
-from kvorum.v1.bulk import ARENA_HEAD_BYTES
+from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 
 _PAGE: Final = mmap.PAGESIZE
 _PREFAULT_THREADS_MAX: Final = 16

@@ -14,20 +14,14 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from kvorum.core import error_fields
 from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError, UnavailableError
-from kvorum.node.engine.events import (
-    Effect,
-    Event,
-    Extent,
-    Miss,
-    NamespaceId,
-    NamespaceRecord,
-    Snapshot,
-)
+from kvorum.node.engine.events.base import Effect, Event, Extent, Miss, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.blocks import Snapshot
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 
 if TYPE_CHECKING:
-    from kvorum.node.engine import Engine, EngineStatus
+    from kvorum.node.engine.engine import Engine
+    from kvorum.node.engine.status import EngineStatus
     from kvorum.offload import Offloader
 
 ReplyT = TypeVar("ReplyT")

@@ -7,7 +7,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 
 from kvorum.core.status.histogram import Histogram
-from kvorum.node.engine.events import Miss, NamespaceId
+from kvorum.node.engine.events.base import Miss, NamespaceId
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from kvorum.core.errors import ChecksumError, KvorumError
-from kvorum.node.engine.events import AbortPromote, CommitPromote, PromoteGrant
+from kvorum.node.engine.events.tiers import AbortPromote, CommitPromote, PromoteGrant
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.cold.io import decode
 from kvorum.node.tiers.parts import check_part

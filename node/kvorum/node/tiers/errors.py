@@ -6,7 +6,7 @@ import asyncio
 import errno
 
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.node.runtime.storage.files import NO_SPACE_ERRNOS, errno_name
+from kvorum.system.files import NO_SPACE_ERRNOS, errno_name
 
 
 class ColdStoreError(UnavailableError):

@@ -19,24 +19,21 @@ from typing import Final, TypeVar
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.lookups.block_states import MISS_REASONS
-from kvorum.node.engine import Engine
-from kvorum.node.engine.events import (
-    ColdRows,
-    DemoteBlocks,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
     DropCold,
     Effect,
     Event,
-    Lookup,
-    LookupReply,
     Miss,
     NamespaceId,
     NamespaceRecord,
+    ReadAhead,
     ReplicaBlock,
     Replicate,
     ReplicateTombstone,
 )
-from kvorum.node.engine.events.base import ReadAhead
-from kvorum.node.engine.events.tiers import Purpose, SetColdCapacity
+from kvorum.node.engine.events.blocks import Lookup, LookupReply
+from kvorum.node.engine.events.tiers import ColdRows, DemoteBlocks, Purpose, SetColdCapacity
 from kvorum.node.engine.handlers.reads import ColdCopy
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock

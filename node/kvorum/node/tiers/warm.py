@@ -36,13 +36,12 @@ from kvorum.core.config.settings import (
 )
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.blocks import CorruptPart
+from kvorum.node.engine.events.tiers import (
     AbortRecode,
     BeginRecode,
     CommitRecode,
-    CorruptPart,
-    NamespaceId,
-    NamespaceRecord,
     Recodable,
     StageRecode,
 )

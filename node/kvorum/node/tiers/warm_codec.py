@@ -15,7 +15,8 @@ from kvorum.core.codecs import Codec, FrameShape, decode_frames, encode_frame
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, TooLargeError
 from kvorum.core.fingerprint import DTYPE_BYTES, Fingerprint
 from kvorum.core.layout import BlockLayout
-from kvorum.node.engine.events import Extent, RecodedPart
+from kvorum.node.engine.events.base import Extent
+from kvorum.node.engine.events.tiers import RecodedPart
 from kvorum.node.tiers.parts import check_part, copy
 
 if TYPE_CHECKING:

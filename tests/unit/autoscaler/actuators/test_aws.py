@@ -7,7 +7,8 @@ import pytest
 
 from kvorum.autoscaler.actuators.aws import SHARD_TAG, AwsActuator, AwsSettings
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from tests.integration.cold_servers import S3Server
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,9 @@ from dataclasses import fields, replace
 
 import pytest
 
-from kvorum.autoscaler.control import Controller, ControlSettings
-from kvorum.autoscaler.forecast import Forecaster
+from kvorum.autoscaler.control.controller import Controller
+from kvorum.autoscaler.control.settings import ControlSettings
+from kvorum.autoscaler.forecast.forecaster import Forecaster
 from kvorum.autoscaler.model import Observation
 from kvorum.core.errors import InvalidArgumentError
 

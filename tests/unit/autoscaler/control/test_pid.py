@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvorum.autoscaler.control import ControlSettings
 from kvorum.autoscaler.control.pid import INTEGRAL_MAX, Pid
+from kvorum.autoscaler.control.settings import ControlSettings
 
 SETTINGS = ControlSettings(shards_min=2, shards_max=20)
 

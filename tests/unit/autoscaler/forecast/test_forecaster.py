@@ -7,7 +7,8 @@ from dataclasses import fields
 import numpy as np
 import pytest
 
-from kvorum.autoscaler.forecast import Forecaster, ForecastSettings, seasonal
+from kvorum.autoscaler.forecast import seasonal
+from kvorum.autoscaler.forecast.forecaster import Forecaster, ForecastSettings
 from kvorum.core.errors import InvalidArgumentError
 
 DAY = 288

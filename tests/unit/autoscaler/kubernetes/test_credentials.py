@@ -5,13 +5,13 @@ import contextlib
 import pytest
 
 from kvorum.autoscaler.kubernetes.credentials import ClusterCredentials
-from kvorum.cli.kubernetes import certificates
-from kvorum.cli.kubernetes.certificates import issue, new_ca
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.runtime.tls_checks import problems
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import initial_host_token
 from kvorum.system.tls_files import TlsMaterial
+from kvorum.tools.kubernetes import certificates
+from kvorum.tools.kubernetes.certificates import issue, new_ca
 from tests.unit.autoscaler.kubernetes.fake_api import FakeKubernetes
 
 

@@ -8,7 +8,8 @@ from kvorum.autoscaler.actuators.local import LocalActuator
 from kvorum.autoscaler.resize.resizer import Resizer
 from kvorum.autoscaler.resize.steps import Goal
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 
 WITHOUT_SHARD_1 = ClusterMap("c", 1, (Member("a-0", "a", 0, "127.0.0.1:1"),), SlotMap.even(1))
 

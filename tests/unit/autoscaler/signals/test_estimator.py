@@ -7,15 +7,18 @@ from dataclasses import fields
 
 import pytest
 
-from kvorum.autoscaler.control import ControlSettings
+from kvorum.autoscaler.control.settings import ControlSettings
 from kvorum.autoscaler.cost import CostSettings
-from kvorum.autoscaler.signals import SIGNALS, SignalEstimator, SignalSettings
+from kvorum.autoscaler.signals.catalog import SIGNALS
+from kvorum.autoscaler.signals.estimator import SignalEstimator
 from kvorum.autoscaler.signals.rates import Rates
+from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.client.cluster.load import ClusterLoad
 from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError, UnavailableError
 from kvorum.core.status.histogram import BOUNDS_S
 from kvorum.core.status.reuse import bucket_of
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1.common_pb2 import Answerer
 from kvorum.v1.load_pb2 import GetLoadResponse, LoadCounters, ReuseSample
 

@@ -5,12 +5,13 @@ from unittest import mock
 
 import pytest
 
-from kvorum.autoscaler.control import Controller, ControlSettings
+from kvorum.autoscaler.control.controller import Controller
+from kvorum.autoscaler.control.settings import ControlSettings
 from kvorum.autoscaler.cost import CostSettings
 from kvorum.autoscaler.loop import ControlLoop
 from kvorum.autoscaler.model import HostTraffic, Observation
 from kvorum.autoscaler.settings import AutoscalerSettings
-from kvorum.autoscaler.signals import Reading, SignalEstimator
+from kvorum.autoscaler.signals.estimator import Reading, SignalEstimator
 from kvorum.core.limits import SLOTS
 from kvorum.core.status.reuse import bucket_of
 from kvorum.v1.load_pb2 import ReuseSample

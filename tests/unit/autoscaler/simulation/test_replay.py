@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from kvorum.autoscaler.control import ControlSettings
-from kvorum.autoscaler.forecast import ForecastSettings
-from kvorum.autoscaler.simulation import compare
+from kvorum.autoscaler.control.settings import ControlSettings
+from kvorum.autoscaler.forecast.forecaster import ForecastSettings
+from kvorum.autoscaler.simulation.replay import compare
 
 
 @pytest.mark.slow

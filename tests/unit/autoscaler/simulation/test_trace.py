@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.autoscaler.simulation import parse_trace
+from kvorum.autoscaler.simulation.trace import parse_trace
 from kvorum.core.errors import InvalidArgumentError
 
 

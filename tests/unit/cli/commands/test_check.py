@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.errors import ExitCode
 from kvorum.cli.main import run
 from kvorum.client.history import Kind, Outcome, Recorder
+from kvorum.tools.errors import ExitCode
 
 
 class FakeClock:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli import authority
 from kvorum.cli.main import run
 from kvorum.node.runtime import tls_checks
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.system.tls_files import TlsMaterial
+from kvorum.tools import authority
 
 
 @pytest.fixture(autouse=True)

@@ -16,14 +16,18 @@ import pytest
 
 from kvorum.client.buffers import shm
 from kvorum.client.buffers.destinations import PackedDestination
-from kvorum.client.buffers.shm import SharedMemory, ShmLocations
-from kvorum.client.results import Hit, SharedLeases
+from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.transport.bulk.lookup import UNUSED_LOCATIONS_MAX, receive_lookup
+from kvorum.client.types.results import Hit, SharedLeases
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
 from kvorum.system import huge_pages
-from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import Peer, scripted_connection, send_lookup, timeouts
+from kvorum.wire.connections.shared_memory import SharedMemory
+from kvorum.wire.frames.header import DESCRIBE, LAST, LOCATE, REPLY
+from kvorum.wire.frames.lookups import BlockState, LookupResult, pack_found
+from kvorum.wire.frames.session import ARENA_HEAD_BYTES, AuthResult
+from kvorum.wire.frames.shm_locations import Locations, pack_places
+from tests.unit.wire.connections.peer import Peer, scripted_connection, send_lookup, timeouts
 
 SIZE = 300_000
 OFFSETS = (4_096, 512_000, 812_000)
@@ -37,21 +41,21 @@ class Memory:
     shared: SharedMemory
     arena: memoryview
     board: memoryview
-    places: bulk.Locations
+    places: Locations
 
     @property
     def located(self) -> ShmLocations:
         *layout, slots, generations, offsets, sums = self.places
         entries = list(zip(slots, generations, offsets, strict=True))
-        return ShmLocations(self.shared, bulk.pack_places(layout, entries, [sums]), len(DATA))  # type: ignore[arg-type]
+        return ShmLocations(self.shared, pack_places(layout, entries, [sums]), len(DATA))  # type: ignore[arg-type]
 
 
 @contextmanager
 def memory() -> Iterator[Memory]:
-    arena_fd, file = shared_file("arena", bulk.ARENA_HEAD_BYTES + (2 << 20), writable=True)
-    arena = file[bulk.ARENA_HEAD_BYTES :]
+    arena_fd, file = shared_file("arena", ARENA_HEAD_BYTES + (2 << 20), writable=True)
+    arena = file[ARENA_HEAD_BYTES:]
     board_fd, board = shared_file("board", 64, writable=True)
-    welcome = bulk.AuthResult(1, 1, 1, 16, 2 << 20, 0, 1, "n", "z")
+    welcome = AuthResult(1, 1, 1, 16, 2 << 20, 0, 1, "n", "z")
     shared = SharedMemory(welcome, 1, (arena_fd, board_fd))
     os.close(arena_fd)
     os.close(board_fd)
@@ -59,9 +63,7 @@ def memory() -> Iterator[Memory]:
     for slot, (offset, data) in enumerate(zip(OFFSETS, DATA, strict=True)):
         arena[offset : offset + SIZE], words[slot] = data, slot + 1
     sums = b"".join(struct.pack("<I", crc32c(data)) for data in DATA)
-    yield Memory(
-        shared, arena, words, bulk.Locations(0, 1, SIZE, (0, 1, 2), (1, 2, 3), OFFSETS, sums)
-    )
+    yield Memory(shared, arena, words, Locations(0, 1, SIZE, (0, 1, 2), (1, 2, 3), OFFSETS, sums))
 
 
 class HookedDestination(PackedDestination):
@@ -135,14 +137,14 @@ def test_pickled_hit_drops_its_locations() -> None:
 
 def test_lookups_request_locations_only_while_they_are_used() -> None:
     """Goal: a lookup-only client stops requesting locations and resumes after a read."""
-    found = bulk.pack_found(bulk.LookupResult(0, 0, 0, [bulk.BlockState(1, 0, 0, 0, 0)]))
+    found = pack_found(LookupResult(0, 0, 0, [BlockState(1, 0, 0, 0, 0)]))
     flags: list[int] = []
 
     def script(peer: Peer) -> None:
         while True:
             request = peer.take()
             flags.append(request[0].flags)
-            peer.answer(request, found, count=1, flags=bulk.REPLY | bulk.LAST | bulk.DESCRIBE)
+            peer.answer(request, found, count=1, flags=REPLY | LAST | DESCRIBE)
 
     with memory() as made, scripted_connection(script) as conn:
         conn.shared = made.shared
@@ -153,17 +155,17 @@ def test_lookups_request_locations_only_while_they_are_used() -> None:
             receive_lookup(conn, 1, wait, 20.0)
             return flags[-1]
 
-        assert lookup_flags() == bulk.DESCRIBE | bulk.LOCATE
+        assert lookup_flags() == DESCRIBE | LOCATE
         made.shared.lookups_since_read = UNUSED_LOCATIONS_MAX
-        assert lookup_flags() == bulk.DESCRIBE
+        assert lookup_flags() == DESCRIBE
         made.located.copy(HookedDestination(), None)
-        assert lookup_flags() == bulk.DESCRIBE | bulk.LOCATE
+        assert lookup_flags() == DESCRIBE | LOCATE
 
 
 def test_the_arena_is_mapped_read_only_at_a_huge_page_boundary() -> None:
     with memory() as made:
         arena = made.shared.arena
-        assert (arena.ctypes.data - bulk.ARENA_HEAD_BYTES) % (2 << 20) == 0
+        assert (arena.ctypes.data - ARENA_HEAD_BYTES) % (2 << 20) == 0
         with pytest.raises(ValueError, match="WRITEABLE"):
             arena.flags.writeable = True
 

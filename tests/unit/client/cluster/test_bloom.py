@@ -17,14 +17,14 @@ import pytest
 from kvorum.client import ClientSettings
 from kvorum.client.cluster import bloom as subject
 from kvorum.client.cluster.bloom import BloomFilterCache
-from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.stats import ClientStats
+from kvorum.client.monitoring.stats import ClientStats
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.keys import chain_from, slot_of
 from kvorum.core.structures.bloom import Bloom
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import bulk_pb2, common_pb2
 from tests.unit.client.samples import build, build_map
 

@@ -9,11 +9,11 @@ from typing import Any, cast
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
 from kvorum.core.errors import DeadlineError
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from tests.unit.client import virtual
 
 REPLICAS = tuple(Member(zone, zone, 0, f"127.0.0.1:{ord(zone)}") for zone in "ab")

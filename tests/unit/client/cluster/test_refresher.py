@@ -12,8 +12,8 @@ import pytest
 from kvorum.client import AsyncClient, ClientSettings, MissReason
 from kvorum.client.cluster.discovery import Bootstrap
 from kvorum.client.cluster.refresher import TopologyWatcher, needs_refresh
-from kvorum.client.metadata import ClusterMetadata
-from kvorum.client.results import StoredBlock, StoreOutcome
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import StoredBlock, StoreOutcome
 from kvorum.core import limits
 from kvorum.core.errors import (
     InternalError,

@@ -16,7 +16,7 @@ import pytest
 
 from kvorum.client import ClientSettings
 from kvorum.client.cluster.refresher import HealthProber
-from kvorum.client.stats import ClientStats
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.v1 import cluster_pb2, common_pb2

@@ -9,12 +9,12 @@ import pytest
 
 from kvorum.client import AsyncClient, AsyncNamedValues, ClientSettings
 from kvorum.client.cluster import discovery, refresher
-from kvorum.client.metadata import fingerprint_message
 from kvorum.client.ops.named import NamedValueOps
+from kvorum.client.types.metadata import fingerprint_message
 from kvorum.core import limits
 from kvorum.core.errors import IncarnationError, UnavailableError
 from kvorum.core.keys import SALT_BYTES
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cluster_pb2, common_pb2, namespace_pb2
 from tests.integration.support.settling import eventually_async
 from tests.integration.support.values import OPAQUE

@@ -16,10 +16,10 @@ import pytest
 
 from kvorum.client.cluster import refresher
 from kvorum.client.cluster.refresher import TopologyWatcher
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cluster_pb2
 from tests.unit.client.samples import build_map
 

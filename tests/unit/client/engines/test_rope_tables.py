@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from kvorum.client.engines import RopeSettings, RopeTables, rope_tables
-from kvorum.client.engines.huggingface import rope
+from kvorum.client.engines.transformers import rope
 from kvorum.core.errors import InvalidArgumentError
 from tests.unit.client.samples import build
 

@@ -16,8 +16,8 @@ import pytest
 from kvorum.client.history import Kind, Recorder, check, read_histories
 from kvorum.client.history import Outcome as RecordedOutcome
 from kvorum.client.history.operation import Operation
-from kvorum.consensus.machines import Kind as Command
-from kvorum.consensus.machines import Outcome, Proposal, Result, ShardMachine
+from kvorum.consensus.machines.command import Kind as Command
+from kvorum.consensus.machines.command import Outcome, Proposal, Result
 from kvorum.consensus.machines.shard.commands import (
     Condition,
     NamedDelete,
@@ -25,6 +25,7 @@ from kvorum.consensus.machines.shard.commands import (
     Ownership,
     slot_bits,
 )
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.named_values import NamedValue, named_key
 
 pytestmark = pytest.mark.slow

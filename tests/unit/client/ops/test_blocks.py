@@ -11,16 +11,16 @@ import grpc.aio
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.blocks import BlockId, BlockOps
 from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.errors import (
     IncarnationError,
     KvorumError,
     OutcomeUnknownError,
     UnavailableError,
 )
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2
 from kvorum.v1.status import DETAILS_KEY
 

@@ -7,15 +7,16 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.config.policy import Consistency
 from kvorum.client.ops.blocks import BlockId, BlockOps
-from kvorum.client.policy import Consistency
 from kvorum.client.transport.rpc import RpcClient
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core import limits
 from kvorum.core.config.codec_policy import codec_policy_of
 from kvorum.core.errors import KvorumError, NotOwnerError, UnavailableError
 from kvorum.core.fingerprint import opaque_fingerprint
-from kvorum.placement import ClusterMap, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap
 from kvorum.v1 import cache_pb2, common_pb2, named_pb2
 from tests.unit.client.ops.test_blocks import FakeHealthTracker
 from tests.unit.client.ops.test_named import MEMBERS, named_ops

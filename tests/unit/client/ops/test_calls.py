@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from kvorum.client.config.policy import NamespacePolicy
+from kvorum.client.config.settings import ClientSettings, Tls, call_metadata
 from kvorum.client.ops import calls
-from kvorum.client.policy import NamespacePolicy
-from kvorum.client.results import Hit, LocatedBlock
-from kvorum.client.settings import ClientSettings, Tls, call_metadata
+from kvorum.client.types.results import Hit, LocatedBlock
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from tests.unit.client.samples import build
 

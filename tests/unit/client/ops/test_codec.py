@@ -16,13 +16,13 @@ import pytest
 
 from kvorum.client.buffers.destinations import Destination, open_destination
 from kvorum.client.buffers.sources import Source, open_source
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.codec import (
     BlockCodec,
     DecodingDestination,
     decoding_destination,
     with_decoding,
 )
-from kvorum.client.stats import ClientStats
 from kvorum.client.transport.block_outcome import RECEIVED
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, FingerprintError, InvalidArgumentError

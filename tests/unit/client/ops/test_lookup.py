@@ -12,20 +12,20 @@ from typing import Any, cast
 
 import numpy as np
 
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.lookup import LookupRunner
 from kvorum.client.ops.planner.budgets import LookupBudget
 from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import RequestPlanner
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.lookup_messages import LookupQuery
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import chain
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from tests.unit.client.samples import build, build_map
 
 FINGERPRINT = build(block_tokens=16)

@@ -15,13 +15,13 @@ import grpc.aio
 import pytest
 
 from kvorum.client.cluster.hangs import HangDetector
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.config.policy import Consistency
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.named import NamedValueOps
-from kvorum.client.policy import Consistency
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.write_ids import WriteIds
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import (
     DeadlineError,
@@ -30,7 +30,8 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import named_pb2
 from kvorum.v1.status import abort
 from tests.unit.client import virtual

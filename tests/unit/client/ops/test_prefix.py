@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.client.ops.prefix import PrefixMerge
-from kvorum.client.results import ColdBlock, LocatedBlock
 from kvorum.client.transport.lookup_messages import Span
+from kvorum.client.types.results import ColdBlock, LocatedBlock
 from kvorum.core.lookups.block_states import STATE, pack_missing, with_cold_flags
 from kvorum.core.lookups.miss_reason import MissReason
 

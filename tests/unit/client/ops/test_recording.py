@@ -10,7 +10,7 @@ from typing import Any, cast
 from kvorum.client.history.files import read_histories
 from kvorum.client.history.operation import Kind, Operation, Outcome
 from kvorum.client.ops.recording import BlockRecorder
-from kvorum.client.results import Hit, LocatedBlock, StoredBlock, StoreOutcome, StoreResult
+from kvorum.client.types.results import Hit, LocatedBlock, StoredBlock, StoreOutcome, StoreResult
 from kvorum.core.errors import OutcomeUnknownError, UnavailableError
 from tests.unit.client.samples import build
 

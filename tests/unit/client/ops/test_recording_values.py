@@ -10,7 +10,7 @@ import pytest
 from kvorum.client.history.files import Recorder, read_histories, value_digest
 from kvorum.client.history.operation import EVENTUAL, STRONG, Kind, Operation, Outcome
 from kvorum.client.ops.recording import NamedValueRecorder
-from kvorum.client.results import NamedValue, NamedWrite
+from kvorum.client.types.results import NamedValue, NamedWrite
 from kvorum.core.errors import KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.v1 import named_pb2
 

@@ -11,15 +11,15 @@ from typing import Any, cast
 
 import pytest
 
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.ops.planner.store import StorePlan
 from kvorum.client.ops.store import StoreRunner, _Block, _Group, _Job, final_result
-from kvorum.client.results import StoredBlock, StoreOutcome
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
+from kvorum.client.types.results import StoredBlock, StoreOutcome
 from kvorum.core.errors import OutcomeUnknownError, OverloadedError
-from kvorum.placement import Member
-from kvorum.v1.bulk import REFUSED, PutResult
+from kvorum.placement.topology import Member
+from kvorum.wire.frames.writes import REFUSED, PutResult
 
 _VIEW = SimpleNamespace(strong=False, fingerprint=SimpleNamespace(parts=1))
 EVENTUAL = cast("Any", SimpleNamespace(meta=_VIEW))

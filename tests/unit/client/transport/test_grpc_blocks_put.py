@@ -13,7 +13,7 @@ import pytest
 
 from kvorum.client.transport.grpc_blocks import put_grpc
 from kvorum.core.errors import OutcomeUnknownError, UnavailableError
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 

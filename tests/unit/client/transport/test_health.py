@@ -7,7 +7,7 @@ import math
 import pytest
 
 from kvorum.client import ClientSettings
-from kvorum.client.stats import ClientStats
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
 from kvorum.core.pacing.circuit_breaker import CircuitBreaker
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.client.settings import ClientSettings
+from kvorum.client.config.settings import ClientSettings
 from kvorum.client.transport.health import LatencyTracker
 
 SETTINGS = ClientSettings(hedge_min_s=0.001, hedge_max_s=0.1)

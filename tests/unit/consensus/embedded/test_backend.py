@@ -8,10 +8,9 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.consensus import Consensus
 from kvorum.consensus.embedded.backend import EmbeddedConsensus
 from kvorum.consensus.embedded.replica import Replica
-from kvorum.consensus.interface import Applied
+from kvorum.consensus.interface import Applied, Consensus
 from kvorum.core.errors import InvalidArgumentError, NotLeaderError
 
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome, Result
+from kvorum.consensus.machines.command import Kind, Outcome, Result
 from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.commands import Bootstrap, LeaseGuard
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.consensus.machines.encoding import Reader
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.placement import Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 from tests.unit.consensus.machines.manual_commands import (
     remove_node,
 )

@@ -7,7 +7,8 @@ from typing import Final
 
 from kvorum.consensus.machines.control.commands import LeaseGuard, encode_slots
 from kvorum.consensus.machines.encoding import Writer
-from kvorum.placement import Move, SlotMap
+from kvorum.placement.plan import Move
+from kvorum.placement.slots import SlotMap
 
 NO_GUARD: Final = LeaseGuard()
 

@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.commands import LeaseGuard
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.migrations import (
     MoveEntry,
     PlanMoves,
     StepMove,
     cancel_moves,
 )
-from kvorum.placement import Action, Batch, MoveStep
-from kvorum.placement.moves import COPYING, SWITCHED, Fence
+from kvorum.placement.moves import COPYING, SWITCHED, Action, Batch, Fence, MoveStep
 from tests.unit.consensus.machines.controlling import Control
 
 SLOT = 3

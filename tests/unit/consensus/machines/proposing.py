@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvorum.consensus.machines import Kind, Machine, Outcome, Proposal, Result
+from kvorum.consensus.machines.base import Machine
+from kvorum.consensus.machines.command import Kind, Outcome, Proposal, Result
 from kvorum.consensus.machines.shard.commands import (
     CommitItem,
     Condition,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.consensus.machines import Kind, Outcome, ShardMachine
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.encoding import Writer
 from kvorum.consensus.machines.shard.commands import (
     ConfirmItem,
@@ -12,6 +12,7 @@ from kvorum.consensus.machines.shard.commands import (
     encode_confirm,
     encode_delete,
 )
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.named_values import Reference
 from tests.unit.consensus.machines.proposing import (
     NAMESPACE,

@@ -5,22 +5,20 @@ from __future__ import annotations
 import pytest
 
 from kvorum.consensus.errors import UnknownCommandError
-from kvorum.consensus.machines import (
-    NO_DEADLINE,
-    Kind,
-    Outcome,
-    Proposal,
-    ShardMachine,
-    check_command,
-    restamped,
-)
 from kvorum.consensus.machines.command import (
     COMMAND_BYTES_MAX,
     DEADLINE_MS_MAX,
+    NO_DEADLINE,
     STEP_MS_MAX,
+    Kind,
+    Outcome,
+    Proposal,
     Stamper,
+    check_command,
+    restamped,
 )
 from kvorum.consensus.machines.sessions import SEQUENCES_MAX, SESSION_MS
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.core.errors import InternalError, InvalidArgumentError, TooLargeError
 from tests.unit.consensus.machines.proposing import CLIENT, Log, block, restored
 

@@ -16,8 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.consensus.errors import UnknownCommandError
-from kvorum.consensus.machines import ControlMachine, Machine, Result, ShardMachine
-from kvorum.consensus.machines.command import COMMAND_BYTES_MAX, HEADER_BYTES
+from kvorum.consensus.machines.base import Machine
+from kvorum.consensus.machines.command import COMMAND_BYTES_MAX, HEADER_BYTES, Result
+from kvorum.consensus.machines.control.machine import ControlMachine
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from tests.unit.consensus.machines.proposing import Log, block, restored
 
 FILE = Path(__file__).parents[3] / "vectors" / "machines.json"

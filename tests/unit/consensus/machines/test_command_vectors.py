@@ -11,7 +11,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.consensus.machines import ControlMachine, Kind, Machine, ShardMachine
+from kvorum.consensus.machines.base import Machine
+from kvorum.consensus.machines.command import Kind
+from kvorum.consensus.machines.control.machine import ControlMachine
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from tests.unit.consensus.machines.proposing import restored
 
 FOLDER = Path(__file__).parents[3] / "vectors"

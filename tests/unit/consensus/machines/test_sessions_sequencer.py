@@ -6,9 +6,10 @@ import random
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Outcome, Proposal, Sequencer, ShardMachine
-from kvorum.consensus.machines.sessions import SEQUENCES_MAX
+from kvorum.consensus.machines.command import Kind, Outcome, Proposal
+from kvorum.consensus.machines.sessions import SEQUENCES_MAX, Sequencer
 from kvorum.consensus.machines.shard.commands import Condition, encode_commit
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.core.errors import OverloadedError
 from tests.unit.consensus.machines.proposing import CLIENT, Log, block
 

@@ -14,17 +14,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.consensus.errors import CorruptSnapshotError, UnknownCommandError
-from kvorum.consensus.machines import (
-    ControlMachine,
-    Kind,
-    Machine,
-    NamespacePolicy,
-    Outcome,
-    Proposal,
-    Result,
-    ShardMachine,
-)
+from kvorum.consensus.machines.base import Machine
+from kvorum.consensus.machines.command import Kind, Outcome, Proposal, Result
 from kvorum.consensus.machines.control import commands
+from kvorum.consensus.machines.control.machine import ControlMachine
+from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.consensus.machines.control.nodes import NodeState
 from kvorum.consensus.machines.encoding import Writer
 from kvorum.consensus.machines.sessions import SESSION_MS
@@ -40,10 +34,12 @@ from kvorum.consensus.machines.shard.commands import (
     encode_delete,
     slot_bits,
 )
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import PARTS
 from kvorum.consensus.machines.shard.named_values import NAMED_PARTS
 from kvorum.core.errors import InternalError
-from kvorum.placement import Member, Move
+from kvorum.placement.plan import Move
+from kvorum.placement.topology import Member
 from tests.unit.consensus.machines.controlling import CANONICAL, MEMBERS, SLOTS
 from tests.unit.consensus.machines.manual_commands import (
     NO_GUARD,

@@ -3,8 +3,8 @@ import logging
 import pytest
 
 from kvorum.client import MissReason
-from kvorum.client.results import StoreOutcome
-from kvorum.client.topology import NodeState
+from kvorum.client.types.results import StoreOutcome
+from kvorum.client.types.topology import NodeState
 from kvorum.core.lookups.miss_reason import WireEnum
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
-from kvorum.core.parsing.documents import parse_json, parse_toml, read_text
+from kvorum.core.parsing.documents import parse_json, parse_toml
+from kvorum.system.files import read_text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

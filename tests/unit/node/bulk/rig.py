@@ -21,9 +21,32 @@ from kvorum.core import limits
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
-from kvorum.node.bulk import BulkServer, BulkSettings, Role, Sessions, shards_of
-from kvorum.node.bulk.server import Endpoints
-from kvorum.v1 import bulk
+from kvorum.node.bulk.role import Role, shards_of
+from kvorum.node.bulk.server import BulkServer, Endpoints
+from kvorum.node.bulk.sessions import Sessions
+from kvorum.node.bulk.settings import BulkSettings
+from kvorum.wire.frames.errors import parse_error
+from kvorum.wire.frames.header import (
+    DESCRIBE,
+    HEADER_BYTES,
+    LAST,
+    REPLY,
+    Header,
+    Opcode,
+    check_body,
+    pack_frame,
+    parse_header,
+)
+from kvorum.wire.frames.lookups import LookupResult, pack_lookup, parse_found
+from kvorum.wire.frames.reads import GetItem, Part, Parts, pack_read, parse_parts
+from kvorum.wire.frames.session import (
+    ARENA_HEAD_BYTES,
+    AuthResult,
+    pack_auth,
+    pack_open,
+    parse_welcome,
+)
+from kvorum.wire.frames.writes import IF_ABSENT, PutItem, PutResult, pack_put, parse_results
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE, FakeNode, fake_node
 
 ResultT = TypeVar("ResultT")
@@ -37,13 +60,13 @@ TIMEOUT_S: Final = 20.0
 class Reply(NamedTuple):
     """One response frame."""
 
-    header: bulk.Header
+    header: Header
     body: bytes
     payload: bytes
     files: tuple[int, ...] = ()
 
 
-def item(data: bytes, *sizes: int, key: bytes | None = None, **fields: Any) -> bulk.PutItem:
+def item(data: bytes, *sizes: int, key: bytes | None = None, **fields: Any) -> PutItem:
     """Return the `PutItem` for these bytes; it has one frame unless sizes are given."""
     key = os.urandom(limits.KEY_BYTES) if key is None else key
     cut = sizes or (len(data),)
@@ -59,12 +82,12 @@ def item(data: bytes, *sizes: int, key: bytes | None = None, **fields: Any) -> b
         "frame_crc32c": struct.pack(f"<{len(cut)}I", *checksums),
         "size": len(data),
     }
-    return bulk.PutItem(**(values | fields))
+    return PutItem(**(values | fields))
 
 
-def wanted(one: bulk.PutItem, **fields: Any) -> bulk.GetItem:
+def wanted(one: PutItem, **fields: Any) -> GetItem:
     """Return the `GetItem` that reads a stored item."""
-    return bulk.GetItem(one.key, one.part, 0, one.slot)._replace(**fields)
+    return GetItem(one.key, one.part, 0, one.slot)._replace(**fields)
 
 
 class Client:
@@ -93,7 +116,7 @@ class Client:
         request_id, self.next_id = self.next_id, self.next_id + 1
         fields.setdefault("handle", self.handle)
         fields.setdefault("payload_bytes", len(payload))
-        self.socket.sendall(bulk.pack_frame(opcode, request_id, body, **fields) + payload)
+        self.socket.sendall(pack_frame(opcode, request_id, body, **fields) + payload)
         return request_id
 
     def receive(self) -> Reply:
@@ -104,11 +127,11 @@ class Client:
             KvorumError: the frame is an error.
         """
         data, files = self._head()
-        header = bulk.parse_header(data)
+        header = parse_header(data)
         body = self._exactly(header.body_bytes)
-        bulk.check_body(header, body)
-        if header.opcode == bulk.Opcode.ERROR:
-            raise bulk.parse_error(body)
+        check_body(header, body)
+        if header.opcode == Opcode.ERROR:
+            raise parse_error(body)
         return Reply(header, body, self._exactly(header.payload_bytes), files)
 
     def round_trip(
@@ -118,54 +141,54 @@ class Client:
         request_id = self.send(opcode, body, payload, **fields)
         reply = self.receive()
         assert reply.header.request_id == request_id
-        assert reply.header.flags & bulk.REPLY
+        assert reply.header.flags & REPLY
         return reply
 
-    def open(self, token: bytes = TOKEN, name: str = SPACE.name) -> bulk.AuthResult:
+    def open(self, token: bytes = TOKEN, name: str = SPACE.name) -> AuthResult:
         """Authenticate and open the namespace."""
-        reply = self.round_trip(bulk.Opcode.AUTH, bulk.pack_auth(token, DIGEST))
+        reply = self.round_trip(Opcode.AUTH, pack_auth(token, DIGEST))
         self.files = reply.files
-        opened = self.round_trip(bulk.Opcode.OPEN, bulk.pack_open(OPAQUE.digest(), name))
+        opened = self.round_trip(Opcode.OPEN, pack_open(OPAQUE.digest(), name))
         self.handle = opened.header.handle
-        return bulk.parse_welcome(reply.body)
+        return parse_welcome(reply.body)
 
     def put(
-        self, *items: bulk.PutItem, payload: bytes, condition: int = bulk.IF_ABSENT, **fields: Any
-    ) -> list[bulk.PutResult]:
-        body = bulk.pack_put(items, "rig", condition)
-        reply = self.round_trip(bulk.Opcode.PUT, body, payload, count=len(items), **fields)
-        return bulk.parse_results(reply.header, reply.body)
+        self, *items: PutItem, payload: bytes, condition: int = IF_ABSENT, **fields: Any
+    ) -> list[PutResult]:
+        body = pack_put(items, "rig", condition)
+        reply = self.round_trip(Opcode.PUT, body, payload, count=len(items), **fields)
+        return parse_results(reply.header, reply.body)
 
-    def get(self, *items: bulk.GetItem, **fields: Any) -> list[tuple[bulk.Part, bytes]]:
+    def get(self, *items: GetItem, **fields: Any) -> list[tuple[Part, bytes]]:
         """Read items: each with its bytes."""
-        body = bulk.pack_read(items, **fields)
-        request_id = self.send(bulk.Opcode.GET, body, count=len(items))
+        body = pack_read(items, **fields)
+        request_id = self.send(Opcode.GET, body, count=len(items))
         return self.parts(request_id)
 
-    def parts(self, request_id: int) -> list[tuple[bulk.Part, bytes]]:
+    def parts(self, request_id: int) -> list[tuple[Part, bytes]]:
         """Return the response to a GET, which may span several frames."""
-        out: list[tuple[bulk.Part, bytes]] = []
+        out: list[tuple[Part, bytes]] = []
         while True:
             reply = self.receive()
             assert reply.header.request_id == request_id
-            answer = bulk.parse_parts(reply.header, reply.body)
+            answer = parse_parts(reply.header, reply.body)
             assert answer.first == len(out)
             at = 0
             for part in answer.parts:
                 out.append((part, reply.payload[at : at + part.size]))
                 at += part.size
-            if reply.header.flags & bulk.LAST:
+            if reply.header.flags & LAST:
                 return out
 
-    def view(self, *items: bulk.GetItem, view_ms: int = 0) -> bulk.Parts:
-        body = bulk.pack_read(items, 0, view_ms)
-        reply = self.round_trip(bulk.Opcode.VIEW, body, count=len(items))
-        return bulk.parse_parts(reply.header, reply.body)
+    def view(self, *items: GetItem, view_ms: int = 0) -> Parts:
+        body = pack_read(items, 0, view_ms)
+        reply = self.round_trip(Opcode.VIEW, body, count=len(items))
+        return parse_parts(reply.header, reply.body)
 
-    def lookup(self, *keys: bytes, lease_ms: int = 0) -> bulk.LookupResult:
-        body = bulk.pack_lookup(keys, lease_ms)
-        reply = self.round_trip(bulk.Opcode.LOOKUP, body, count=len(keys), flags=bulk.DESCRIBE)
-        return bulk.parse_found(reply.header, reply.body)
+    def lookup(self, *keys: bytes, lease_ms: int = 0) -> LookupResult:
+        body = pack_lookup(keys, lease_ms)
+        reply = self.round_trip(Opcode.LOOKUP, body, count=len(keys), flags=DESCRIBE)
+        return parse_found(reply.header, reply.body)
 
     def close(self) -> None:
         """End the connection at once."""
@@ -176,15 +199,15 @@ class Client:
 
     def _head(self) -> tuple[bytes, tuple[int, ...]]:
         if self.socket.family != socket.AF_UNIX:
-            return self._exactly(bulk.HEADER_BYTES), ()
+            return self._exactly(HEADER_BYTES), ()
         room = socket.CMSG_SPACE(4 * array.array("i").itemsize)
-        data, ancillary, _, _ = self.socket.recvmsg(bulk.HEADER_BYTES, room)
+        data, ancillary, _, _ = self.socket.recvmsg(HEADER_BYTES, room)
         if not data:
             raise ConnectionError("closed")
         files = array.array("i")
         for _, _, value in ancillary:
             files.frombytes(value[: len(value) - len(value) % files.itemsize])
-        return data + self._exactly(bulk.HEADER_BYTES - len(data)), tuple(files)
+        return data + self._exactly(HEADER_BYTES - len(data)), tuple(files)
 
     def _exactly(self, count: int) -> bytes:
         data = bytearray(count)
@@ -277,9 +300,9 @@ def map_file(fd: int, size: int, *, writable: bool = False) -> memoryview:
 
 def map_arena(fd: int, capacity: int) -> memoryview:
     """Map a node's arena; offsets count from its beginning."""
-    return map_file(fd, bulk.ARENA_HEAD_BYTES + capacity)[bulk.ARENA_HEAD_BYTES :]
+    return map_file(fd, ARENA_HEAD_BYTES + capacity)[ARENA_HEAD_BYTES:]
 
 
-def refused(results: Sequence[bulk.PutResult]) -> list[type[KvorumError] | None]:
+def refused(results: Sequence[PutResult]) -> list[type[KvorumError] | None]:
     """Return the error type of each item of a store, or None."""
     return [None if result.error is None else type(result.error) for result in results]

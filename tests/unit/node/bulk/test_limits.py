@@ -7,7 +7,8 @@ import hashlib
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.session import pack_auth
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, running
 
@@ -23,11 +24,9 @@ async def test_a_tenant_gets_no_more_than_seven_of_eight_connections() -> None:
         with pytest.raises(OverloadedError) as caught:
             await rig.call(third.open)
         assert caught.value.field == "bulk.connections_max"
-        body = bulk.pack_auth(OTHER, DIGEST)
-        await rig.call(third.round_trip, bulk.Opcode.AUTH, body)
-        await rig.call(
-            third.round_trip, bulk.Opcode.AUTH, body
-        )  # authenticated twice, counted once
+        body = pack_auth(OTHER, DIGEST)
+        await rig.call(third.round_trip, Opcode.AUTH, body)
+        await rig.call(third.round_trip, Opcode.AUTH, body)  # authenticated twice, counted once
         first.close()
         await eventually_async(lambda: rig.server.status()["connections"] == 7)
         await rig.client()

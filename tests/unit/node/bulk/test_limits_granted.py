@@ -8,8 +8,10 @@ import pytest
 
 from kvorum.core.errors import OverloadedError
 from kvorum.node.bulk.limits import GrantLimit
-from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
-from kvorum.v1 import bulk
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.session import ViewLease, pack_release
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import item, refused, running, wanted
 from tests.unit.node.fake_node import OPAQUE
@@ -65,7 +67,7 @@ async def test_a_tenant_that_keeps_its_views_leaves_room_for_another() -> None:
         assert refused(late) == [OverloadedError]
         stored = await rig.call(other.put, item(b"o" * (100 * KIB)), payload=b"o" * (100 * KIB))
         assert refused(stored) == [None]
-        lease = bulk.ViewLease(shown[0].slot, shown[0].generation)
-        clients[0].send(bulk.Opcode.RELEASE, bulk.pack_release([lease]), count=1)
+        lease = ViewLease(shown[0].slot, shown[0].generation)
+        clients[0].send(Opcode.RELEASE, pack_release([lease]), count=1)
         await eventually_async(lambda: rig.server.status()["granted_bytes"] == 525 * KIB)
         assert (await rig.call(clients[4].view, wanted(items[4]))).parts[0].size == 175 * KIB

@@ -14,7 +14,8 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
 )
 from kvorum.node.bulk.role import Role, epoch_of, error_frame, shards_of
-from kvorum.v1 import bulk
+from kvorum.wire.frames.errors import parse_error
+from kvorum.wire.frames.header import HEADER_BYTES
 
 DIGEST = bytes(range(1, 33))
 
@@ -51,7 +52,7 @@ def test_unsynced_node_reports_a_missing_namespace_as_unavailable() -> None:
     assert (error.code, error.field, error.retryable) == (ErrorCode.UNAVAILABLE, "name", True)
     assert unsynced.client_error(full) is full
     frame = bytes(error_frame(unsynced, 5, missing))
-    assert bulk.parse_error(frame[bulk.HEADER_BYTES :]).code == ErrorCode.UNAVAILABLE
+    assert parse_error(frame[HEADER_BYTES:]).code == ErrorCode.UNAVAILABLE
 
 
 def test_every_slot_needs_a_shard() -> None:

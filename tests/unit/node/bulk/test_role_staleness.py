@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import DESCRIBE, Opcode
+from kvorum.wire.frames.lookups import pack_lookup, parse_found
 from tests.unit.node.bulk.rig import Client, running
 
 
 def staleness_ms(client: Client) -> int:
-    body = bulk.pack_lookup([bytes(64)], 0)
-    reply = client.round_trip(bulk.Opcode.LOOKUP, body, count=1, flags=bulk.DESCRIBE)
-    bulk.parse_found(reply.header, reply.body)
+    body = pack_lookup([bytes(64)], 0)
+    reply = client.round_trip(Opcode.LOOKUP, body, count=1, flags=DESCRIBE)
+    parse_found(reply.header, reply.body)
     return reply.header.deadline_ms
 
 

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine.events import Miss
-from kvorum.v1 import bulk
+from kvorum.node.engine.events.base import Miss
+from kvorum.wire.frames.header import LAST, Opcode
+from kvorum.wire.frames.reads import pack_read
 from tests.unit.node.bulk.rig import MIB, item, running, wanted
 
 DATA = random.Random(5).randbytes(9 * MIB)
@@ -99,14 +100,14 @@ async def test_requests_may_overlap_on_one_connection(kind: str) -> None:
         await rig.call(client.put, *items, payload=DATA)
 
         def overlap() -> list[int]:
-            body = bulk.pack_read([wanted(one) for one in items] * 4)
-            reading = client.send(bulk.Opcode.GET, body, count=36)
-            ping = client.send(bulk.Opcode.PING, b"hello")
+            body = pack_read([wanted(one) for one in items] * 4)
+            reading = client.send(Opcode.GET, body, count=36)
+            ping = client.send(Opcode.PING, b"hello")
             order: list[int] = []
             while True:
                 header = client.receive().header
                 order.append(header.request_id)
-                if header.request_id == reading and header.flags & bulk.LAST:
+                if header.request_id == reading and header.flags & LAST:
                     assert ping in order
                     return order
 

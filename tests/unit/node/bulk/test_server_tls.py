@@ -15,7 +15,7 @@ import pytest
 import trustme
 
 from kvorum.core.errors import ChecksumError, InvalidArgumentError
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode, pack_frame
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, TIMEOUT_S, Client, Rig, item, refused, running, wanted
 
@@ -107,7 +107,7 @@ async def test_requests_in_the_tls_buffer_are_served_without_a_socket_event(cert
     async with running(**certificates.settings()) as rig:
         client = await rig.call(certificates.connect, rig, certificates.client)
         await rig.call(client.open)
-        frames = [bulk.pack_frame(bulk.Opcode.PING, at, DATA[:64]) for at in range(300)]
+        frames = [pack_frame(Opcode.PING, at, DATA[:64]) for at in range(300)]
         client.socket.sendall(b"".join(frames))
         while any(fcntl.ioctl(client.socket, termios.TIOCOUTQ, bytes(4))):
             time.sleep(0.001)  # blocks the node until the kernel has delivered everything

@@ -6,8 +6,11 @@ import random
 import struct
 from typing import NamedTuple
 
-from kvorum.node.engine.events import Delete
-from kvorum.v1 import bulk
+from kvorum.node.engine.events.blocks import Delete
+from kvorum.wire.frames.header import DESCRIBE, LOCATE, Opcode
+from kvorum.wire.frames.lookups import LookupResult, pack_lookup, parse_found
+from kvorum.wire.frames.shm_locations import parse_places
+from kvorum.wire.frames.writes import PutItem
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, map_arena, map_file, running
 from tests.unit.node.fake_node import OPAQUE, SPACE
 
@@ -39,13 +42,11 @@ class Board:
         return self._arena[known.offset : known.offset + len(known.data)] == known.data
 
 
-def located(client: Client, *keys: bytes) -> bulk.LookupResult:
+def located(client: Client, *keys: bytes) -> LookupResult:
     """Look blocks up and request their locations."""
-    flags = bulk.DESCRIBE | bulk.LOCATE
-    reply = client.round_trip(
-        bulk.Opcode.LOOKUP, bulk.pack_lookup(keys), count=len(keys), flags=flags
-    )
-    return bulk.parse_found(reply.header, reply.body)
+    flags = DESCRIBE | LOCATE
+    reply = client.round_trip(Opcode.LOOKUP, pack_lookup(keys), count=len(keys), flags=flags)
+    return parse_found(reply.header, reply.body)
 
 
 async def test_location_holds_its_bytes_while_its_board_entry_is_unchanged() -> None:
@@ -59,13 +60,13 @@ async def test_location_holds_its_bytes_while_its_board_entry_is_unchanged() -> 
         client = await rig.client("unix", opened=False)
         board = Board(rig, client, (await rig.call(client.open)).board_slots)
         known: list[Known] = []
-        stored: list[bulk.PutItem] = []
+        stored: list[PutItem] = []
         lost = 0
         for turn in range(300):
             data = draw.randbytes(draw.choice((1_000, 65_536, 65_536, 65_536, 200_000, 700_000)))
             stored.append(one := item(data))
             await rig.call(client.put, one, payload=data)
-            places = bulk.parse_places((await rig.call(located, client, one.key)).places, 1)
+            places = parse_places((await rig.call(located, client, one.key)).places, 1)
             assert places is not None
             known.append(Known(data, places.slots[0], places.generations[0], places.offsets[0]))
             if turn % 5 == 0:

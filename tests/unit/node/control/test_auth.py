@@ -9,7 +9,8 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnauthenticatedError
 from kvorum.node.control.auth import Authenticator, Caller, credentials
-from kvorum.placement import ClusterFile, Tenant
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.tenancy import Tenant
 
 PEER, ADMIN, TENANT = "peer-token-" * 3, "admin-token-" * 3, "tenant-token-" * 3
 OPEN = ClusterFile.local(1, 1, [7000], bytes(32), PEER, ADMIN)

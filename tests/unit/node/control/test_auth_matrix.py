@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.core.errors import KvorumError, PermissionDeniedError, UnauthenticatedError
 from kvorum.node.control.auth import Authenticator, Caller, credentials
-from kvorum.placement import ClusterFile, Tenant
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
     HOST,
@@ -16,6 +16,7 @@ from kvorum.placement.credentials import (
     concealed,
     token_digest,
 )
+from kvorum.placement.tenancy import Tenant
 
 CALLERS = {
     "acme": Caller("acme"),

@@ -13,7 +13,7 @@ from kvorum.client import Tls
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.certificates import NodeCertificates
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.system.channels import open_channel
 
 NAMES = ("kvorum-a-0", "127.0.0.1")

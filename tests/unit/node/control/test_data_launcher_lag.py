@@ -12,7 +12,7 @@ from kvorum.core.errors import OverloadedError
 from kvorum.node.control.data_launcher import LagReporter
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.unit.node.fake_node import Time
 
 FILE = ClusterFile.local(1, 1, [7000], bytes(32), "p" * 16, "a" * 16)

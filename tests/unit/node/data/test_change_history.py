@@ -14,16 +14,8 @@ import pytest
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
 from kvorum.node.data import change_history, tombstone_log
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    Condition,
-    Delete,
-    NamespaceId,
-    NamespaceRecord,
-    Policy,
-    Stat,
-)
-from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.base import Condition, NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, Delete, DropOverwritten, Stat
 from kvorum.node.ipc.change_messages import (
     ApplyChanges,
     BeginCatchUp,

@@ -20,8 +20,9 @@ from kvorum.node.ipc.forwarded_put import ForwardedPutResult
 from kvorum.node.member.strong.payload import Payload, PayloadId
 from kvorum.node.member.strong.store.payload_store import PayloadStore
 from kvorum.node.member.strong.store.segments import PayloadDiskError
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.pulls import FileRange, pack_file_pull
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.pulls import FileRange, pack_file_pull
+from kvorum.wire.frames.writes import pack_put
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.requests.test_strong_put import STORED, strong
 from tests.unit.node.bulk.rig import item
@@ -58,7 +59,7 @@ async def test_only_the_requested_items_are_written(tmp_path, wanted):
             assert not any(await copied.durable)
         control.forwarder.complete(ForwardedPutResult(number, (STORED,) * 4))
         assert await put == [STORED] * 4
-        await rig.call(client.round_trip, bulk.Opcode.PING)
+        await rig.call(client.round_trip, Opcode.PING)
         assert len(store) == len(VALUES[wanted])
         for payload, value in zip(PAYLOADS[wanted], VALUES[wanted], strict=True):
             header, data = await store.load(payload.id)
@@ -71,9 +72,7 @@ async def test_a_corrupt_or_truncated_put_stores_nothing(tmp_path, is_truncated)
     data = DATA[:-1] if is_truncated else DATA[:20] + bytes(8) + DATA[28:]
 
     def send():
-        client.send(
-            bulk.Opcode.PUT, bulk.pack_put(ITEMS, "w"), data, count=4, payload_bytes=len(DATA)
-        )
+        client.send(Opcode.PUT, pack_put(ITEMS, "w"), data, count=4, payload_bytes=len(DATA))
         if is_truncated:
             client.close()
 
@@ -102,7 +101,7 @@ async def test_a_tenant_cannot_pull_files():
         with pytest.raises(PermissionDeniedError):
             await rig.call(
                 client.round_trip,
-                bulk.Opcode.PULL_FILE,
+                Opcode.PULL_FILE,
                 pack_file_pull([FileRange(1, 0, 9)]),
                 count=1,
             )
@@ -110,8 +109,8 @@ async def test_a_tenant_cannot_pull_files():
 
 async def test_a_cancelled_copy_is_completed_and_counted(tmp_path):
     async with node(tmp_path) as (rig, control, client, store):
-        body = bulk.pack_put(ITEMS, "w")
-        sending = asyncio.ensure_future(rig.call(client.send, bulk.Opcode.PUT, body, DATA, count=4))
+        body = pack_put(ITEMS, "w")
+        sending = asyncio.ensure_future(rig.call(client.send, Opcode.PUT, body, DATA, count=4))
         number = (await control.store()).number
         copying = asyncio.ensure_future(store.copy_in(number, PAYLOADS, STARTS))
         await asyncio.sleep(0)

@@ -15,7 +15,8 @@ import pytest
 
 from kvorum.core.errors import UnavailableError
 from kvorum.node.data import pin_log
-from kvorum.node.engine import events
+from kvorum.node.engine.events.blocks import ApplyNamespace, Pin, Tick
+from kvorum.node.engine.events.cluster import DropSlots, MergePins, PinMark
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.prompts import key_of, slot
 from tests.unit.node.member.replication.test_pins import DIGEST, SPACE, Node
@@ -51,8 +52,8 @@ async def start(tmp_path):
 
 
 def merge(node, word, clock, *, pinned):
-    mark = events.PinMark(key_of(word), slot(word), clock, pinned)
-    node.handle(events.MergePins(SPACE, node.namespace(SPACE).created, (mark,)))
+    mark = PinMark(key_of(word), slot(word), clock, pinned)
+    node.handle(MergePins(SPACE, node.namespace(SPACE).created, (mark,)))
 
 
 async def test_pins_and_unpins_survive_two_restarts(start):
@@ -66,11 +67,11 @@ async def test_pins_and_unpins_survive_two_restarts(start):
 @pytest.mark.parametrize(("away_ms", "shown"), [(30_000, "Pbb"), (70_000, "bbb")])
 async def test_a_restart_does_not_extend_a_ttl(start, away_ms, shown):
     node = await start()
-    node.handle(events.Pin(SPACE, DIGEST, (key_of("a"),), pinned=True, ttl_ms=60_000))
+    node.handle(Pin(SPACE, DIGEST, (key_of("a"),), pinned=True, ttl_ms=60_000))
     node = await start(node, before_restore=lambda new: setattr(new, "ahead_ms", away_ms))
     assert node.shows("abc") == shown
     node.ahead_ms = 70_000
-    node.handle(events.Tick())
+    node.handle(Tick())
     assert node.shows("abc") == "bbb"
 
 
@@ -94,7 +95,7 @@ async def test_a_pin_ends_with_its_block(start):
     node = await start((await start()).pin("a", "abc"), prompt="a")
     node = await start(node)
     assert node.shows("abc") == "Pbb"
-    node.handle(events.DropSlots((slot("a"),)))
+    node.handle(DropSlots((slot("a"),)))
     assert (await start(node)).shows("abc") == "bbb"
 
 
@@ -134,7 +135,7 @@ async def test_renewals_and_deleted_namespaces_leave_the_file(start, monkeypatch
         await node.pin("a").log.sync(TIMEOUT_S)
         sizes.append(node.path.stat().st_size)
     assert max(sizes) == 5 * min(sizes)
-    node.handle(events.ApplyNamespace(replace(node.namespace(SPACE), revision=2, deleted=True)))
+    node.handle(ApplyNamespace(replace(node.namespace(SPACE), revision=2, deleted=True)))
 
     async def is_empty():
         return not node.path.stat().st_size

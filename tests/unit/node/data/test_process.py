@@ -15,16 +15,12 @@ import pytest
 from kvorum.core.errors import DeadlineError
 from kvorum.core.keys import slot_of
 from kvorum.node.data.process import DataProcess
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Effect, NamespaceRecord, Outcome, Policy, ReplicaBlock
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
     ApplyTombstone,
     BeginReplica,
     Delete,
-    Effect,
-    NamespaceRecord,
-    Outcome,
-    Policy,
-    ReplicaBlock,
     ReplicaGrant,
 )
 from kvorum.node.ipc.data_settings import DataSettings

@@ -15,17 +15,19 @@ from kvorum.node.control.copies.encoder import PULLED_BYTES_MIN, ReplicationEnco
 from kvorum.node.control.copies.receiver import ReplicaStream
 from kvorum.node.data.peer_reader import PeerReader
 from kvorum.node.data.puller import ReplicaPuller
-from kvorum.node.engine.events import ApplyNamespace, Delete, DropSlots, EndRead, Miss, Outcome
-from kvorum.node.engine.events.blocks import DescribeReplicas
-from kvorum.node.engine.events.cluster import Block, Invalidate
+from kvorum.node.engine.events.base import Miss, Outcome
+from kvorum.node.engine.events.blocks import ApplyNamespace, Delete, DescribeReplicas, EndRead
+from kvorum.node.engine.events.cluster import Block, DropSlots, Invalidate
 from kvorum.node.engine.index.tombstones import RestoreTombstones
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.ipc.host_messages import ApplyHostChanges
 from kvorum.node.ipc.messages import PullReplicas, PullSource
 from kvorum.placement.credentials import PEER
-from kvorum.placement.host_changes import Action, HostChange, Position
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.pulls import PullArgs, PullItem, pack_pull
+from kvorum.placement.hosts.changes import Action, HostChange, Position
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.pulls import PullArgs, PullItem, pack_pull
+from kvorum.wire.frames.session import pack_auth
+from kvorum.wire.frames.writes import OVERWRITE
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, running
 from tests.unit.node.control.copies.test_receiver import Wire
@@ -71,7 +73,7 @@ class Link:
     async def store(self, size, key=None, **fields):
         data = self.random.randbytes(size)
         one = item(data, size // 2, size - size // 2, key=key, **fields)
-        await self.rig.call(self.client.put, one, payload=data, condition=bulk.OVERWRITE)
+        await self.rig.call(self.client.put, one, payload=data, condition=OVERWRITE)
         return one, data
 
     def delete(self, one):
@@ -282,11 +284,9 @@ async def test_pull_needs_a_members_session_and_a_valid_body():
         one, _ = await link.store(MIB)
         body = pack_pull(PullArgs(*SPACE, [PullItem(one.key, 0, MIB)]))
         with pytest.raises(PermissionDeniedError):
-            await link.rig.call(link.client.round_trip, bulk.Opcode.PULL, body, count=1)
+            await link.rig.call(link.client.round_trip, Opcode.PULL, body, count=1)
         member = await link.rig.client(opened=False)
-        await link.rig.call(
-            member.round_trip, bulk.Opcode.AUTH, bulk.pack_auth(PEER_TOKEN, bytes(32))
-        )
+        await link.rig.call(member.round_trip, Opcode.AUTH, pack_auth(PEER_TOKEN, bytes(32)))
         for bad, count in (
             (body, 0),
             (body, 2),
@@ -295,4 +295,4 @@ async def test_pull_needs_a_members_session_and_a_valid_body():
             (body[:-1] + b"\xff", 1),
         ):
             with pytest.raises(InvalidArgumentError):
-                await link.rig.call(member.round_trip, bulk.Opcode.PULL, bad, count=count)
+                await link.rig.call(member.round_trip, Opcode.PULL, bad, count=count)

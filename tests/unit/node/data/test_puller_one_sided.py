@@ -12,7 +12,7 @@ from kvorum.node.bulk.requests import pull
 from kvorum.node.data import peer_reader
 from kvorum.offload.transports import GROUP, Region
 from kvorum.placement.credentials import HOST
-from kvorum.v1.bulk.pulls import pack_location
+from kvorum.wire.frames.pulls import pack_location
 from tests.integration.offload import test_transports
 from tests.integration.offload.test_transports import fail, flip, truncate
 from tests.integration.support.plugins import install

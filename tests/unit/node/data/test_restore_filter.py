@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.node.data import restore_filter
 from kvorum.node.data.tombstone_log import namespace_digest
-from kvorum.placement.host_changes import Action, HostChange
+from kvorum.placement.hosts.changes import Action, HostChange
 from tests.unit.node.data.test_change_history import OTHER, RECORD
 from tests.unit.node.tiers.tiered_driver import key
 

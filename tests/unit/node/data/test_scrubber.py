@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.data.scrubber import Scrubber
-from kvorum.node.engine.events import Cold, Effect, Miss, Refetch
+from kvorum.node.engine.events.base import Effect, Miss, Refetch
+from kvorum.node.engine.events.tiers import Cold
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.tiers.blocks import payload
 from tests.unit.node.tiers.tiered_driver import SIZE, TieredDriver, open_tiered

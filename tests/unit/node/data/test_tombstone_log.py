@@ -13,7 +13,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.data import tombstone_log
 from kvorum.node.data.tombstone_log import TombstoneLog
-from kvorum.node.engine.events import NamespaceRecord, Policy
+from kvorum.node.engine.events.base import NamespaceRecord, Policy
 from kvorum.node.engine.index.tombstones import Tombstone
 from tests.unit.node.fake_node import OPAQUE, SPACE
 
@@ -159,7 +159,7 @@ def test_unusable_directory_is_an_error_that_names_state_dir(tmp_path: Path) -> 
 
 
 def test_log_holds_as_many_tombstones_as_the_engine() -> None:
-    from kvorum.node.engine import EngineSettings  # noqa: PLC0415
+    from kvorum.node.engine.settings import EngineSettings  # noqa: PLC0415
 
     assert EngineSettings(capacity_bytes=4096).tombstones_max <= tombstone_log.RECORDS_MAX
 

@@ -3,7 +3,7 @@
 from unittest import mock
 
 from kvorum.node.edge.host_fills import EdgeFills
-from kvorum.node.engine.events import BlockInfo, Miss
+from kvorum.node.engine.events.base import BlockInfo, Miss
 from kvorum.v1 import edge_pb2
 
 

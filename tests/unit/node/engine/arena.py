@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvorum.node.engine.events import Extent
+from kvorum.node.engine.events.base import Extent
 from tests.unit.node.engine.prompts import PAGE
 
 

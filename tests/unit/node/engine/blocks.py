@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvorum.node.engine import Engine
-from kvorum.node.engine.events import Extent, NamespaceId
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Extent, NamespaceId
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import (
     CANDIDATE,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from kvorum.core import limits
-from kvorum.node.engine import Engine
+from kvorum.node.engine.engine import Engine
 from kvorum.node.engine.index.namespaces import BucketSums
 from kvorum.node.engine.index.table import NO_ROW, RECODED
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, LIVE, OFFLOADED

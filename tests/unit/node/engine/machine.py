@@ -10,15 +10,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kvorum.core.errors import NamespaceNotFoundError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    BeginReadBatch,
-    BeginReplica,
-    BeginWriteBatch,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
     Condition,
-    Corrupt,
-    CorruptPart,
     Effect,
     Event,
     Extent,
@@ -26,10 +20,19 @@ from kvorum.node.engine.events import (
     NamespaceId,
     Policy,
     ReplicaBlock,
-    Tick,
     WriteItem,
 )
+from kvorum.node.engine.events.blocks import (
+    ApplyNamespace,
+    BeginReadBatch,
+    BeginReplica,
+    BeginWriteBatch,
+    Corrupt,
+    CorruptPart,
+    Tick,
+)
 from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.arena import TaggedArena
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants

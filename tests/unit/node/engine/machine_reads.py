@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
 from kvorum.core.errors import KvorumError, OverloadedError
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Miss, NamespaceId, PersistTombstone, ReplicateTombstone
+from kvorum.node.engine.events.blocks import (
     ApplyTombstone,
     BeginReadBatch,
     Corrupt,
@@ -14,12 +15,8 @@ from kvorum.node.engine.events import (
     Delete,
     EndRead,
     Lookup,
-    Miss,
-    NamespaceId,
     PartSpan,
-    PersistTombstone,
     Pin,
-    ReplicateTombstone,
     Snapshot,
     Stat,
     Touch,

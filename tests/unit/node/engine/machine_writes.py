@@ -15,21 +15,23 @@ from kvorum.core.errors import (
     OverloadedError,
     QuotaError,
 )
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import (
+    Condition,
+    NamespaceId,
+    Outcome,
+    PersistTombstone,
+    ReplicaBlock,
+    Replicate,
+    WriteReply,
+)
+from kvorum.node.engine.events.blocks import (
     AbortReplica,
     AbortWriteBatch,
     BeginReplica,
     BeginWriteBatch,
     CommitReplica,
     CommitWriteBatch,
-    Condition,
-    NamespaceId,
-    Outcome,
-    PersistTombstone,
-    ReplicaBlock,
     ReplicaGrant,
-    Replicate,
-    WriteReply,
 )
 from kvorum.node.engine.index.parts import unpacked
 from tests.unit.node.engine.blocks import blocks_of

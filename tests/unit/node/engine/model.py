@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from kvorum.node.engine.events import Condition, Miss, Policy
+from kvorum.node.engine.events.base import Condition, Miss, Policy
 from tests.unit.node.engine.prompts import SEGMENT
 
 Content = tuple[int, ...]

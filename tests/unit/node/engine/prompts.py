@@ -10,7 +10,7 @@ import hashlib
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy, WriteItem
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy, WriteItem
 
 PAGE = 4096
 SEGMENT = 4

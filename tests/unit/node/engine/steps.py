@@ -6,26 +6,27 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine import Engine
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    Extent,
+    NamespaceId,
+    Policy,
+    ReplicaBlock,
+    WriteReply,
+)
+from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     ApplyNamespace,
     BeginWriteBatch,
-    ColdRows,
     CommitWriteBatch,
-    Condition,
-    Extent,
     Lookup,
     LookupReply,
-    NamespaceId,
     PartSpan,
-    Policy,
-    ReplicaBlock,
-    RestoreColdBatch,
     WriteBatch,
-    WriteReply,
     WriteSpan,
 )
+from kvorum.node.engine.events.tiers import ColdRows, RestoreColdBatch
 from kvorum.node.engine.index.parts import packed, unpacked
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, words
 

@@ -11,8 +11,9 @@ from kvorum.core.errors import (
     OverloadedError,
     TooLargeError,
 )
-from kvorum.node.engine import Engine, EngineSettings, NamespaceUsage
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Event, Miss, NamespaceId, Policy
+from kvorum.node.engine.events.blocks import (
     AbortReplica,
     AbortWriteBatch,
     ApplyNamespace,
@@ -22,16 +23,14 @@ from kvorum.node.engine.events import (
     Corrupt,
     Delete,
     EndRead,
-    Event,
     Lookup,
-    Miss,
-    NamespaceId,
-    Policy,
     Snapshot,
     Stat,
     Tick,
     Touch,
 )
+from kvorum.node.engine.settings import EngineSettings
+from kvorum.node.engine.status import NamespaceUsage
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, record
 from tests.unit.node.engine.steps import define, lookup, put
 

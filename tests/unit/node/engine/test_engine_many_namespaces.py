@@ -4,16 +4,18 @@ import sys
 
 import pytest
 
-from kvorum.node.data.host_engine import HostEngine
-from kvorum.node.engine import Engine, EngineSettings, events
-from kvorum.node.engine.events.base import host_leases_ms, longest_host_lease_ms
+from kvorum.node.data.host.engine import HostEngine
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Policy, host_leases_ms, longest_host_lease_ms
+from kvorum.node.engine.events.blocks import ApplyNamespace, SetQuota, Tick
 from kvorum.node.engine.events.cluster import ListChangedPins, SetMirroredSlots
 from kvorum.node.engine.events.tiers import SetColdCapacity
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import ListUsage
 from tests.unit.node.engine.prompts import PAGE, record
 from tests.unit.node.engine.steps import define, put
 
-ON_HOSTS = events.Policy(1, on_hosts=True)
+ON_HOSTS = Policy(1, on_hosts=True)
 
 
 def engine_with(namespaces, kind=Engine):
@@ -21,7 +23,7 @@ def engine_with(namespaces, kind=Engine):
     engine = kind(EngineSettings(capacity_bytes=64 * PAGE))
     for number in range(namespaces):
         define(engine, f"n{number}", ON_HOSTS)
-    engine.handle(events.SetQuota("t", 32 * PAGE), 0)
+    engine.handle(SetQuota("t", 32 * PAGE), 0)
     engine.handle(SetColdCapacity(640 * PAGE), 0)
     if kind is Engine:
         put(engine, "n0", "a")
@@ -47,9 +49,9 @@ def lines_of(work, engine):
 
 
 def tick(engine, _):
-    engine.handle(events.SetQuota("t", 32 * PAGE), 0)  # both are repeated regularly
+    engine.handle(SetQuota("t", 32 * PAGE), 0)  # both are repeated regularly
     engine.handle(SetColdCapacity(640 * PAGE), 0)
-    engine.handle(events.Tick(), 0)
+    engine.handle(Tick(), 0)
 
 
 WORK = {
@@ -72,10 +74,10 @@ def test_work_is_the_same_with_many_namespaces(name):
 def test_leases_follow_each_change_of_a_record():
     engine = engine_with(1)
     assert longest_host_lease_ms(engine.namespaces()) == 0
-    longer = events.Policy(1, on_hosts=True, host_lease_ms=90_000)
-    engine.handle(events.ApplyNamespace(record("n0", policy=longer, revision=2)), 0)
+    longer = Policy(1, on_hosts=True, host_lease_ms=90_000)
+    engine.handle(ApplyNamespace(record("n0", policy=longer, revision=2)), 0)
     assert longest_host_lease_ms(engine.namespaces()) == 90_000
-    engine.handle(events.ApplyNamespace(record("n0", policy=longer, revision=3, deleted=True)), 0)
+    engine.handle(ApplyNamespace(record("n0", policy=longer, revision=3, deleted=True)), 0)
     assert not host_leases_ms(engine.namespaces())
 
 

@@ -12,12 +12,7 @@ from __future__ import annotations
 
 from hypothesis import HealthCheck, settings
 
-from kvorum.node.engine.events import (
-    AbortReplica,
-    AbortWriteBatch,
-    EndRead,
-    Tick,
-)
+from kvorum.node.engine.events.blocks import AbortReplica, AbortWriteBatch, EndRead, Tick
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.machine_reads import AdminRules, ReadRules
 from tests.unit.node.engine.machine_writes import ReplicaRules

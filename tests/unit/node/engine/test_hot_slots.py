@@ -5,17 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    HOT_MAX,
-    BeginReadBatch,
-    EndRead,
-    Lookup,
-    NamespaceId,
-    Snapshot,
-    Tick,
-)
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.blocks import BeginReadBatch, EndRead, Lookup, Snapshot, Tick
+from kvorum.node.engine.events.cluster import HOT_MAX
 from kvorum.node.engine.hot_slots import HALF_LIFE_MS, SlotReadCounter
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, slot
 from tests.unit.node.engine.steps import define, put
 

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.node.engine import Engine, EngineSettings, hot_slots
-from kvorum.node.engine.events import Effect, Lookup, NamespaceId, Policy, Refetch, SetHotSlots
+from kvorum.node.engine import hot_slots
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Effect, NamespaceId, Policy, Refetch
+from kvorum.node.engine.events.blocks import Lookup
+from kvorum.node.engine.events.cluster import SetHotSlots
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, slot, words
 from tests.unit.node.engine.steps import define, put
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine.events import NamespaceId, Replicate, ReplicateTombstone
+from kvorum.node.engine.events.base import NamespaceId, Replicate, ReplicateTombstone
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.replication_queue import QueueEntry, QueueLag, ReplicationQueue
 

@@ -16,18 +16,12 @@ import pytest
 from kvorum.autoscaler.signals.working_set import ReuseHistogram
 from kvorum.core import limits
 from kvorum.core.status.tally import Tally
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    Delete,
-    GetReuse,
-    Lookup,
-    Miss,
-    NamespaceId,
-    SetSampledSlots,
-    Tick,
-)
-from kvorum.node.engine.events.load import AddTally
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Miss, NamespaceId
+from kvorum.node.engine.events.blocks import Delete, Lookup, Tick
+from kvorum.node.engine.events.load import AddTally, GetReuse, SetSampledSlots
 from kvorum.node.engine.reuse_sampler import ENTRIES_MAX, HALF_LIFE_MS
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.v1 import load_pb2
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, slot
 from tests.unit.node.engine.steps import define, lookup, put

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine import EngineSettings
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.prompts import PAGE
 
 

@@ -5,20 +5,18 @@ from __future__ import annotations
 import random
 
 from kvorum.core.keys import slot_of
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, NamespaceRecord, Policy, WriteItem
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
     BeginReadBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     EndRead,
     Lookup,
-    NamespaceRecord,
-    Policy,
     Tick,
-    WriteItem,
 )
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
 
 SIZE = 64 << 10

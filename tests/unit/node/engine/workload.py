@@ -10,15 +10,46 @@ from typing import Any
 
 from kvorum.core.errors import ArenaFullError, OverloadedError, QuotaError
 from kvorum.core.lookups.lookup_mode import LookupMode
-from kvorum.node.engine import Engine, EngineSettings, events
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    DropCold,
+    Event,
+    NamespaceId,
+    Policy,
+    ReplicaBlock,
+)
+from kvorum.node.engine.events.blocks import (
+    ApplyNamespace,
+    BeginReplicas,
+    BeginWriteBatch,
+    CommitReplicas,
+    CommitWriteBatch,
+    Delete,
+    EndRead,
+    Lookup,
+    Pin,
+    ReplicaGrant,
+    Snapshot,
+    Tick,
+    WriteSpan,
+)
+from kvorum.node.engine.events.tiers import (
+    BeginPromote,
+    CommitPromote,
+    DemoteBlocks,
+    ForgetCold,
+    RestoreColdBatch,
+    SetCold,
+)
 from kvorum.node.engine.index.table import LINKED
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.prompts import PAGE, SEGMENT, item, key_of, record, slot, words
 from tests.unit.node.engine.steps import cold_rows
 
-SPACE = events.NamespaceId("t", "chat")
+SPACE = NamespaceId("t", "chat")
 
 
 class Workload:
@@ -44,22 +75,22 @@ class Workload:
         self.disk: dict[int, bytes] = {}
         self.reads: list[int] = []
         self._handles = itertools.count(1)
-        policy = events.Policy(2, ttl_ms=self.random.choice([0, 0, 400]))
+        policy = Policy(2, ttl_ms=self.random.choice([0, 0, 400]))
         namespace = record("chat", self.parts, policy=policy)
         self.digest = namespace.fingerprint.digest()
-        self.apply(events.ApplyNamespace(namespace))
+        self.apply(ApplyNamespace(namespace))
 
-    def apply(self, event: events.Event[Any]) -> Any:
+    def apply(self, event: Event[Any]) -> Any:
         reply, effects = self.engine.handle(event, self.now_ms)
         for effect in effects:
-            if isinstance(effect, events.DropCold):
+            if isinstance(effect, DropCold):
                 del self.disk[effect.handle]
         return reply
 
     def step(self) -> str:
         """Run a random operation on a random prompt, and return a description."""
         self.now_ms += 10
-        self.apply(events.Tick())
+        self.apply(Tick())
         inserts = [self.store, self.store, self.replicate, self.restore]
         uses = [self.look_up, self.read, self.end_read, self.pin, self.demote, self.promote]
         operation = self.random.choice([*inserts * 2, *uses, self.delete, self.lose_copy])
@@ -96,22 +127,22 @@ class Workload:
             for part in range(self.parts)
         ]
         is_overwrite = self.random.random() < 0.1
-        condition = events.Condition.OVERWRITE if is_overwrite else events.Condition.IF_ABSENT
-        batch = self.apply(events.BeginWriteBatch(SPACE, self.digest, "w", condition, items))
-        granted = [at for at, one in enumerate(batch.answers) if isinstance(one, events.WriteSpan)]
+        condition = Condition.OVERWRITE if is_overwrite else Condition.IF_ABSENT
+        batch = self.apply(BeginWriteBatch(SPACE, self.digest, "w", condition, items))
+        granted = [at for at, one in enumerate(batch.answers) if isinstance(one, WriteSpan)]
         for positions in self._batches(granted):
-            self.apply(events.CommitWriteBatch(batch.grant_id, positions))
+            self.apply(CommitWriteBatch(batch.grant_id, positions))
 
     def replicate(self, names: list[str]) -> None:
         answers = self.apply(BeginReplicas(self._blocks(names)))
-        granted = [one.id for one in answers if isinstance(one, events.ReplicaGrant)]
+        granted = [one.id for one in answers if isinstance(one, ReplicaGrant)]
         for grant_ids in self._batches(granted):
             self.apply(CommitReplicas(grant_ids))
 
     def restore(self, names: list[str]) -> None:
         for blocks in self._batches(self._blocks(names)):
             handles = [next(self._handles) for _ in blocks]
-            answers = self.apply(events.RestoreColdBatch(cold_rows(blocks, handles)))
+            answers = self.apply(RestoreColdBatch(cold_rows(blocks, handles)))
             for block, handle in itertools.compress(zip(blocks, handles, strict=True), answers):
                 self.disk[handle] = block.key
 
@@ -119,44 +150,44 @@ class Workload:
         keys = tuple(map(key_of, names))
         mode = self.random.choice([LookupMode.USE, LookupMode.RETAIN, LookupMode.ANNOUNCE])
         request = SPACE, self.digest, keys, (True,) * len(keys), self.random.choice([0, 50])
-        self.apply(events.Lookup(*request, mode=mode, successors=keys[SEGMENT::SEGMENT]))
+        self.apply(Lookup(*request, mode=mode, successors=keys[SEGMENT::SEGMENT]))
 
     def read(self, names: list[str]) -> None:
         """Open a read as a peer does, which does not count as a use."""
         snapshot = self.engine.snapshot(SPACE, key_of(self.random.choice(names)), self.now_ms)
-        if isinstance(snapshot, events.Snapshot):
+        if isinstance(snapshot, Snapshot):
             self.reads.append(snapshot.grant_id)
 
     def end_read(self, _: list[str]) -> None:
         if len(self.reads) > 1:
-            self.apply(events.EndRead(self.reads.pop(0)))
+            self.apply(EndRead(self.reads.pop(0)))
 
     def pin(self, names: list[str]) -> None:
-        self.apply(events.Pin(SPACE, self.digest, (key_of(names[-1]),), True, ttl_ms=200))
+        self.apply(Pin(SPACE, self.digest, (key_of(names[-1]),), True, ttl_ms=200))
 
     def demote(self, names: list[str]) -> None:
-        batch = self.apply(events.DemoteBlocks(SPACE, tuple(map(key_of, names)), 1 << 20))
+        batch = self.apply(DemoteBlocks(SPACE, tuple(map(key_of, names)), 1 << 20))
         for block, _ in batch.blocks:
             handle = next(self._handles)
-            if self.apply(events.SetCold(SPACE, block.key, block.group, handle)):
+            if self.apply(SetCold(SPACE, block.key, block.group, handle)):
                 self.disk[handle] = block.key
         if batch.grant_id:
-            self.apply(events.EndRead(batch.grant_id))
+            self.apply(EndRead(batch.grant_id))
 
     def promote(self, names: list[str]) -> None:
         for name in self._disordered(names):
             with suppress(ArenaFullError, OverloadedError, QuotaError):
-                if grant := self.apply(events.BeginPromote(SPACE, key_of(name))):
-                    self.apply(events.CommitPromote(grant.id))
+                if grant := self.apply(BeginPromote(SPACE, key_of(name))):
+                    self.apply(CommitPromote(grant.id))
 
     def delete(self, names: list[str]) -> None:
-        self.apply(events.Delete(SPACE, self.digest, (key_of(names[-1]),), (slot(names[-1]),)))
+        self.apply(Delete(SPACE, self.digest, (key_of(names[-1]),), (slot(names[-1]),)))
 
     def lose_copy(self, _: list[str]) -> None:
         if self.disk:
             handle = self.random.choice(list(self.disk))
             del self.disk[handle]
-            self.apply(events.ForgetCold([handle], is_corrupt=self.random.random() < 0.5))
+            self.apply(ForgetCold([handle], is_corrupt=self.random.random() < 0.5))
 
     def _disordered(self, names: list[str]) -> list[str]:
         """Sometimes shuffle blocks and leave some out, which makes orphans."""
@@ -167,10 +198,10 @@ class Workload:
     def _batches(self, values: Sequence[Any]) -> list[Sequence[Any]]:
         return [values] if values and self.is_batched else [[value] for value in values]
 
-    def _blocks(self, names: list[str]) -> list[events.ReplicaBlock]:
+    def _blocks(self, names: list[str]) -> list[ReplicaBlock]:
         stored_ms = self.now_ms - self.random.choice([0, 0, 300])
         return [
-            events.ReplicaBlock(
+            ReplicaBlock(
                 SPACE,
                 self.digest,
                 *item(name)[:4],

@@ -8,10 +8,12 @@ from types import SimpleNamespace
 from unittest import mock
 
 from kvorum.node.control.holders import pins
-from kvorum.node.engine import events
+from kvorum.node.engine.events.base import NamespaceId, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, Pin, Stat
 from kvorum.node.engine.events.cluster import FindSavedPins
 from kvorum.node.host.pins import PinHandoff
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import host_pb2
 from tests.unit.node.engine.prompts import key_of, record, slot
 from tests.unit.node.engine.steps import put
@@ -20,7 +22,7 @@ from tests.unit.node.member.replication.test_pins import DIGEST, Node
 MEMBER = Member("a0", "a", 0, "127.0.0.1:1")
 MAP = ClusterMap("test", 1, (MEMBER,), SlotMap.even(1))
 WORDS = {key_of(word): word for word in ("a", "ab", "abc", "x", "xy", "p", "pq")}
-ON_HOSTS = events.Policy(replicas=1, on_hosts=True)
+ON_HOSTS = Policy(replicas=1, on_hosts=True)
 RECORD = record("chat", policy=ON_HOSTS, revision=2)
 SPACE = RECORD.id
 
@@ -32,7 +34,7 @@ class Holder(Node):
         super().__init__(**limit)
         self.has_drives, self.copied = has_drives, []
         self.requests = Counter()
-        self.handle(events.ApplyNamespace(RECORD))
+        self.handle(ApplyNamespace(RECORD))
 
     def records(self):
         return self.engine.namespaces()
@@ -40,9 +42,9 @@ class Holder(Node):
     def pin_in(self, name, *, pinned=True):
         """Create another namespace, and pin or unpin "a" there."""
         other = record(name, policy=ON_HOSTS)
-        self.handle(events.ApplyNamespace(other))
+        self.handle(ApplyNamespace(other))
         put(self.engine, name, "a", now_ms=self.now_ms())
-        self.handle(events.Pin(other.id, DIGEST, (key_of("a"),), pinned, (slot("a"),)))
+        self.handle(Pin(other.id, DIGEST, (key_of("a"),), pinned, (slot("a"),)))
 
     async def apply(self, event):
         self.requests[type(event)] += 1
@@ -56,7 +58,7 @@ class Holder(Node):
         return [self.handle(event) for event in batch]
 
     async def describe_own(self, known, keys, _lease_ms):
-        return self.handle(events.Stat(known.id, DIGEST, tuple(keys)))
+        return self.handle(Stat(known.id, DIGEST, tuple(keys)))
 
     async def copy(self, known, slots, _source):
         for key in slots:
@@ -65,8 +67,8 @@ class Holder(Node):
 
     async def hold(self, _method, request, _timeout_s):
         with mock.patch.object(pins, "remaining_s", return_value=8.0):
-            name = events.NamespaceId(request.blocks.tenant, request.blocks.namespace)
-            self.handle(events.ApplyNamespace(record(name.name, policy=ON_HOSTS)))
+            name = NamespaceId(request.blocks.tenant, request.blocks.namespace)
+            self.handle(ApplyNamespace(record(name.name, policy=ON_HOSTS)))
             return await pins.hold_pins(request, self.namespace(name), self, self)
 
     def stub(self):

@@ -10,8 +10,9 @@ from unittest import mock
 
 import pytest
 
-from kvorum.consensus.machines import ControlMachine, Kind
+from kvorum.consensus.machines.command import Kind
 from kvorum.consensus.machines.control import commands, host_logs
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core.errors import (
     ErrorCode,
     InvalidArgumentError,
@@ -22,19 +23,20 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.status.host_status import absent_hosts
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups import host_log
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.host import changes
 from kvorum.node.ipc.change_messages import BeginRestore
 from kvorum.node.ipc.host_messages import ApplyHostChanges, DiscardMissed, SavedProgress
 from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.member.cluster import hosts
+from kvorum.node.member.groups import host_log
 from kvorum.node.member.service.hosts import stream
 from kvorum.node.member.service.hosts.directory import HostDirectory
 from kvorum.node.nonvoting.follower import ControlFollower
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterMap, Member, SlotMap
-from kvorum.placement.host_changes import Action, Position, lease_s
+from kvorum.placement.hosts.changes import Action, Position, lease_s
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import common_pb2, host_pb2
 from tests.unit.client.virtual import timed
 from tests.unit.consensus.machines.controlling import CANONICAL, POLICY, Control

@@ -10,7 +10,8 @@ import pytest
 from kvorum.core.errors import OverloadedError, UnavailableError
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.host.link import ENGINE_CALLS_MAX, MemberLinks
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import common_pb2, host_pb2
 
 MEMBER = Member("a0", "a", 0, "127.0.0.1:1")

@@ -4,8 +4,8 @@ import asyncio
 
 from kvorum.core.errors import OverloadedError
 from kvorum.node.control.holders.pins import OFFER_S_MAX
-from kvorum.node.engine import events
-from kvorum.node.engine.events.cluster import ListChangedPins
+from kvorum.node.engine.events.blocks import ApplyNamespace, Pin, Tick
+from kvorum.node.engine.events.cluster import ListChangedPins, ListPins
 from tests.unit.client.virtual import timed
 from tests.unit.node.engine.prompts import PAGE, key_of, record, slot
 from tests.unit.node.host.pin_holders import DIGEST, ON_HOSTS, SPACE, Holder, Site, running
@@ -68,9 +68,9 @@ async def test_a_pin_ends_with_the_ttl_of_its_renewal_elsewhere():
     site = Site(Holder(), Holder())
     async with running(site.handoff):
         await site.pin("a")
-        site.member.handle(events.Pin(SPACE, DIGEST, (key_of("a"),), True, (slot("a"),), 1_000))
+        site.member.handle(Pin(SPACE, DIGEST, (key_of("a"),), True, (slot("a"),), 1_000))
         site.member.ahead_ms = 2_000
-        site.member.handle(events.Tick())
+        site.member.handle(Tick())
         await asyncio.sleep(OFFER_S_MAX + 2)
         assert (site.host.shows("a"), site.member.shows("a")) == ("b", "b")
         assert not site.handoff.single_pins
@@ -132,7 +132,7 @@ def offers_to(site, delay_s=0.0):
 async def test_only_changed_namespaces_are_listed():
     site = Site(Holder(), Holder(has_drives=True))
     for number in range(4):
-        site.host.handle(events.ApplyNamespace(record(f"empty-{number}", policy=ON_HOSTS)))
+        site.host.handle(ApplyNamespace(record(f"empty-{number}", policy=ON_HOSTS)))
         site.host.pin_in(f"saved-{number}")
         site.host.pin_in(f"unpinned-{number}", pinned=False)
     async with running(site.handoff):
@@ -142,7 +142,7 @@ async def test_only_changed_namespaces_are_listed():
         assert site.host.requests.keys() == {ListChangedPins}
         await site.pin("ab")
         await asyncio.sleep(3 * OFFER_S_MAX)
-        assert (site.host.requests[events.ListPins], site.member.shows("ab")) == (1, "PP")
+        assert (site.host.requests[ListPins], site.member.shows("ab")) == (1, "PP")
 
 
 @timed
@@ -189,7 +189,7 @@ async def test_an_unpin_hastens_the_single_pins_of_other_namespaces():
 @timed
 async def test_a_pin_is_offered_after_a_failed_listing():
     site = Site(Holder(), Holder())
-    apply, failing = site.host.apply, {ListChangedPins, events.ListPins}
+    apply, failing = site.host.apply, {ListChangedPins, ListPins}
 
     async def fail_once(event):
         if type(event) in failing:
@@ -210,6 +210,6 @@ async def test_the_pins_of_a_deleted_namespace_are_no_longer_single():
     async with running(site.handoff):
         await site.pin("ab")
         assert site.handoff.single_pins == 2
-        site.host.handle(events.ApplyNamespace(record("chat", revision=3, deleted=True)))
+        site.host.handle(ApplyNamespace(record("chat", revision=3, deleted=True)))
         await asyncio.sleep(3)
         assert not site.handoff.single_pins

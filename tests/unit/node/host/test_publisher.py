@@ -12,8 +12,15 @@ from kvorum.node.ipc.host_messages import LocationChanges, TakeLocations
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.service.hosts.directory import HostDirectory
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import Member, SlotMap
-from kvorum.placement.directory import ENTRY_BYTES, IDS_MAX, Directory, location_slot, unpack_ids
+from kvorum.placement.hosts.directory import (
+    ENTRY_BYTES,
+    IDS_MAX,
+    Directory,
+    location_slot,
+    unpack_ids,
+)
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 from kvorum.v1 import host_pb2
 from tests.unit.client.virtual import timed
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.engine.events import Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.node.host import read_ahead
 from kvorum.node.host.read_ahead import LEASE_S, ReadAhead
 

@@ -8,7 +8,8 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
 from kvorum.node.control.auth import credentials
-from kvorum.node.http import Access, AccessPolicy, Request
+from kvorum.node.http.access import AccessPolicy
+from kvorum.node.http.routes import Access, Request
 
 REMOTE, LOCAL = "192.0.2.7", "127.0.0.1"
 BASIC = "Basic " + base64.b64encode(b"anyone:admin").decode()

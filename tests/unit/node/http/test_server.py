@@ -10,13 +10,14 @@ import ssl
 import pytest
 import trustme
 
-from kvorum.cli.local.ports import free_ports
 from kvorum.core.errors import UnauthenticatedError, UnavailableError
 from kvorum.node.config import NodeConfig
-from kvorum.node.http import Access, AccessPolicy, HttpServer, Response, Route
+from kvorum.node.http.access import AccessPolicy
 from kvorum.node.http.listener import PORT_OFFSET, bind
-from kvorum.node.http.server import CONNECTIONS_MAX, HEAD_BYTES_MAX
-from kvorum.placement import ClusterFile
+from kvorum.node.http.routes import Access, Response, Route
+from kvorum.node.http.server import CONNECTIONS_MAX, HEAD_BYTES_MAX, HttpServer
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.tools.local.ports import free_ports
 
 LARGE = b"x" * (8 << 20)
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from kvorum.node.engine.events import Effect
+from kvorum.node.engine.events.base import Effect
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.ipc.messages import GetStatus
 from kvorum.node.ipc.server import Handlers, IpcServer

@@ -15,23 +15,25 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import (
-    AbortWriteBatch,
-    ApplyNamespace,
-    BeginReadBatch,
-    BeginReplica,
-    BeginWriteBatch,
-    CommitWriteBatch,
+from kvorum.node.engine.events.base import (
     Condition,
-    EndRead,
     Event,
     NamespaceId,
     NamespaceRecord,
     Policy,
     ReplicaBlock,
     Replicate,
-    Snapshot,
     WriteItem,
+)
+from kvorum.node.engine.events.blocks import (
+    AbortWriteBatch,
+    ApplyNamespace,
+    BeginReadBatch,
+    BeginReplica,
+    BeginWriteBatch,
+    CommitWriteBatch,
+    EndRead,
+    Snapshot,
 )
 from kvorum.node.ipc import client, server
 from kvorum.node.ipc.host_messages import WaitHeldChange

@@ -14,8 +14,34 @@ import pytest
 from kvorum.core import errors
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine import events
-from kvorum.node.engine.events import Cold, Miss, Outcome, PartSpan, ReadBatch, WriteBatch
+from kvorum.node.engine.events.base import (
+    BlockView,
+    Condition,
+    Extent,
+    Miss,
+    Outcome,
+    WriteItem,
+    WriteReply,
+)
+from kvorum.node.engine.events.blocks import (
+    BeginReadBatch,
+    BeginReplica,
+    BeginWriteBatch,
+    CommitReplica,
+    CommitWriteBatch,
+    Delete,
+    EndRead,
+    Lookup,
+    LookupReply,
+    PartSpan,
+    Pin,
+    ReadBatch,
+    ReplicaGrant,
+    Touch,
+    WriteBatch,
+    WriteSpan,
+)
+from kvorum.node.engine.events.tiers import Cold
 from kvorum.node.ipc.codec import ERROR, Codec, reply_type
 from kvorum.node.ipc.messages import NUMBERS, REQUESTS, reply_codec, request_codec
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
@@ -31,27 +57,27 @@ EXAMPLES = {
     Tuning: Tuning(),
     KvorumError: None,  # errors compare by identity, and have a test of their own
 }
-EXTENT = events.Extent(4_096, (5, 6), (7, 2**32 - 1), 3)
+EXTENT = Extent(4_096, (5, 6), (7, 2**32 - 1), 3)
 REPLIES = [
     (
-        events.BeginReadBatch,
+        BeginReadBatch,
         ReadBatch(1, [PartSpan(0, 5, (5,), b"1234", 2**64 - 1, 0), Miss.EVICTED]),
     ),
     (
-        events.BeginWriteBatch,
-        events.WriteBatch(1, [events.WriteSpan(0, 5), events.WriteReply(Outcome.STORED, 2, 3)]),
+        BeginWriteBatch,
+        WriteBatch(1, [WriteSpan(0, 5), WriteReply(Outcome.STORED, 2, 3)]),
     ),
-    (events.BeginReplica, events.ReplicaGrant(1, (EXTENT,))),
-    (events.BeginReplica, Outcome.ALREADY_STORED),
-    (events.BeginReadBatch, ReadBatch(9, [PartSpan(0, 11, (5, 6), b"12345678", 4, 1)])),
-    (events.BeginReadBatch, ReadBatch(0, [Miss.NEVER_STORED, Cold(ROOT, 3)])),
-    (events.BeginWriteBatch, WriteBatch(9, [events.WriteSpan(0, 11)])),
-    (events.Touch, ((None, Miss.EXPIRED), 17)),
-    (events.Touch, ((), None)),
-    (events.Pin, (None, Miss.EXPIRED)),
-    (events.Delete, (1, 0, 7)),
-    (events.EndRead, None),
-    (events.Lookup, events.LookupReply(1, (events.BlockView(None, 1, 2, 3),), None)),
+    (BeginReplica, ReplicaGrant(1, (EXTENT,))),
+    (BeginReplica, Outcome.ALREADY_STORED),
+    (BeginReadBatch, ReadBatch(9, [PartSpan(0, 11, (5, 6), b"12345678", 4, 1)])),
+    (BeginReadBatch, ReadBatch(0, [Miss.NEVER_STORED, Cold(ROOT, 3)])),
+    (BeginWriteBatch, WriteBatch(9, [WriteSpan(0, 11)])),
+    (Touch, ((None, Miss.EXPIRED), 17)),
+    (Touch, ((), None)),
+    (Pin, (None, Miss.EXPIRED)),
+    (Delete, (1, 0, 7)),
+    (EndRead, None),
+    (Lookup, LookupReply(1, (BlockView(None, 1, 2, 3),), None)),
 ]
 
 
@@ -92,11 +118,9 @@ def test_replies_round_trip_with_their_types(request_class: type, reply: object)
 
 def test_write_event_round_trips_with_either_checksum_form() -> None:
     for checksums in ((2**32 - 1, 0), b"\0\1\2\3\4\5\6\7"):
-        item = events.WriteItem(ROOT, ROOT, 1, 2, 0, 1, (5, 6), checksums, 2**64 - 1, 2)
-        event = events.BeginWriteBatch(
-            SPACE, OPAQUE.digest(), "writer", events.Condition.IF_GROUP, [item]
-        )
-        shape = Codec(events.BeginWriteBatch)
+        item = WriteItem(ROOT, ROOT, 1, 2, 0, 1, (5, 6), checksums, 2**64 - 1, 2)
+        event = BeginWriteBatch(SPACE, OPAQUE.digest(), "writer", Condition.IF_GROUP, [item])
+        shape = Codec(BeginWriteBatch)
         assert shape.decode(shape.encode(event)) == event
 
 
@@ -109,15 +133,15 @@ def test_write_event_round_trips_with_either_checksum_form() -> None:
     ],
 )
 def test_an_error_keeps_its_class_and_fields(error: KvorumError) -> None:
-    shape = Codec(reply_type(events.CommitReplica))
+    shape = Codec(reply_type(CommitReplica))
     for got in (ERROR.decode(ERROR.encode(error)), shape.decode(shape.encode(error))):
         assert type(got) is type(error)
         assert (str(got), got.retry_after_s) == (str(error), error.retry_after_s)
 
 
 def test_error_in_a_list_of_replies_is_decoded_as_an_error() -> None:
-    answers = [events.WriteReply(Outcome.STAGED, 0, 1), errors.QuotaError("full")]
-    shape = Codec(reply_type(events.CommitWriteBatch))
+    answers = [WriteReply(Outcome.STAGED, 0, 1), errors.QuotaError("full")]
+    shape = Codec(reply_type(CommitWriteBatch))
     got = shape.decode(shape.encode(answers))
     assert got[0] == answers[0]
     assert type(got[1]) is errors.QuotaError
@@ -126,4 +150,4 @@ def test_error_in_a_list_of_replies_is_decoded_as_an_error() -> None:
 @pytest.mark.parametrize("data", [b"", b"\xc1", msgspec.msgpack.encode([99, 1]), b"\x93\1\2\3"])
 def test_undecodable_bytes_raise_internal_error(data: bytes) -> None:
     with pytest.raises(errors.InternalError):
-        Codec(reply_type(events.CommitReplica)).decode(data)
+        Codec(reply_type(CommitReplica)).decode(data)

@@ -6,13 +6,13 @@ import contextlib
 import grpc
 import pytest
 
-from kvorum.cli.authority import Authority
 from kvorum.core.errors import UnavailableError
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.nonvoting.refusals import refusal_of
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system.channels import open_channel
 from kvorum.system.tls_files import TlsFiles
+from kvorum.tools.authority import Authority
 
 CLOSED = UnavailableError("a0: Socket closed")
 

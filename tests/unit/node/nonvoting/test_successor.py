@@ -12,8 +12,10 @@ from kvorum.node.control.cluster import join
 from kvorum.node.control.cluster.state import ClusterState
 from kvorum.node.nonvoting import successor
 from kvorum.node.nonvoting.follower import ControlFollower
-from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import initial_host_token
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import membership_pb2
 from tests.unit.client.virtual import timed
 

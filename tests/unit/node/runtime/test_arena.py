@@ -15,7 +15,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.runtime import arena as arena_module
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.tiers.cold.io import is_aligned
-from kvorum.v1.bulk import ARENA_HEAD_BYTES
+from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 from tests.integration.support.settling import eventually
 
 PAGE = 4096

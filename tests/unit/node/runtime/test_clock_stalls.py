@@ -10,15 +10,15 @@ import pytest
 from kvorum.core.errors import DeadlineError, ProtocolVersionError, UnavailableError
 from kvorum.node.control.holders.peers import HostPeers
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.groups.edge_registry import EdgeRegistry
 from kvorum.node.ipc.mirror_messages import LEASE_S
 from kvorum.node.member.cluster.hosts import DOWN_AFTER_S, FORGET_AFTER_S, HostRegistry
 from kvorum.node.member.cluster.membership import AbsenceTracker, Membership, MemberState
+from kvorum.node.member.groups.edge_registry import EdgeRegistry
 from kvorum.node.member.replication.refill import PEER_WAIT_S, STALL_S, Refill
 from kvorum.node.member.replication.stall_barrier import StallBarrier
 from kvorum.node.member.resp.eligibility import Eligibility
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.edges import EDGES_POLICY, Edge, encode_edges
 from kvorum.v1.node_health_pb2 import ListChangesResponse, RefillResponse
 from tests.unit.client.virtual import stall, timed

@@ -12,7 +12,8 @@ from typing import Any
 
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.events import ColdRows, NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.tiers.cold.io import LOCK_FILE
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.cold.threads import IoThreads

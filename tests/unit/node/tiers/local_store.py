@@ -7,7 +7,8 @@ import mmap
 from collections.abc import AsyncIterator, Sequence
 
 from kvorum.core.errors import DeadlineError, KvorumError
-from kvorum.node.engine.events import ColdRows, NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.tiers.remote.base import ColdName, ColdValue
 from kvorum.node.tiers.settings import SegmentSettings
 from tests.unit.node.tiers.blocks import StoreWithThreads

@@ -12,16 +12,9 @@ import pytest
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    Cold,
-    Condition,
-    Delete,
-    Miss,
-    NamespaceRecord,
-    Policy,
-    Tick,
-)
+from kvorum.node.engine.events.base import Condition, Miss, NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, Delete, Tick
+from kvorum.node.engine.events.tiers import Cold
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.tiers import build_tiers
 from tests.integration.support.settling import eventually_async

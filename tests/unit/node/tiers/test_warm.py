@@ -19,25 +19,22 @@ from kvorum.core.keys import slot_of
 from kvorum.core.layout import BlockLayout
 from kvorum.node.control.blocks.get_stream import GetStream
 from kvorum.node.data.scrubber import Scrubber
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, Miss, NamespaceRecord, Policy, WriteItem
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
-    BeginDemote,
     BeginReadBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     EndRead,
     Lookup,
-    Miss,
-    NamespaceRecord,
-    Policy,
     Stat,
     Touch,
-    WriteItem,
     WriteSpan,
 )
+from kvorum.node.engine.events.tiers import BeginDemote
 from kvorum.node.engine.index.parts import packed
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver

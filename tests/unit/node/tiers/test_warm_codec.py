@@ -7,7 +7,7 @@ import pytest
 
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError
-from kvorum.node.engine.events import Extent
+from kvorum.node.engine.events.base import Extent
 from kvorum.node.tiers.warm_codec import Elements, decode, encode
 
 MIB = 1 << 20

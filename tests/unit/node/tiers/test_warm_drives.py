@@ -5,7 +5,9 @@ import contextlib
 import pytest
 
 from kvorum.core.config.codec_policy import CodecPolicy
-from kvorum.node.engine.events import BeginDemote, EndRead, Miss, Policy
+from kvorum.node.engine.events.base import Miss, Policy
+from kvorum.node.engine.events.blocks import EndRead
+from kvorum.node.engine.events.tiers import BeginDemote
 from kvorum.node.tiers.cold import format as segment_format
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from tests.integration.support.settling import eventually_async

@@ -10,27 +10,28 @@ from typing import Any
 from kvorum.core.checksum import frame_checksums
 from kvorum.core.keys import slot_of
 from kvorum.core.status.disk_status import drive_conditions
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    Miss,
+    NamespaceRecord,
+    Policy,
+    WriteItem,
+    WriteReply,
+)
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
     BeginReadBatch,
     BeginWriteBatch,
-    Cold,
     CommitWriteBatch,
-    Condition,
     Delete,
     EndRead,
     Lookup,
-    Miss,
-    NamespaceRecord,
     PartSpan,
-    Policy,
-    RestoreColdBatch,
-    WriteItem,
-    WriteReply,
     WriteSpan,
 )
-from kvorum.node.engine.settings import default_read_buffer_bytes
+from kvorum.node.engine.events.tiers import Cold, RestoreColdBatch
+from kvorum.node.engine.settings import EngineSettings, default_read_buffer_bytes
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver

@@ -7,17 +7,19 @@ from typing import Any, Final
 
 import click
 
-from kvorum.cli.errors import ExitCode
-from kvorum.cli.files import block_format
-from kvorum.cli.files.block_format import TokenArray
-from kvorum.cli.files.local_io import TransferProgress
-from kvorum.cli.files.options import FileAddress, file_options
-from kvorum.cli.files.store import FileStore
-from kvorum.cli.options import ConnectionOptions, acting_options, common_options, connection_options
-from kvorum.cli.output import Table, format_count, format_uptime, print_result
+from kvorum.cli.commands.data.options import FileAddress, file_options
+from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.output import print_result
 from kvorum.client import Client, KeyExtras
-from kvorum.client.explain import Explanation, ReplicaView, explain
+from kvorum.client.api.explain import Explanation, ReplicaView, explain
 from kvorum.core.errors import NamespaceNotFoundError
+from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.errors import ExitCode
+from kvorum.tools.files import block_format
+from kvorum.tools.files.block_format import TokenArray
+from kvorum.tools.files.local_io import TransferProgress
+from kvorum.tools.files.store import FileStore
+from kvorum.tools.text import Table, format_count, format_uptime
 
 _CAUSES: Final = {
     "NO_NAMESPACE": (

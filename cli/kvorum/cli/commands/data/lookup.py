@@ -7,16 +7,18 @@ from typing import Any
 
 import click
 
-from kvorum.cli.errors import ExitCode, NotFoundError
-from kvorum.cli.files import block_format
-from kvorum.cli.files.block_format import BLOCK_TOKENS, TokenArray
-from kvorum.cli.files.local_io import TransferProgress
-from kvorum.cli.files.options import FileAddress, file_options
-from kvorum.cli.files.store import FileStore, blocks_there, miss_error
-from kvorum.cli.options import ConnectionOptions, acting_options, common_options, connection_options
-from kvorum.cli.output import format_count, format_size, print_result
+from kvorum.cli.commands.data.options import FileAddress, file_options
+from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.output import print_result
 from kvorum.client import Client, KeyExtras, MissReason
 from kvorum.core.errors import NamespaceNotFoundError
+from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.errors import ExitCode, NotFoundError
+from kvorum.tools.files import block_format
+from kvorum.tools.files.block_format import BLOCK_TOKENS, TokenArray
+from kvorum.tools.files.local_io import TransferProgress
+from kvorum.tools.files.store import FileStore, blocks_there, miss_error
+from kvorum.tools.text import format_count, format_size
 
 
 @dataclass(slots=True)

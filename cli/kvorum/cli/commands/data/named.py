@@ -8,22 +8,18 @@ from typing import Final, TypeVar
 
 import click
 
-from kvorum.cli.errors import ConflictError, NotFoundError
-from kvorum.cli.files.block_format import FINGERPRINT
-from kvorum.cli.files.local_io import open_source, open_target
 from kvorum.cli.groups import Group
-from kvorum.cli.options import (
-    ConnectionOptions,
-    acting_options,
-    common_options,
-    connection_options,
-    run_admin,
-)
-from kvorum.cli.output import Table, format_size, print_json, print_result
+from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.output import print_json, print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy
 from kvorum.client.ops.named import VALUE_BYTES_MAX
 from kvorum.core.errors import NamespaceNotFoundError
+from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.errors import ConflictError, NotFoundError
+from kvorum.tools.files.block_format import FINGERPRINT
+from kvorum.tools.files.local_io import open_source, open_target
+from kvorum.tools.text import Table, format_size
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
 

@@ -6,14 +6,16 @@ from pathlib import Path
 
 import click
 
-from kvorum.cli.errors import UsageError
-from kvorum.cli.files.local_io import STANDARD, open_source, transfer_bar
-from kvorum.cli.files.options import FileAddress, describe, file_options
-from kvorum.cli.files.store import FileStore, TokenStore
-from kvorum.cli.options import ConnectionOptions, common_options, connection_options
-from kvorum.cli.output import format_count, format_size, print_result
+from kvorum.cli.commands.data.options import FileAddress, describe, file_options
+from kvorum.cli.options import common_options, connection_options
+from kvorum.cli.output import print_result
 from kvorum.client import NamespacePolicy
 from kvorum.core.limits import REPLICAS_MAX
+from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.errors import UsageError
+from kvorum.tools.files.local_io import STANDARD, open_source, transfer_bar
+from kvorum.tools.files.store import FileStore, TokenStore
+from kvorum.tools.text import format_count, format_size
 
 
 @click.command("put")

@@ -9,18 +9,19 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.groups import Group
-from kvorum.cli.machine.inventory import Node, parse_gpu_hosts, parse_member
-from kvorum.cli.output import Table, common_options, print_result
+from kvorum.cli.output import common_options, print_result
 from kvorum.cli.parameters import HOST, duration
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
 from kvorum.core.validation import check_name
+from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.install.inventory import Node, parse_gpu_hosts, parse_member
+from kvorum.tools.text import Table
 
 if TYPE_CHECKING:
-    from kvorum.cli.authority import Authority, CertificateInfo
-    from kvorum.cli.machine.bundles import Bundles
+    from kvorum.tools.authority import Authority, CertificateInfo
+    from kvorum.tools.install.bundles import Bundles
 
 _LIFETIME_S_MAX: Final = 3_650 * 86_400
 INSTALL_ADVICE: Final = (
@@ -57,14 +58,14 @@ _directory: Final = click.argument(
 
 def open_authority(directory: Path) -> Authority:
     """Return the CA in `directory`."""
-    from kvorum.cli.authority import Authority  # noqa: PLC0415  # loads cryptography
+    from kvorum.tools.authority import Authority  # noqa: PLC0415  # loads cryptography
 
     return Authority(directory)
 
 
 def open_bundles(directory: Path) -> Bundles:
     """Return the bundles in `directory`."""
-    from kvorum.cli.machine.bundles import Bundles  # noqa: PLC0415  # loads cryptography
+    from kvorum.tools.install.bundles import Bundles  # noqa: PLC0415  # loads cryptography
 
     return Bundles(directory)
 

@@ -17,18 +17,14 @@ from kvorum.cli.commands.security.token import (
     rotation_options,
 )
 from kvorum.cli.groups import Group
-from kvorum.cli.options import (
-    ConnectionOptions,
-    admin_options,
-    common_options,
-    connection_options,
-    run_admin,
-)
-from kvorum.cli.output import Table, print_result
+from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.output import print_result
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.credentials import TokenChange
 from kvorum.core.validation import check_name
 from kvorum.placement.credentials import ANONYMOUS, Credential, Token
+from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.text import Table
 
 _DIGEST_SHOWN: Final = 12
 

@@ -10,24 +10,20 @@ from typing import Any
 
 import click
 
-from kvorum.cli.errors import FileError, UsageError
 from kvorum.cli.groups import Group
-from kvorum.cli.local.cluster import write_private
-from kvorum.cli.options import (
-    ConnectionOptions,
-    admin_options,
-    common_options,
-    connection_options,
-    run_admin,
-)
+from kvorum.cli.options import admin_options, common_options, connection_options
 from kvorum.cli.output import FunctionT, print_result
-from kvorum.cli.parameters import duration, read_file
+from kvorum.cli.parameters import duration
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.credentials import OVERLAP_S_MAX, TokenChange, new_token
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import ADMIN, PEER
+from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.inputs import read_file
+from kvorum.tools.local.cluster import write_private
 
 output_option = click.option(
     "--output",

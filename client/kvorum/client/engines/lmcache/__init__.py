@@ -4,15 +4,8 @@
 imported on first use, because they load different parts of LMCache.
 """
 
-from __future__ import annotations
+from kvorum.system.lazy_exports import lazy_exports
 
-import importlib
-from typing import Final
-
-_MODULES: Final = {"KvorumConnectorAdapter": "remote", "KvorumL2Adapter": "l2"}
-
-
-def __getattr__(name: str) -> object:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+__getattr__ = lazy_exports(
+    __name__, {"KvorumConnectorAdapter": ".remote", "KvorumL2Adapter": ".l2"}
+)

@@ -9,9 +9,9 @@ from typing import Final
 
 from lmcache.v1.memory_management import MemoryObj
 
-from kvorum.client.engines.connector.floats import format_of, has_non_finite
-from kvorum.client.engines.connector.keyed import KeyedStore, Value
-from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.shared.floats import format_of, has_non_finite
+from kvorum.client.engines.shared.keyed import KeyedStore, Value
+from kvorum.client.engines.shared.settings import process_metrics
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -16,9 +16,9 @@ from lmcache.utils import CacheEngineKey
 from lmcache.v1.exceptions import IrrecoverableException
 from lmcache.v1.memory_management import MemoryObj
 
-from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
 from kvorum.client.engines.lmcache.objects import put_finite, value_of
+from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 
 _THREADS: Final = 2

@@ -16,17 +16,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvorum.client import Client
-from kvorum.client.engines.connector.audit import REQUEST_KEY, AuditMode, AuditPolicy
-from kvorum.client.engines.connector.audit_evidence import Evidence, Part
-from kvorum.client.engines.connector.audit_link import AuditLink
-from kvorum.client.engines.connector.exposure import Exposure
-from kvorum.client.engines.connector.hit_blocks import HitBlocks
-from kvorum.client.engines.connector.kv_distance import TOLERANCES, Distance
-from kvorum.client.engines.connector.quarantine import Quarantine, audit_extent
-from kvorum.client.engines.connector.settings import process_metrics
+from kvorum.client.engines.shared.audit.evidence import Evidence, Part
+from kvorum.client.engines.shared.audit.exposure import Exposure
+from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.audit.kv_distance import TOLERANCES, Distance
+from kvorum.client.engines.shared.audit.link import AuditLink
+from kvorum.client.engines.shared.audit.quarantine import Quarantine, audit_extent
+from kvorum.client.engines.shared.audit.sampler import REQUEST_KEY, AuditMode, AuditPolicy
+from kvorum.client.engines.shared.settings import process_metrics
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.request_state import Audit, Lookup, RequestState
-from kvorum.client.metrics import AuditResult, Unloaded
+from kvorum.client.monitoring.metrics import AuditResult, Unloaded
 from kvorum.core import limits
 from kvorum.core.audit.ledger import EngineState, Ledger, Report
 from kvorum.core.audit.rules import pause_ms

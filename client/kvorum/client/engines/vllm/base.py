@@ -27,8 +27,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     SupportsHMA,
 )
 
-from kvorum.client.engines.connector.kv_distance import Span
-from kvorum.client.engines.connector.settings import ConnectorSettings, data_path
+from kvorum.client.engines.shared.audit.kv_distance import Span
+from kvorum.client.engines.shared.settings import ConnectorSettings, data_path
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages

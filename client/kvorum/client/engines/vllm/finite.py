@@ -14,7 +14,7 @@ from typing import Any, Final
 import torch
 from vllm.platforms import current_platform
 
-from kvorum.client.engines.connector.floats import FORMATS, FloatFormat
+from kvorum.client.engines.shared.floats import FORMATS, FloatFormat
 from kvorum.client.engines.vllm.pages import PagedKv, layer_index
 from kvorum.client.engines.vllm.precision import plain_layers
 

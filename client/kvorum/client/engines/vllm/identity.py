@@ -17,19 +17,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from kvorum.client import Consistency, Fingerprint, KeyExtras, MediaHash, environment
+from kvorum.client import Consistency, Fingerprint, KeyExtras, MediaHash
 from kvorum.client.admin.hosts import HostInfo
-from kvorum.client.engines.connector.keyed import keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.config import environment
+from kvorum.client.engines.shared.keyed import keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import ranks, releases, weights
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import Formats, Session
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.weights import digest
-from kvorum.client.topology import NodeStatus
-from kvorum.client.transport.bulk.endpoints import boot_id
+from kvorum.client.types.topology import NodeStatus
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
+from kvorum.wire.connections.endpoints import boot_id
 
 _CONFIG_IGNORED: Final = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
 _MODEL_OPTIONS: Final = (

@@ -9,8 +9,8 @@ import torch
 from vllm.model_executor.layers.quantization.kv_cache import BaseKVCacheMethod
 from vllm.model_executor.parameter import SharedWeightParameter
 
+from kvorum.client.buffers.weights import checksums
 from kvorum.client.engines.vllm.weights import digest
-from kvorum.client.weights import checksums
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 

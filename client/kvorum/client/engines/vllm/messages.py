@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
     from kvorum.client import Fingerprint, Hit, KeyExtras
-    from kvorum.client.engines.connector.kv_distance import Span
+    from kvorum.client.engines.shared.audit.kv_distance import Span
 
 
 class Coverage(NamedTuple):

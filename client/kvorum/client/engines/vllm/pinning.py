@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import torch
 
-from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.engines.vllm import releases
+from kvorum.wire.connections.shared_memory import StagingArea
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 

@@ -24,14 +24,14 @@ from concurrent import futures
 from typing import Any, Final, Generic, NamedTuple, Protocol
 
 from kvorum.client import Client, Fingerprint, KeyExtras
-from kvorum.client.engines.connector.admission import SaveAdmission
-from kvorum.client.engines.connector.break_even import PREFILL_TOKENS_MIN, BreakEven
-from kvorum.client.engines.connector.hit_blocks import HitBlocks
-from kvorum.client.engines.connector.load_queue import LoadQueue
-from kvorum.client.engines.connector.request_params import RequestParams
-from kvorum.client.engines.connector.request_pins import PinLimits
-from kvorum.client.engines.connector.settings import ConnectorSettings, process_metrics
-from kvorum.client.engines.connector.sources import count_by_source
+from kvorum.client.engines.shared.admission import SaveAdmission
+from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.break_even import PREFILL_TOKENS_MIN, BreakEven
+from kvorum.client.engines.shared.load_queue import LoadQueue
+from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.engines.shared.request_pins import PinLimits
+from kvorum.client.engines.shared.settings import ConnectorSettings, process_metrics
+from kvorum.client.engines.shared.sources import count_by_source
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.identity import RequestKeys
@@ -51,8 +51,8 @@ from kvorum.client.engines.vllm.request_state import (
 from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions, Spans
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.waiting.prefetch import DELAYED_REQUESTS_MAX, Prefetch, Prefetcher
-from kvorum.client.metrics import Unloaded
-from kvorum.client.results import LocatedBlock
+from kvorum.client.monitoring.metrics import Unloaded
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.status.supply import Source

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from kvorum.client.engines.connector.floats import FORMATS, FloatFormat, format_of
+from kvorum.client.engines.shared.floats import FORMATS, FloatFormat, format_of
 from kvorum.client.engines.vllm import releases
 
 _COARSEST_BITS: Final = 4

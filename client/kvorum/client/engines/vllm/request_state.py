@@ -9,16 +9,16 @@ from enum import Enum, IntEnum, auto
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.audit_evidence import Part
-from kvorum.client.engines.connector.hit_blocks import HitBlocks
-from kvorum.client.engines.connector.request_params import RequestParams
-from kvorum.client.engines.connector.sources import SourceRun
+from kvorum.client.engines.shared.audit.evidence import Part
+from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.engines.shared.sources import SourceRun
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch
-from kvorum.client.metrics import Unloaded
-from kvorum.client.results import LocatedBlock
+from kvorum.client.monitoring.metrics import Unloaded
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core.status.supply import Source
 
 

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from kvorum.client import Client, KeyExtras
-from kvorum.client.engines.connector.request_contexts import ContextBlocks, RequestContexts
-from kvorum.client.engines.connector.request_filing import RequestFiling
-from kvorum.client.engines.connector.request_params import RequestParams
-from kvorum.client.engines.connector.request_pins import PinBudget, PinLimits, RequestPins
+from kvorum.client.engines.shared.request_contexts import ContextBlocks, RequestContexts
+from kvorum.client.engines.shared.request_filing import RequestFiling
+from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.engines.shared.request_pins import PinBudget, PinLimits, RequestPins
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore
 from kvorum.client.prompts.tokenization import common_prefix

@@ -16,9 +16,9 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Final, Self
 
 from kvorum.client import Fingerprint
-from kvorum.client.engines.connector.audit import AuditMode
-from kvorum.client.engines.connector.request_pins import PinLimits
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.audit.sampler import AuditMode
+from kvorum.client.engines.shared.request_pins import PinLimits
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import identity, ranks, releases
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, shown

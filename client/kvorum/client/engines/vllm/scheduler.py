@@ -24,13 +24,13 @@ import numpy as np
 
 from kvorum.client import Fingerprint, Hit, KeyExtras
 from kvorum.client.cluster.usage_meter import unmetered
-from kvorum.client.engines.connector.audit_evidence import Part
-from kvorum.client.engines.connector.hit_blocks import HitBlocks, Placed
-from kvorum.client.engines.connector.kv_distance import merge_ranks
-from kvorum.client.engines.connector.load_queue import BYTES_PER_S_MIN
-from kvorum.client.engines.connector.request_contexts import ContextBlocks, StoredPrefix
-from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.connector.sources import prompt_runs
+from kvorum.client.engines.shared.audit.evidence import Part
+from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks, Placed
+from kvorum.client.engines.shared.audit.kv_distance import merge_ranks
+from kvorum.client.engines.shared.load_queue import BYTES_PER_S_MIN
+from kvorum.client.engines.shared.request_contexts import ContextBlocks, StoredPrefix
+from kvorum.client.engines.shared.settings import ConnectorSettings
+from kvorum.client.engines.shared.sources import prompt_runs
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import (
     Load,
@@ -54,9 +54,9 @@ from kvorum.client.engines.vllm.request_state import (
 )
 from kvorum.client.engines.vllm.requests import BlockKeys, Spans
 from kvorum.client.engines.vllm.worker import finish_saves, start_saves
-from kvorum.client.metrics import Unloaded
+from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.prompts.chains import ChainOps
-from kvorum.client.results import LocatedBlock
+from kvorum.client.types.results import LocatedBlock
 
 _SAVE_BASE_S: Final = 10.0
 _HELD_SHARE_MAX: Final = 0.25

@@ -22,8 +22,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from kvorum.client.buffers.shm import StagingArea
-from kvorum.client.engines.connector.shared_files import SharedFiles
+from kvorum.client.engines.shared.shared_files import SharedFiles
+from kvorum.wire.connections.shared_memory import StagingArea
 
 _FREE_BYTES_MIN: Final = 256 << 20
 """Shared memory that is left to vLLM and NCCL, which crash if it runs out."""

@@ -26,10 +26,9 @@ from queue import LifoQueue
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client import Client, Fingerprint, Hit
-from kvorum.client.buffers.shm import StagingArea
-from kvorum.client.engines.connector.floats import FloatFormat
-from kvorum.client.engines.connector.kv_distance import Sample, Span
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.audit.kv_distance import Sample, Span
+from kvorum.client.engines.shared.floats import FloatFormat
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.messages import (
     Load,
     LoadResult,
@@ -47,6 +46,7 @@ from kvorum.client.engines.vllm.waiting.idle import Waker
 from kvorum.client.ops.calls import writing_as
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment
+from kvorum.wire.connections.shared_memory import StagingArea
 
 if TYPE_CHECKING:  # they need torch
     from kvorum.client.engines.vllm.finite import FiniteCheck

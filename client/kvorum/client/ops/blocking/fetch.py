@@ -7,25 +7,25 @@ from operator import attrgetter, countOf
 from typing import Final
 
 from kvorum.client.buffers.shm import PartLocations
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.config.settings import Transport
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import FetchCall
 from kvorum.client.ops.codec import with_decoding
 from kvorum.client.ops.fetch import BlockSink, should_spread
-from kvorum.client.results import FetchOutcome, Hit
-from kvorum.client.settings import Transport
 from kvorum.client.transport.block_outcome import RECEIVED, BlockOutcome
 from kvorum.client.transport.bulk import exchange
-from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.get import BulkGet
-from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.health import NodeHealth
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import FetchOutcome, Hit
 from kvorum.core import limits
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.pool import ConnectionPool
+from kvorum.wire.connections.stream import Timeouts
 
 _NODES: Final = attrgetter("nodes")
 

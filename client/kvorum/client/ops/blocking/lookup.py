@@ -7,22 +7,22 @@ from time import monotonic
 from typing import NamedTuple
 
 from kvorum.client.buffers.shm import PartLocations, ShmLocations
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import LookupCall
 from kvorum.client.ops.planner.budgets import LookupBudget
 from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import LookupRequests
 from kvorum.client.ops.prefix import locate_blocks
-from kvorum.client.results import Hit, full_hit
 from kvorum.client.transport.bulk.lookup import lookup, lookup_all
-from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.health import NodeHealth
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import Hit, full_hit
 from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
+from kvorum.wire.connections.pool import ConnectionPool
 
 
 class _Route(NamedTuple):

@@ -8,21 +8,21 @@ from collections.abc import Sequence
 
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.sources import Source
-from kvorum.client.metadata import ClusterMetadata
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import StoreCall
 from kvorum.client.ops.planner.requests import QUIET_S
 from kvorum.client.ops.store import accepted_results, final_result
-from kvorum.client.results import StoredBlock
 from kvorum.client.transport.bulk.lookup import lookup_all
 from kvorum.client.transport.bulk.store import is_large_store
 from kvorum.client.transport.bulk.strong_put import open_put
 from kvorum.client.transport.write_ids import WriteAttempt
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import StoredBlock
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import KvorumError, OutcomeUnknownError
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1.batching import PAYLOAD_BYTES_MAX
-from kvorum.v1.bulk import REFUSED, PutResult
+from kvorum.wire.frames.writes import REFUSED, PutResult
 
 
 class BlockingStores:

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final
 
-from kvorum.client.results import FetchOutcome
 from kvorum.client.transport.block_outcome import RECEIVED, BlockOutcome
+from kvorum.client.types.results import FetchOutcome
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.lookups.miss_reason import MissReason
 

@@ -9,17 +9,17 @@ from dataclasses import replace
 from typing import Final
 
 from kvorum.client.buffers.shm import PartLocations, ShmLocations
-from kvorum.client.errors import miss_reason_of
 from kvorum.client.ops.planner.budgets import EDGE_WAIT_S_MAX, LookupBudget
 from kvorum.client.ops.planner.requests import KEY_S, LookupRequests, RequestPlanner
 from kvorum.client.ops.prefix import IndependentMerge, PrefixMerge
-from kvorum.client.results import Hit, NodeLease
+from kvorum.client.transport.errors import miss_reason_of
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.client.types.results import Hit, NodeLease
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import Chain
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 
 _RELEASE_S_MIN: Final = 1.0
 """A lease with less time left is not released: a late release could end another client's."""

@@ -8,7 +8,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import Final, Protocol, TypeAlias
 
-from kvorum.client.metadata import ClusterMetadata
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.planner.budgets import (
     LookupBudget,
     RequestBudget,
@@ -16,17 +17,16 @@ from kvorum.client.ops.planner.budgets import (
     default_budget_s,
     share_deadline,
 )
-from kvorum.client.results import LocatedBlock
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker, NodeHealth
 from kvorum.client.transport.lookup_messages import LookupQuery, Span
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.lookups.lookup_mode import LookupMode
-from kvorum.placement import Member
 from kvorum.placement.mirrors import STALE_S_MAX
+from kvorum.placement.topology import Member
 
 KEY_S: Final = 20e-6
 """Allowance for each key of a request before its response counts as slow."""

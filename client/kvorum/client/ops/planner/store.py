@@ -19,7 +19,7 @@ from kvorum.core.errors import (
     NotOwnerError,
     UnavailableError,
 )
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 
 _SAME_NODE_RETRY_S: Final = (0.03, 0.06, 0.12, 0.25, 0.5)
 """Delays before parts are resent to the node that collects all ranks' parts."""

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from kvorum.client.named import AsyncNamedValues
+from kvorum.client.api.named import AsyncNamedValues
 from kvorum.client.prompts.chat.cacheable import NO_CACHE, is_ordinary, is_usable
 from kvorum.client.prompts.chat.marks import Json
 from kvorum.client.prompts.semantic.cache import Scope, SemanticCache

@@ -24,7 +24,6 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from kvorum.client.forks import reset_after_fork
 from kvorum.client.prompts.records import hashed_name, identifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL, Embedder
 from kvorum.client.prompts.semantic.index import RECORD, distance_limit, signature_of
@@ -34,6 +33,7 @@ from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.users import file_value
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, shown
 from kvorum.core.validation import check_duration
+from kvorum.system.forks import reset_after_fork
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -49,7 +49,7 @@ class Embedder:
             import torch  # noqa: PLC0415  # optional
             from sentence_transformers import SentenceTransformer  # noqa: PLC0415  # optional
 
-            from kvorum.client.weights import weights_checksum  # noqa: PLC0415  # torch
+            from kvorum.client.buffers.weights import weights_checksum  # noqa: PLC0415  # torch
 
             loaded = SentenceTransformer(os.fspath(model), device=device)
         except ImportError as error:

@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.executor import CancelHandle
 from kvorum.client.transport.bulk.sessions import BulkTransport
-from kvorum.client.transport.exceptions import clear_tracebacks
 from kvorum.core.errors import (
     DeadlineError,
     KvorumError,
     UnauthenticatedError,
 )
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.executor import CancelHandle
+from kvorum.wire.exceptions import clear_tracebacks
 
 T = TypeVar("T")
 

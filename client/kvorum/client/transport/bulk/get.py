@@ -16,31 +16,23 @@ from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.client.buffers.destinations import Destination
-from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.buffers.tensors import Array
-from kvorum.client.errors import parse_miss_reason
-from kvorum.client.results import LocatedBlock
 from kvorum.client.transport.block_outcome import RECEIVED, YIELDED, BlockOutcome
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.one_sided import Link, OneSidedReader, RemoteArena
-from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large
+from kvorum.client.transport.errors import parse_miss_reason
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.errors import ChecksumError, DeadlineError, FingerprintError, KvorumError
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.native import accelerated
-from kvorum.v1.bulk import (
-    LAST,
-    GetItem,
-    Header,
-    Opcode,
-    Part,
-    Parts,
-    ViewLease,
-    pack_read,
-    parse_parts,
-)
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.one_sided import Link, OneSidedReader, RemoteArena
+from kvorum.wire.connections.pool import ConnectionPool
+from kvorum.wire.connections.shared_memory import SharedMemory
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.connections.stripes import StripedTransfer, is_large
+from kvorum.wire.frames.header import LAST, Header, Opcode
+from kvorum.wire.frames.reads import GetItem, Part, Parts, pack_read, parse_parts
+from kvorum.wire.frames.session import ViewLease
 
 _now = time.monotonic
 _GET: Final = int(Opcode.GET)

@@ -7,21 +7,29 @@ from collections.abc import Sequence
 from typing import Final, NoReturn
 
 from kvorum.client.buffers.shm import PartLocations, ShmLocations
-from kvorum.client.results import NodeLease
-from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import is_node_error
-from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.sessions import BulkTransport
-from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.client.types.results import NodeLease
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.lookups.block_states import STATE_BYTES
 from kvorum.core.lookups.lookup_mode import LookupMode
-from kvorum.placement import Member
-from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, QUIET, Header, Opcode
-from kvorum.v1.bulk.header import EACH_PART, REPEATED
-from kvorum.v1.bulk.lookups import MODE_FLAGS, pack_lookup, split_found
-from kvorum.v1.bulk.shm_locations import PARTS_HEAD
+from kvorum.placement.topology import Member
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.pool import ConnectionPool
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.frames.header import (
+    DESCRIBE,
+    EACH_PART,
+    LAST,
+    LOCATE,
+    QUIET,
+    REPEATED,
+    Header,
+    Opcode,
+)
+from kvorum.wire.frames.lookups import MODE_FLAGS, pack_lookup, split_found
+from kvorum.wire.frames.shm_locations import PARTS_HEAD
 
 UNUSED_LOCATIONS_MAX: Final = 256
 """Stop requesting locations after this many lookups without a read; saves the node 2 us each."""

@@ -6,9 +6,6 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Final
 
-from kvorum.client.buffers.shm import StagingArea
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.stream import Timeouts
 from kvorum.client.transport.store_messages import PutBatch
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import (
@@ -19,18 +16,12 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.system.huge_pages import HUGE_PAGE_BYTES
-from kvorum.v1.bulk import (
-    LAST,
-    TRAILER,
-    Header,
-    Opcode,
-    PutResult,
-    pack_put,
-    parse_results,
-)
-from kvorum.v1.bulk.frame_sizes import CRC_BYTES
-from kvorum.v1.bulk.header import NODE_CHECKSUMS
-from kvorum.v1.bulk.writes import store_bytes_of
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.shared_memory import StagingArea
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.frames.frame_sizes import CRC_BYTES
+from kvorum.wire.frames.header import LAST, NODE_CHECKSUMS, TRAILER, Header, Opcode
+from kvorum.wire.frames.writes import PutResult, pack_put, parse_results, store_bytes_of
 
 PENDING_MAX: Final = 8
 """Batches in flight; the node accepts 32 requests at once."""

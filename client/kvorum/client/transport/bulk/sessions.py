@@ -15,26 +15,24 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
-from kvorum.client.options import Tls, Transport
-from kvorum.client.transport.bulk.connection import Connection
-from kvorum.client.transport.bulk.endpoints import choose_endpoints, resolved
-from kvorum.client.transport.bulk.executor import IoExecutor
-from kvorum.client.transport.bulk.pool import HELLO_RETRY_S, ConnectionPool
-from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.rpc import (
-    RpcClient,
-    request_context,
-)
+from kvorum.client.transport.rpc import RpcClient
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system import cgroups
 from kvorum.v1 import bulk_pb2
+from kvorum.v1.context import request_context
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.endpoints import choose_endpoints, resolved
+from kvorum.wire.connections.executor import IoExecutor
+from kvorum.wire.connections.pool import HELLO_RETRY_S, ConnectionPool
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.options import Tls, Transport
 
 if TYPE_CHECKING:  # these load NumPy, which a node's control process does without
-    from kvorum.client.buffers.shm import SharedMemory
-    from kvorum.client.metadata import ClusterMetadata
-    from kvorum.client.settings import ClientSettings
+    from kvorum.client.config.settings import ClientSettings
+    from kvorum.client.types.metadata import ClusterMetadata
+    from kvorum.wire.connections.shared_memory import SharedMemory
 
 _FLUSH_DELAY_S: Final = 0.02
 _RENEW_AT: Final = 0.5
@@ -205,7 +203,7 @@ class BulkTransport:
                 )
                 self._pools[key].element_type = self._settings.element_type
                 if self.enabled and (name := self._settings.one_sided_transport):
-                    from kvorum.client.transport.bulk.one_sided import RemoteArena  # noqa: PLC0415  # loads NumPy
+                    from kvorum.wire.connections.one_sided import RemoteArena  # noqa: PLC0415  # loads NumPy
 
                     # Half of `stall_s` leaves time for a GET before the node counts as stalled.
                     self._pools[key].remote = RemoteArena(

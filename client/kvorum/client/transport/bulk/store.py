@@ -9,20 +9,20 @@ from typing import Final
 
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.sources import Source, block_sizes
-from kvorum.client.results import StoreOutcome
-from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import run_on_connection
-from kvorum.client.transport.bulk.executor import CancelHandle
-from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.put import put, put_one, put_window
 from kvorum.client.transport.bulk.sessions import BulkTransport
-from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.bulk.stripes import StripedTransfer, is_large, window_bytes, windows_of
 from kvorum.client.transport.store_messages import PutBatch, PutContext
+from kvorum.client.types.results import StoreOutcome
 from kvorum.core import limits
 from kvorum.core.keys import Chain
-from kvorum.placement import Member
-from kvorum.v1.bulk import REFUSED, PutResult
+from kvorum.placement.topology import Member
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.executor import CancelHandle
+from kvorum.wire.connections.pool import ConnectionPool
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.connections.stripes import StripedTransfer, is_large, window_bytes, windows_of
+from kvorum.wire.frames.writes import REFUSED, PutResult
 
 _RESPONSE_STALLS: Final = 2
 _ITEM_BYTES: Final = 256

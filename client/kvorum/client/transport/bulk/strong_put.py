@@ -10,16 +10,11 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum.client.buffers.sources import Source
-from kvorum.client.errors import bulk_write_error
-from kvorum.client.transport.bulk.call import Call
-from kvorum.client.transport.bulk.connection import Connection
 from kvorum.client.transport.bulk.exchange import run_on_connection
-from kvorum.client.transport.bulk.pool import ConnectionPool
 from kvorum.client.transport.bulk.put import put_staged, put_window
 from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.store import BulkPut, fits_one_frame
-from kvorum.client.transport.bulk.stream import Timeouts
-from kvorum.client.transport.bulk.stripes import StripedTransfer, windows_of
+from kvorum.client.transport.errors import bulk_write_error
 from kvorum.client.transport.grpc_blocks import put_results
 from kvorum.client.transport.store_messages import PutContext
 from kvorum.core import error_fields
@@ -32,11 +27,16 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import Chain
 from kvorum.core.pacing.stripe_width import StripeWidth
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2
-from kvorum.v1.bulk import REFUSED, PutResult
-from kvorum.v1.bulk.calls import CALLS_FIELD, Method
 from kvorum.v1.frames import serialize
+from kvorum.wire.connections.call import Call
+from kvorum.wire.connections.connection import Connection
+from kvorum.wire.connections.pool import ConnectionPool
+from kvorum.wire.connections.stream import Timeouts
+from kvorum.wire.connections.stripes import StripedTransfer, windows_of
+from kvorum.wire.frames.calls import CALLS_FIELD, Method
+from kvorum.wire.frames.writes import REFUSED, PutResult
 
 SMALL_BYTES_MAX: Final = 2 << 20
 """Up to this size, moving the payload costs a control process less than delegating it."""

@@ -14,7 +14,9 @@ from kvorum.consensus.machines.control.tables import checked_text
 from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.placement import Member, Move, SlotMap, SlotRun
+from kvorum.placement.plan import Move
+from kvorum.placement.slots import SlotMap, SlotRun
+from kvorum.placement.topology import Member
 
 POLICY_BYTES_MAX: Final = 64 << 10
 ANY_REVISION: Final = 2**64 - 1

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.consensus.machines.control.host_logs import HostLogs, RosterEntry
-from kvorum.placement.host_changes import Page, Poll
+from kvorum.placement.hosts.changes import Page, Poll
 
 BARRIER_SHARED_S: Final = 0.5
 """Polls share a read barrier for this long, so that more hosts cause no more of them."""

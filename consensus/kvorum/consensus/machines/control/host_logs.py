@@ -18,7 +18,7 @@ import msgspec
 from kvorum.consensus.machines.command import Header, Outcome, Result
 from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
 from kvorum.core import limits
-from kvorum.placement.host_changes import Action, HostChange, Name, Page, Poll, Position
+from kvorum.placement.hosts.changes import Action, HostChange, Name, Page, Poll, Position
 
 LOG_BYTES_MAX: Final = 16 << 20
 ALL_LOGS_BYTES_MAX: Final = 64 << 20

@@ -48,7 +48,10 @@ from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
 from kvorum.consensus.machines.snapshot import PIECE_BYTES, Sections
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.placement import ClusterMap, MoveStep, SlotMap, apply
+from kvorum.placement.moves import MoveStep
+from kvorum.placement.plan import apply
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap
 
 POLICIES_MAX: Final = 1_024
 

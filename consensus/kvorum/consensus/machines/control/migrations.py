@@ -17,8 +17,10 @@ from kvorum.consensus.machines.control.commands import LeaseGuard, read_guard
 from kvorum.consensus.machines.control.tables import Table
 from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
 from kvorum.core import limits
-from kvorum.placement import Batch, ClusterMap, Move, MoveStep, SlotMap
-from kvorum.placement.moves import BATCH_SLOTS_MAX, NEXT, SWITCHED, cancelled
+from kvorum.placement.moves import BATCH_SLOTS_MAX, NEXT, SWITCHED, Batch, MoveStep, cancelled
+from kvorum.placement.plan import Move
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap
 
 BATCHES_MAX: Final = limits.SLOTS
 

@@ -14,7 +14,7 @@ from kvorum.consensus.machines.control.tables import Table, checked_text
 from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 
 LEASES_MAX: Final = 1_024
 LEASE_MS_MAX: Final = 3_600_000

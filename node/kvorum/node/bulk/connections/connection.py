@@ -35,11 +35,10 @@ from kvorum.node.bulk.requests.calls import CallRelay, ConnectionCalls
 from kvorum.node.bulk.requests.handler import RequestHandler
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import error_frame
-from kvorum.v1.bulk import Header, Opcode
-from kvorum.v1.bulk.calls import CALLS_FIELD
-from kvorum.v1.bulk.header import parse_frame
-from kvorum.v1.bulk.stream import RawFrame, Stream
 from kvorum.v1.zone_traffic import counter_names
+from kvorum.wire.frames.calls import CALLS_FIELD
+from kvorum.wire.frames.header import Header, Opcode, parse_frame
+from kvorum.wire.stream import RawFrame, Stream
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
 
 from kvorum import native
 from kvorum.core.checksum import FrameSums
-from kvorum.v1.bulk.stream import PythonStream, RawFrame, Stream, payload_bytes_of
+from kvorum.wire.stream import PythonStream, RawFrame, Stream, payload_bytes_of
 
 OwnerT = TypeVar("OwnerT")
 Run: TypeAlias = tuple[int, int]

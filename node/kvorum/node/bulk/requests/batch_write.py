@@ -21,20 +21,26 @@ from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ArenaFullError, ChecksumError, KvorumError, QuotaError, TooLargeError
 from kvorum.core.structures.columns import gather, records, scatter, split
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Condition, Outcome, WriteItem, WriteReply
+from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     EvictAhead,
-    Outcome,
-    WriteItem,
-    WriteReply,
     WriteSpan,
 )
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.writes import with_store_bytes
+from kvorum.wire.frames.writes import (
+    IF_ABSENT,
+    IF_GROUP,
+    OVERWRITE,
+    REFUSED,
+    PutArgs,
+    PutItem,
+    PutResult,
+    pack_results,
+    with_store_bytes,
+)
 
 WINDOW_BYTES: Final = limits.BULK_WINDOW_BYTES
 WINDOW_ITEMS: Final = limits.BULK_WINDOW_ITEMS
@@ -44,9 +50,9 @@ DISK_WAIT_S: Final = 2.0
 """How long a window that does not fit waits for the cold tier to write more blocks."""
 
 CONDITIONS: Final = {
-    bulk.IF_ABSENT: Condition.IF_ABSENT,
-    bulk.OVERWRITE: Condition.OVERWRITE,
-    bulk.IF_GROUP: Condition.IF_GROUP,
+    IF_ABSENT: Condition.IF_ABSENT,
+    OVERWRITE: Condition.OVERWRITE,
+    IF_GROUP: Condition.IF_GROUP,
 }
 _STAGED: Final = Outcome.STAGED  # enum member and `value` lookups are slow
 _WIRE_NUMBER: Final = attrgetter("_value_")
@@ -75,7 +81,7 @@ class BatchWrite:
         self,
         context: ServerContext,
         ns: NamespaceHandle,
-        put: bulk.PutArgs,
+        put: PutArgs,
         *,
         window_bytes: int | None = WINDOW_BYTES,
     ) -> None:
@@ -88,7 +94,7 @@ class BatchWrite:
         self._ns = ns
         self._put = put
         self._has_failed = False
-        self._results: list[bulk.PutResult] = [UNPROCESSED] * len(put.items)
+        self._results: list[PutResult] = [UNPROCESSED] * len(put.items)
         self._grant_id = 0
         self._granted = 0
         self._freed = 0
@@ -193,22 +199,22 @@ class BatchWrite:
     def response(self) -> bytes:
         """Return the body of the response."""
         store_bytes = self._context.granted.store_bytes(self._ns.namespace.tenant)
-        return with_store_bytes(bulk.pack_results(self._results), store_bytes)
+        return with_store_bytes(pack_results(self._results), store_bytes)
 
     def refuse(self, index: int, error: KvorumError) -> None:
         """Record an item's error."""
         self._results[index] = self._result_of(error)
 
-    def _result_of(self, answer: WriteReply | KvorumError) -> bulk.PutResult:
+    def _result_of(self, answer: WriteReply | KvorumError) -> PutResult:
         """Convert an item's outcome to its wire form. A request counts as one error at most."""
         if not isinstance(answer, KvorumError):
             return _stored_results(self._context, (answer,))[0]
         if not self._has_failed:
             self._has_failed = True
             self._context.counters.failed(answer)
-        return bulk.PutResult(bulk.REFUSED, answer)
+        return PutResult(REFUSED, answer)
 
-    def _results_of(self, answers: Sequence[Any]) -> list[bulk.PutResult]:
+    def _results_of(self, answers: Sequence[Any]) -> list[PutResult]:
         if set(map(type, answers)) == {WriteReply}:
             return _stored_results(self._context, answers)
         return [self._result_of(answer) for answer in answers]
@@ -322,10 +328,10 @@ class BatchWrite:
         return ranges
 
 
-UNPROCESSED: Final = bulk.PutResult(bulk.REFUSED, KvorumError("item was not processed"))
+UNPROCESSED: Final = PutResult(REFUSED, KvorumError("item was not processed"))
 
 
-def check_admission(context: ServerContext, index: int, item: bulk.PutItem) -> None:
+def check_admission(context: ServerContext, index: int, item: PutItem) -> None:
     """Check that this node accepts writes of an item.
 
     Raises:
@@ -357,7 +363,7 @@ def _checksum_error(index: int, expected: bytes, actual: bytes) -> ChecksumError
     )
 
 
-def _stored_results(context: ServerContext, answers: Sequence[WriteReply]) -> list[bulk.PutResult]:
+def _stored_results(context: ServerContext, answers: Sequence[WriteReply]) -> list[PutResult]:
     """Count the items that were not refused, and return their outcomes in wire form."""
     context.counters.items_stored += len(answers)
     outcomes, groups, replicas = zip(*answers, strict=True)
@@ -367,4 +373,4 @@ def _stored_results(context: ServerContext, answers: Sequence[WriteReply]) -> li
         zones = [() if outcome is _STAGED else own for outcome in outcomes]
     numbers = map(_WIRE_NUMBER, outcomes)
     fields = zip(numbers, repeat(None), repeat(_TIER_EVENTUAL), groups, zones, replicas)
-    return records(bulk.PutResult, fields)
+    return records(PutResult, fields)

@@ -40,8 +40,7 @@ from kvorum.node.ipc.calls import (
     uses_slot,
 )
 from kvorum.node.ipc.forwarded_put import AREA
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.calls import (
+from kvorum.wire.frames.calls import (
     CALLS_FIELD,
     HOST_METHODS,
     MESSAGE_BYTES_MAX,
@@ -49,8 +48,9 @@ from kvorum.v1.bulk.calls import (
     WINDOW,
     parse_call,
 )
+from kvorum.wire.frames.header import HEADER_BYTES, LAST, QUIET, Header, Opcode
 
-_CALL: Final = int(bulk.Opcode.CALL)
+_CALL: Final = int(Opcode.CALL)
 
 
 @dataclass(slots=True)
@@ -151,7 +151,7 @@ class ConnectionCalls:
         self._push = push
         self._call: _Call | None = None
 
-    def receive(self, header: bulk.Header, body: bytes, *, is_peer: bool) -> Job | None:
+    def receive(self, header: Header, body: bytes, *, is_peer: bool) -> Job | None:
         """Handle a CALL frame, or return the job that does so if it has payload."""
         job = self._receive(header, body, is_peer=is_peer)
         if header.payload_bytes:
@@ -159,9 +159,9 @@ class ConnectionCalls:
         next(job, None)  # it has nothing to wait for
         return None
 
-    def _receive(self, header: bulk.Header, body: bytes, *, is_peer: bool) -> Job:
+    def _receive(self, header: Header, body: bytes, *, is_peer: bool) -> Job:
         size = header.payload_bytes
-        self._context.counters.call_bytes_in += bulk.HEADER_BYTES + len(body) + size
+        self._context.counters.call_bytes_in += HEADER_BYTES + len(body) + size
         self._check_frame(header, opens=bool(body))
         start = self._open(header, body, is_peer=is_peer) if body else None
         call = self._call
@@ -172,7 +172,7 @@ class ConnectionCalls:
         target = area[offset : offset + size] if offset else memoryview(bytearray(size))
         call.users += 1
         call.received += header.count
-        call.is_closed = bool(header.flags & bulk.LAST)
+        call.is_closed = bool(header.flags & LAST)
         try:
             if size:
                 yield Payload(size, (target,))
@@ -191,7 +191,7 @@ class ConnectionCalls:
         if call is not None and call.is_started:
             self._relay.send(CallInput(call.number, is_cancelled=True))
 
-    def _check_frame(self, header: bulk.Header, *, opens: bool) -> None:
+    def _check_frame(self, header: Header, *, opens: bool) -> None:
         """Reject an invalid frame. It cancels its call, which must not miss a message."""
         call = self._call
         try:
@@ -202,7 +202,7 @@ class ConnectionCalls:
             self.close()
             raise
 
-    def _open(self, header: bulk.Header, body: bytes, *, is_peer: bool) -> CallStart:
+    def _open(self, header: Header, body: bytes, *, is_peer: bool) -> CallStart:
         method, authorization = parse_call(body)
         if (method in HOST_METHODS) != self._relay.is_host:
             raise ProtocolVersionError(f"this node does not serve {method.name}", field="method")
@@ -221,7 +221,7 @@ class ConnectionCalls:
         if start is not None:
             call.is_started = True
             call.users += 1  # until the handler's last output
-        is_quiet = bool(flags & bulk.QUIET)
+        is_quiet = bool(flags & QUIET)
         self._relay.send(CallInput(call.number, start, message, is_quiet, call.is_closed))
 
     def _respond(self, call: _Call, output: CallOutput) -> None:
@@ -261,8 +261,8 @@ class ConnectionCalls:
         self._relay.release(call)
 
 
-def _check_message(header: bulk.Header, bytes_max: int) -> None:
-    if header.count > 1 or not (header.count or header.flags & bulk.LAST):
+def _check_message(header: Header, bytes_max: int) -> None:
+    if header.count > 1 or not (header.count or header.flags & LAST):
         raise InvalidArgumentError(
             f"the frame has {header.count} messages", field="header.count", limit="1; 0 with LAST"
         )
@@ -274,7 +274,7 @@ def _check_message(header: bulk.Header, bytes_max: int) -> None:
         )
 
 
-def _check_order(call: _Call, header: bulk.Header, *, opens: bool) -> None:
+def _check_order(call: _Call, header: Header, *, opens: bool) -> None:
     if opens or call.is_closed:
         raise InvalidArgumentError(
             f"call {call.request_id} has not ended", field="header", limit="one call at a time"

@@ -18,21 +18,15 @@ from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Step
 from kvorum.node.bulk.connections.reactor import STEP_BYTES
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.role import reply
-from kvorum.node.engine.events import (
-    BeginReadBatch,
-    Cold,
-    CorruptPart,
-    EndRead,
-    Miss,
-    NamespaceId,
-    PartSpan,
-)
-from kvorum.node.engine.events.tiers import Purpose
-from kvorum.v1 import bulk
+from kvorum.node.engine.events.base import Miss, NamespaceId
+from kvorum.node.engine.events.blocks import BeginReadBatch, CorruptPart, EndRead, PartSpan
+from kvorum.node.engine.events.tiers import Cold, Purpose
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.reads import GetItem, Part, Parts, ReadArgs, pack_parts, pack_verdicts
 
 _ITEMS: Final = limits.BULK_REPLY_ITEMS_MAX
 _BYTES: Final = limits.BULK_REPLY_BYTES
-_GET: Final = int(bulk.Opcode.GET)
+_GET: Final = int(Opcode.GET)
 _IDENTITY: Final = itemgetter(0, 1, 2)
 _SLOT: Final = itemgetter(3)
 _RUN: Final = itemgetter(3, 4)
@@ -52,14 +46,14 @@ class GrantedParts(NamedTuple):
 
     grant_id: int
     granted: int
-    parts: list[bulk.Part]
+    parts: list[Part]
     size: int
 
 
 class BatchRead:
     """Obtains read grants for the items of one GET, VIEW or REPORT."""
 
-    def __init__(self, context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs) -> None:
+    def __init__(self, context: ServerContext, ns: NamespaceHandle, request: ReadArgs) -> None:
         self.items = request.items
         self._context = context
         self._ns = ns
@@ -119,9 +113,7 @@ class BatchRead:
         if grant_id:
             self._context.driver.apply(EndRead(grant_id))
 
-    def _request(
-        self, requested: Sequence[bulk.GetItem]
-    ) -> tuple[int, list[PartSpan | Miss | Cold]]:
+    def _request(self, requested: Sequence[GetItem]) -> tuple[int, list[PartSpan | Miss | Cold]]:
         """Open a read of the items up to the first cold one, whose `Cold` is the last answer."""
         driver, role = self._context.driver, self._context.role
         ours, foreign = requested, set[int]()
@@ -147,30 +139,30 @@ class BatchRead:
                 break
         return grant_id, merged
 
-    def _part(self, index: int, item: bulk.GetItem, answer: PartSpan | Miss | Cold) -> bulk.Part:
+    def _part(self, index: int, item: GetItem, answer: PartSpan | Miss | Cold) -> Part:
         if type(answer) is PartSpan:
             return _range(index, item, answer)
         miss = answer if isinstance(answer, Miss) else Miss.EVICTED
         if self._lease_broken and miss not in _KEPT_REASONS:
             miss = Miss.STALE_EPOCH
-        return bulk.Part(int(miss))
+        return Part(int(miss))
 
 
 def _granted_size(answer: PartSpan | Miss | Cold) -> int:
     return answer.size if type(answer) is PartSpan else 0
 
 
-@accelerated(bulk.Part, PartSpan)
+@accelerated(Part, PartSpan)
 def whole_parts(
-    answers: Sequence[PartSpan | Miss | Cold], requested: Sequence[bulk.GetItem]
-) -> list[bulk.Part] | None:
+    answers: Sequence[PartSpan | Miss | Cold], requested: Sequence[GetItem]
+) -> list[Part] | None:
     """Return the response items if each answer is a part that was requested whole; else None."""
     parts = []
     for span, item in zip(answers, requested, strict=False):
         if type(span) is not PartSpan or item.frame_begin or item.frame_end:
             return None
         offset, size, frame_sizes, checksums, group, codec = span
-        parts.append(bulk.Part(0, codec, group, offset, size, frame_sizes, checksums))
+        parts.append(Part(0, codec, group, offset, size, frame_sizes, checksums))
     return parts
 
 
@@ -187,7 +179,7 @@ def promote(context: ServerContext, namespace: NamespaceId, key: bytes, purpose:
         raise error
 
 
-def _range(index: int, item: bulk.GetItem, span: PartSpan) -> bulk.Part:
+def _range(index: int, item: GetItem, span: PartSpan) -> Part:
     """Return the requested frames of a part; raise `InvalidArgumentError` if out of range."""
     frames = len(span.frame_sizes)
     begin, end = item.frame_begin, item.frame_end or frames
@@ -201,12 +193,10 @@ def _range(index: int, item: bulk.GetItem, span: PartSpan) -> bulk.Part:
     sizes = span.frame_sizes[begin:end]
     offset = span.offset + sum(span.frame_sizes[:begin])
     checksums = span.frame_crc32c[4 * begin : 4 * end]
-    return bulk.Part(0, span.codec, span.group, offset, sum(sizes), sizes, checksums)
+    return Part(0, span.codec, span.group, offset, sum(sizes), sizes, checksums)
 
 
-def get(
-    context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs, request_id: int
-) -> Job:
+def get(context: ServerContext, ns: NamespaceHandle, request: ReadArgs, request_id: int) -> Job:
     """Serve GET in frames of up to 64 items and about 8 MiB, each with its own grant."""
     read = BatchRead(context, ns, request)
     start, total = 0, len(read.items)
@@ -218,7 +208,7 @@ def get(
             context.role,
             _GET,
             request_id,
-            bulk.pack_parts(bulk.Parts(start, 0, 0, 0, 0, parts)),
+            pack_parts(Parts(start, 0, 0, 0, 0, parts)),
             is_last=end == total,
             count=len(parts),
             payload_bytes=batch.size,
@@ -230,9 +220,7 @@ def get(
         yield OutgoingFrame(head, map(_RUN, parts), batch.grant_id, batch.granted, end == total)
 
 
-def report(
-    context: ServerContext, ns: NamespaceHandle, request: bulk.ReadArgs, request_id: int
-) -> Job:
+def report(context: ServerContext, ns: NamespaceHandle, request: ReadArgs, request_id: int) -> Job:
     """Serve REPORT: verify each whole part and drop those that are corrupt."""
     whole = [item._replace(frame_begin=0, frame_end=0) for item in request.items]
     read = BatchRead(context, ns, request._replace(items=whole))
@@ -251,13 +239,11 @@ def report(
                 context.end_read(batch.grant_id, batch.granted)
         context.counters.reports += 1
         dropped.append(is_corrupt)
-    body = bulk.pack_verdicts(dropped)
-    yield OutgoingFrame(
-        reply(context.role, bulk.Opcode.REPORT, request_id, body, count=len(dropped))
-    )
+    body = pack_verdicts(dropped)
+    yield OutgoingFrame(reply(context.role, Opcode.REPORT, request_id, body, count=len(dropped)))
 
 
-def _verify(context: ServerContext, part: bulk.Part) -> Generator[Step, None, bool]:
+def _verify(context: ServerContext, part: Part) -> Generator[Step, None, bool]:
     """Return whether a part in the arena matches its checksums."""
     sums, end = FrameSums(part.frame_sizes), part.offset + part.size
     for at in range(part.offset, end, STEP_BYTES):

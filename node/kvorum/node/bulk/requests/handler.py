@@ -33,32 +33,53 @@ from kvorum.node.bulk.requests.view import ViewLeases, view
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import read_only
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import EVENTUAL
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import (
+from kvorum.wire.frames.header import (
     BATCH_TRAILERS,
+    CALLS,
+    FDS,
+    LOCATE,
+    MODE,
     MULTIPLE,
     NODE_CHECKSUMS,
+    QUIET,
+    REPLY,
     STRIPES,
     STRONG_PUTS,
     SUPPLY,
     TALLIES,
+    TRAILER,
+    VERSION,
+    Header,
+    Opcode,
+    check_payload,
 )
-from kvorum.v1.bulk.pulls import parse_file_pull, parse_pull
-from kvorum.v1.bulk.session import parse_element_type
-from kvorum.v1.bulk.tallies import parse_tally
+from kvorum.wire.frames.pulls import parse_file_pull, parse_pull
+from kvorum.wire.frames.reads import parse_read
+from kvorum.wire.frames.session import (
+    AuthResult,
+    pack_stage,
+    pack_welcome,
+    parse_auth,
+    parse_element_type,
+    parse_open,
+    parse_release,
+    parse_stage,
+)
+from kvorum.wire.frames.tallies import parse_tally
+from kvorum.wire.frames.writes import parse_put
 
 Response: TypeAlias = "bytes | OutgoingFrame | Job | None"
 """A response, a job that produces one, or None for no response. Only a job receives payload."""
 
-_Serve: TypeAlias = "Callable[[bulk.Header, bytes], Response]"
+_Serve: TypeAlias = "Callable[[Header, bytes], Response]"
 
 _PING_BYTES_MAX: Final = 64
-_FOR_HOSTS: Final = {bulk.Opcode.AUTH, bulk.Opcode.CANCEL, bulk.Opcode.PING, bulk.Opcode.PULL}
+_FOR_HOSTS: Final = {Opcode.AUTH, Opcode.CANCEL, Opcode.PING, Opcode.PULL}
 """Not PULL_FILE, which reads the strong tier."""
-_WITH_PAYLOAD: Final = (int(bulk.Opcode.PUT), int(bulk.Opcode.CALL))
+_WITH_PAYLOAD: Final = (int(Opcode.PUT), int(Opcode.CALL))
 
 
 class RequestHandler:
@@ -90,48 +111,48 @@ class RequestHandler:
         self._staging: StagingBuffer | None = None
         self.handles: dict[int, NamespaceHandle] = {}
         serve: dict[int, _Serve] = {
-            bulk.Opcode.AUTH: self._auth,
-            bulk.Opcode.OPEN: self._open,
-            bulk.Opcode.LOOKUP: self._lookup,
-            bulk.Opcode.GET: self._get,
-            bulk.Opcode.PUT: self._put,
-            bulk.Opcode.VIEW: self._view,
-            bulk.Opcode.RELEASE: self._release,
-            bulk.Opcode.STAGE: self._stage,
-            bulk.Opcode.COMMIT: self._commit,
-            bulk.Opcode.REPORT: self._report,
-            bulk.Opcode.PING: self._ping,
-            bulk.Opcode.CANCEL: lambda _, __: None,  # the connection ends the request
-            bulk.Opcode.PULL: self._pull,
-            bulk.Opcode.PULL_FILE: self._pull,
-            bulk.Opcode.TALLY: self._tally,
+            Opcode.AUTH: self._auth,
+            Opcode.OPEN: self._open,
+            Opcode.LOOKUP: self._lookup,
+            Opcode.GET: self._get,
+            Opcode.PUT: self._put,
+            Opcode.VIEW: self._view,
+            Opcode.RELEASE: self._release,
+            Opcode.STAGE: self._stage,
+            Opcode.COMMIT: self._commit,
+            Opcode.REPORT: self._report,
+            Opcode.PING: self._ping,
+            Opcode.CANCEL: lambda _, __: None,  # the connection ends the request
+            Opcode.PULL: self._pull,
+            Opcode.PULL_FILE: self._pull,
+            Opcode.TALLY: self._tally,
         }
         if calls is not None:
-            serve[bulk.Opcode.CALL] = partial(self._call, calls)
+            serve[Opcode.CALL] = partial(self._call, calls)
         self._serve = {int(opcode): one for opcode, one in serve.items()}
 
-    def handle(self, header: bulk.Header, body: bytes) -> Response:
+    def handle(self, header: Header, body: bytes) -> Response:
         """Serve one request; raise `KvorumError` to reject it. AUTH must come first."""
         context = self._context
         if self.session is not None:
             if (now_ms := context.driver.clock.now_ms()) >= self.session.expires_ms:
                 self.session.check(now_ms)
-        elif header.opcode != bulk.Opcode.AUTH:
+        elif header.opcode != Opcode.AUTH:
             raise UnauthenticatedError(
                 f"expected AUTH as the first frame, got opcode {header.opcode}",
                 field="header.opcode",
             )
         serve = self._serve.get(header.opcode)
-        if serve is None or header.flags & bulk.REPLY:
+        if serve is None or header.flags & REPLY:
             raise ProtocolVersionError(
                 f"unsupported request opcode {header.opcode}",
                 field="header.opcode",
-                limit=f"version {bulk.VERSION}",
+                limit=f"version {VERSION}",
             )
         if header.epoch != context.role.epoch or header.incarnation:
             context.role.check(header.epoch, header.incarnation)
         if header.payload_bytes and header.opcode not in _WITH_PAYLOAD:
-            bulk.check_payload(header, 0)
+            check_payload(header, 0)
         return serve(header, body)
 
     def is_tight(self) -> bool:
@@ -152,8 +173,8 @@ class RequestHandler:
             self._context.tenants.leave(self.session.tenant)
         self._closed = True
 
-    def _auth(self, header: bulk.Header, body: bytes) -> Response:
-        auth = bulk.parse_auth(body)
+    def _auth(self, header: Header, body: bytes) -> Response:
+        auth = parse_auth(body)
         context, role, settings = self._context, self._context.role, self._context.settings
         session = context.sessions.find(auth.token)
         if session is None:
@@ -177,12 +198,12 @@ class RequestHandler:
                 self._shares = False
                 denied = self._serve.keys() - _FOR_HOSTS
                 if context.one_sided:
-                    denied.discard(bulk.Opcode.RELEASE)
+                    denied.discard(Opcode.RELEASE)
                 self._serve |= dict.fromkeys(denied, _deny_host)
         self.session = session
         self._is_tallied = bool(header.flags & TALLIES)
         board = context.board if self._shares else None
-        welcome = bulk.AuthResult(
+        welcome = AuthResult(
             session_ms=max(session.expires_ms - context.driver.clock.now_ms(), 0),
             requests_max=settings.requests_max,
             handles_max=settings.handles_max,
@@ -194,21 +215,21 @@ class RequestHandler:
             zone=role.zone,
         )
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
-        flags = bulk.TRAILER | BATCH_TRAILERS | bulk.MODE | TALLIES | SUPPLY | NODE_CHECKSUMS
+        flags = TRAILER | BATCH_TRAILERS | MODE | TALLIES | SUPPLY | NODE_CHECKSUMS
         if self._calls is not None:
-            flags |= bulk.CALLS
+            flags |= CALLS
         if self._forwarder is not None:
             flags |= STRONG_PUTS
         if context.counters.connections <= settings.connections_max // 2:
             flags |= STRIPES
-        return self._with_files(header, bulk.pack_welcome(welcome), files, flags)
+        return self._with_files(header, pack_welcome(welcome), files, flags)
 
-    def _call(self, calls: ConnectionCalls, header: bulk.Header, body: bytes) -> Response:
+    def _call(self, calls: ConnectionCalls, header: Header, body: bytes) -> Response:
         is_peer = self.session is not None and self.session.is_peer
         return calls.receive(header, body, is_peer=is_peer)
 
-    def _open(self, header: bulk.Header, body: bytes) -> Response:
-        opening = bulk.parse_open(body)
+    def _open(self, header: Header, body: bytes) -> Response:
+        opening = parse_open(body)
         limit = self._context.settings.handles_max
         if len(self.handles) >= limit:
             raise OverloadedError(
@@ -233,53 +254,51 @@ class RequestHandler:
         )
         return reply(self._context.role, header.opcode, header.request_id, handle=handle)
 
-    def _lookup(self, header: bulk.Header, body: bytes) -> Response:
+    def _lookup(self, header: Header, body: bytes) -> Response:
         ns = self.handles.get(header.handle) or self._ns(header)
         return lookup(self._context, ns, header, body, can_locate=self.views is not None)
 
-    def _tally(self, header: bulk.Header, body: bytes) -> Response:
+    def _tally(self, header: Header, body: bytes) -> Response:
         self._context.driver.apply(AddTally(self._ns(header).namespace, parse_tally(header, body)))
-        if header.flags & bulk.QUIET:
+        if header.flags & QUIET:
             return None
         return reply(self._context.role, header.opcode, header.request_id)
 
-    def _get(self, header: bulk.Header, body: bytes) -> Response:
-        return get(
-            self._context, self._ns(header), bulk.parse_read(header, body), header.request_id
-        )
+    def _get(self, header: Header, body: bytes) -> Response:
+        return get(self._context, self._ns(header), parse_read(header, body), header.request_id)
 
-    def _pull(self, header: bulk.Header, body: bytes) -> Response:
+    def _pull(self, header: Header, body: bytes) -> Response:
         if self.session is None or not (self.session.is_peer or self.session.is_host):
             raise PermissionDeniedError("PULL requires a node's session", field="session")
-        if header.opcode == bulk.Opcode.PULL_FILE:
+        if header.opcode == Opcode.PULL_FILE:
             return pull_file(self._context, parse_file_pull(header, body), header.request_id)
-        views = self.views if header.flags & bulk.LOCATE and self._context.one_sided else None
+        views = self.views if header.flags & LOCATE and self._context.one_sided else None
         request = parse_pull(header, body)
         return pull(self._context, self.session.tenant, request, header.request_id, views)
 
-    def _report(self, header: bulk.Header, body: bytes) -> Response:
-        reading = bulk.parse_read(header, body)
+    def _report(self, header: Header, body: bytes) -> Response:
+        reading = parse_read(header, body)
         return report(self._context, self._ns(header), reading, header.request_id)
 
-    def _view(self, header: bulk.Header, body: bytes) -> Response:
+    def _view(self, header: Header, body: bytes) -> Response:
         views, context, number = self.views, self._context, header.request_id
         if views is None:
             raise _no_shared_memory("VIEW")
-        ns, request = self._ns(header), bulk.parse_read(header, body)
+        ns, request = self._ns(header), parse_read(header, body)
         return view(context, views, ns, request, number)
 
-    def _release(self, header: bulk.Header, body: bytes) -> Response:
+    def _release(self, header: Header, body: bytes) -> Response:
         if self.views is None:
             raise _no_shared_memory("RELEASE")
-        for lease in bulk.parse_release(header, body):
+        for lease in parse_release(header, body):
             self.views.release(lease)
         return None
 
-    def _put(self, header: bulk.Header, body: bytes) -> Response:
+    def _put(self, header: Header, body: bytes) -> Response:
         ns = self._ns(header)
-        request = bulk.parse_put(header, body)
-        trailer_bytes = trailer_size(request) if header.flags & bulk.TRAILER else 0
-        bulk.check_payload(header, request.size + trailer_bytes)
+        request = parse_put(header, body)
+        trailer_bytes = trailer_size(request) if header.flags & TRAILER else 0
+        check_payload(header, request.size + trailer_bytes)
         context = self._context
         if not trailer_bytes and self._forwarder is not None and self._is_strong(ns):
             source = StrongPutReceiver(request.size)
@@ -288,8 +307,8 @@ class RequestHandler:
         write = BatchWrite(context, ns, request, window_bytes=window_bytes)
         return put(context, write, header.request_id, trailer_bytes)
 
-    def _stage(self, header: bulk.Header, body: bytes) -> Response:
-        size = bulk.parse_stage(body)
+    def _stage(self, header: Header, body: bytes) -> Response:
+        size = parse_stage(body)
         if not self._shares:
             raise _no_shared_memory("STAGE")
         if self._staging is not None:
@@ -298,11 +317,11 @@ class RequestHandler:
         if header.flags & MULTIPLE:
             size = enlarged_size(size, self._context.staged, self._context.arena.capacity)
         self._staging = StagingBuffer(self._context, size)
-        return self._with_files(header, bulk.pack_stage(size), (self._staging.descriptor(),))
+        return self._with_files(header, pack_stage(size), (self._staging.descriptor(),))
 
-    def _commit(self, header: bulk.Header, body: bytes) -> Response:
+    def _commit(self, header: Header, body: bytes) -> Response:
         ns = self._ns(header)
-        put = bulk.parse_put(header, body)
+        put = parse_put(header, body)
         if self._staging is None:
             raise InvalidArgumentError(
                 "COMMIT without a staging buffer", field="stage", hint="send STAGE first"
@@ -319,11 +338,11 @@ class RequestHandler:
         record = self._context.driver.engine.namespace(ns.namespace)
         return record is not None and record.policy.tier != EVENTUAL
 
-    def _ping(self, header: bulk.Header, body: bytes) -> Response:
+    def _ping(self, header: Header, body: bytes) -> Response:
         data = bytes(body[:_PING_BYTES_MAX])
         return reply(self._context.role, header.opcode, header.request_id, data)
 
-    def _ns(self, header: bulk.Header) -> NamespaceHandle:
+    def _ns(self, header: Header) -> NamespaceHandle:
         ns = self.handles.get(header.handle)
         if ns is None:
             raise InvalidArgumentError(
@@ -334,16 +353,16 @@ class RequestHandler:
         return ns
 
     def _with_files(
-        self, header: bulk.Header, body: bytes, files: tuple[int, ...], flags: int = 0
+        self, header: Header, body: bytes, files: tuple[int, ...], flags: int = 0
     ) -> OutgoingFrame:
-        flags |= bulk.FDS if files else 0
+        flags |= FDS if files else 0
         head = reply(self._context.role, header.opcode, header.request_id, body, flags=flags)
         return OutgoingFrame(head, files=files)
 
 
-def _deny_host(header: bulk.Header, _: bytes) -> Response:
+def _deny_host(header: Header, _: bytes) -> Response:
     raise PermissionDeniedError(
-        f"a host's session cannot send {bulk.Opcode(header.opcode).name}", field="session"
+        f"a host's session cannot send {Opcode(header.opcode).name}", field="session"
     )
 
 

@@ -11,12 +11,23 @@ from kvorum.core.lookups.block_states import with_shards
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.node.bulk.context import NamespaceHandle, ServerContext
 from kvorum.node.bulk.shm import pack_locations, pack_part_locations
-from kvorum.node.engine.events import Lookup, PartSpan
-from kvorum.node.engine.events.blocks import LocateParts
+from kvorum.node.engine.events.blocks import LocateParts, Lookup, PartSpan
 from kvorum.placement.block_routing import block_shards
-from kvorum.v1.bulk import DESCRIBE, LAST, LOCATE, MODE, QUIET, REPLY, Header, Opcode, pack_plain
-from kvorum.v1.bulk.header import EACH_PART, REPEATED, UNLEASE
-from kvorum.v1.bulk.lookups import FOUND, MODE_FLAGS, parse_lookup
+from kvorum.wire.frames.header import (
+    DESCRIBE,
+    EACH_PART,
+    LAST,
+    LOCATE,
+    MODE,
+    QUIET,
+    REPEATED,
+    REPLY,
+    UNLEASE,
+    Header,
+    Opcode,
+    pack_plain,
+)
+from kvorum.wire.frames.lookups import FOUND, MODE_FLAGS, parse_lookup
 
 _LOOKUP: Final = int(Opcode.LOOKUP)
 _LAST_REPLY: Final = REPLY | LAST

@@ -18,12 +18,13 @@ from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.requests.get import GrantedParts, promote
 from kvorum.node.bulk.requests.view import ViewLeases
 from kvorum.node.bulk.role import reply
-from kvorum.node.engine.events import Miss, NamespaceId
+from kvorum.node.engine.events.base import Miss, NamespaceId
 from kvorum.node.engine.events.tiers import Purpose
-from kvorum.node.runtime.storage.files import read_all
 from kvorum.node.runtime.storage.payload_paths import segment_path
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.pulls import CHUNK_BYTES, FileRange, PullArgs, PullLocation, pack_location
+from kvorum.system.files import read_all
+from kvorum.wire.frames.header import LOCATE, Opcode
+from kvorum.wire.frames.pulls import CHUNK_BYTES, FileRange, PullArgs, PullLocation, pack_location
+from kvorum.wire.frames.session import ViewLease
 
 _LEASE_MS: Final = 5_000
 """Of a block's location, unless the reader releases it."""
@@ -58,21 +59,21 @@ def pull(
             slot, generation, _, _ = views.open(
                 GrantedParts(grant_id, granted, [], granted), _LEASE_MS
             )
-            body = pack_location(PullLocation(bulk.ViewLease(slot, generation), runs))
+            body = pack_location(PullLocation(ViewLease(slot, generation), runs))
             head = reply(
                 context.role,
-                bulk.Opcode.PULL,
+                Opcode.PULL,
                 request_id,
                 body,
                 is_last=is_last,
-                flags=bulk.LOCATE,
+                flags=LOCATE,
                 count=1,
             )
             yield OutgoingFrame(head, is_last=is_last)
             continue
         head = reply(
             context.role,
-            bulk.Opcode.PULL,
+            Opcode.PULL,
             request_id,
             bytes((miss,)),
             is_last=is_last,
@@ -93,7 +94,7 @@ def pull_file(context: ServerContext, ranges: Sequence[FileRange], request_id: i
             left -= count
             head = reply(
                 context.role,
-                bulk.Opcode.PULL_FILE,
+                Opcode.PULL_FILE,
                 request_id,
                 is_last=not left,
                 payload_bytes=count,

@@ -17,9 +17,10 @@ from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame, Payload
 from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.requests.batch_write import BatchWrite
 from kvorum.node.bulk.role import reply
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.writes import PutArgs
 
-_PUT: Final = int(bulk.Opcode.PUT)
+_PUT: Final = int(Opcode.PUT)
 _CHECKSUMS: Final = attrgetter("frame_crc32c")
 
 
@@ -49,7 +50,7 @@ def put(context: ServerContext, write: BatchWrite, request_id: int, trailer_byte
     yield OutgoingFrame(reply(context.role, _PUT, request_id, body, count=len(write.items)))
 
 
-def trailer_size(request: bulk.PutArgs) -> int:
+def trailer_size(request: PutArgs) -> int:
     """Return the size of the checksum trailer of a PUT.
 
     Raises:

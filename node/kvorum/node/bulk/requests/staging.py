@@ -21,7 +21,8 @@ from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit
 from kvorum.node.bulk.requests.batch_write import BatchWrite
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import shared_file
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.writes import PutItem
 
 INLINE_BYTES: Final = 1 << 20
 """Largest copy done on the event loop: 1 MiB takes 0.2 ms, and a thread handoff 0.1 ms more."""
@@ -32,7 +33,7 @@ _FREE_SHARES: Final = 16
 """An enlarged buffer takes at most one such share of the free staging memory."""
 _ARENA_SHARES: Final = 64
 """And one such share of the arena, where a rank's parts wait for those of the other ranks."""
-_COMMIT: Final = int(bulk.Opcode.COMMIT)
+_COMMIT: Final = int(Opcode.COMMIT)
 _Copies: TypeAlias = tuple[list[memoryview], list[memoryview]]
 """Sources and their targets."""
 
@@ -85,7 +86,7 @@ class StagingBuffer:
         """Return a new descriptor of the buffer, which the caller closes."""
         return os.dup(self._fd)
 
-    def view(self, index: int, item: bulk.PutItem) -> memoryview:
+    def view(self, index: int, item: PutItem) -> memoryview:
         """Return an item's bytes; raise `InvalidArgumentError` if they exceed the buffer."""
         end = item.offset + item.size
         if end > self.size:

@@ -19,12 +19,13 @@ from kvorum.node.bulk.limits import RETRY_AFTER_S
 from kvorum.node.bulk.requests.staging import StagingBuffer
 from kvorum.node.bulk.role import reply
 from kvorum.node.ipc.forwarded_put import AREA, ForwardedPut, ForwardedPutResult
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Header
+from kvorum.wire.frames.writes import PutArgs, PutResult, pack_results
 
 FORWARDED_MAX: Final = 256
 """Forwarded writes that may await a response."""
 
-_Results: TypeAlias = "asyncio.Future[Sequence[bulk.PutResult]]"
+_Results: TypeAlias = "asyncio.Future[Sequence[PutResult]]"
 
 
 class _Pending(NamedTuple):
@@ -103,7 +104,7 @@ class StrongPutForwarder:
         self,
         source: StagingBuffer | StrongPutReceiver,
         ns: NamespaceHandle,
-        put: bulk.PutArgs,
+        put: PutArgs,
         left_s: float,
         bytes_max: int,
     ) -> _Results:
@@ -177,8 +178,8 @@ def forward_write(
     context: ServerContext,
     forwarder: StrongPutForwarder,
     ns: NamespaceHandle,
-    put: bulk.PutArgs,
-    header: bulk.Header,
+    put: PutArgs,
+    header: Header,
     source: StagingBuffer | StrongPutReceiver,
 ) -> Job:
     """Serve a strong-tier COMMIT or PUT by forwarding it."""
@@ -196,7 +197,7 @@ def forward_write(
         if isinstance(source, StrongPutReceiver):
             source.abort()
     results = done.result()
-    body = bulk.pack_results(results)
+    body = pack_results(results)
     head = reply(context.role, header.opcode, header.request_id, body, count=len(results))
     yield OutgoingFrame(head)
 

@@ -16,14 +16,16 @@ from kvorum.node.bulk.limits import RETRY_AFTER_S, ByteLimit
 from kvorum.node.bulk.requests.get import BatchRead, GrantedParts
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.shm import LeaseBoard
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.reads import Parts, ReadArgs, pack_parts
+from kvorum.wire.frames.session import ViewLease
 
 VIEW_ITEMS: Final = 256
 VIEW_BYTES: Final = 64 << 20
 SHARES: Final = 2
 """One connection's views may hold 1/SHARES of the grant limit."""
 
-_VIEW: Final = int(bulk.Opcode.VIEW)
+_VIEW: Final = int(Opcode.VIEW)
 _LEASE_MS_DEFAULT: Final = round(limits.LEASE_S_DEFAULT * 1000)
 
 
@@ -76,7 +78,7 @@ class ViewLeases:
         self._views[slot] = _View(generation, batch.grant_id, batch.granted, ends_ms)
         return slot, generation, lease_ms, ends_ms
 
-    def release(self, lease: bulk.ViewLease) -> None:
+    def release(self, lease: ViewLease) -> None:
         """End a view; stale leases and those of other connections are ignored."""
         view = self._views.get(lease.slot)
         if view is not None and view.generation == lease.generation:
@@ -105,7 +107,7 @@ def view(
     context: ServerContext,
     views: ViewLeases,
     ns: NamespaceHandle,
-    request: bulk.ReadArgs,
+    request: ReadArgs,
     request_id: int,
 ) -> Job:
     """Serve VIEW in frames of up to 256 locations, each frame with its own lease."""
@@ -119,7 +121,7 @@ def view(
             context.role,
             _VIEW,
             request_id,
-            bulk.pack_parts(bulk.Parts(start, *lease, batch.parts)),
+            pack_parts(Parts(start, *lease, batch.parts)),
             is_last=end == total,
             count=len(batch.parts),
         )

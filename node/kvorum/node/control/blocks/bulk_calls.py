@@ -33,7 +33,7 @@ from kvorum.node.ipc.calls import (
     uses_slot,
 )
 from kvorum.node.ipc.client import RemoteDriver
-from kvorum.v1.bulk.calls import HOST_METHODS, PATHS, WINDOW, Method
+from kvorum.wire.frames.calls import HOST_METHODS, PATHS, WINDOW, Method
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -10,18 +10,19 @@ import hashlib
 import secrets
 from typing import Final, NamedTuple
 
-from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import InvalidArgumentError, OverloadedError, UnauthenticatedError
 from kvorum.core.status.supply import SUPPLY_COUNTS
 from kvorum.core.status.tally import Tally
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Admission, Context
-from kvorum.node.engine.events import GetFilter, NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.blocks import GetFilter
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.ipc.data_settings import Endpoints
 from kvorum.node.ipc.messages import GetOneSided, OpenSession
 from kvorum.placement.credentials import HOST, PEER
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc
+from kvorum.wire.connections.endpoints import boot_id
 
 SESSION_BYTES: Final = 32
 SESSION_MS: Final = 300_000

@@ -28,16 +28,8 @@ from kvorum.node.control.rpc import proto_conversion
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.control.rpc.proto_conversion import block_stat, miss_value, put_result
-from kvorum.node.engine.events import (
-    BlockInfo,
-    Lookup,
-    Miss,
-    NamespaceId,
-    NamespaceRecord,
-    Pin,
-    Stat,
-    Touch,
-)
+from kvorum.node.engine.events.base import BlockInfo, Miss, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.blocks import Lookup, Pin, Stat, Touch
 from kvorum.placement.block_routing import block_shards
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame

@@ -19,15 +19,9 @@ from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, NamespaceNotFoundError, OverloadedError
 from kvorum.node.control.blocks.frame_packer import GetWriter, Send
 from kvorum.node.control.rpc.proto_conversion import check_frame_range, miss_value
-from kvorum.node.engine.events import (
-    BeginReadBatch,
-    Cold,
-    CorruptPart,
-    EndRead,
-    Miss,
-    NamespaceId,
-    PartSpan,
-)
+from kvorum.node.engine.events.base import Miss, NamespaceId
+from kvorum.node.engine.events.blocks import BeginReadBatch, CorruptPart, EndRead, PartSpan
+from kvorum.node.engine.events.tiers import Cold
 from kvorum.node.ipc.messages import PromoteCold
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.v1 import cache_pb2

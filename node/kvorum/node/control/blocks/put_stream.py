@@ -24,14 +24,11 @@ from kvorum.core.errors import (
 from kvorum.core.validation import check_count
 from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.control.rpc.proto_conversion import check_payload, not_owned
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Condition, NamespaceId, WriteItem, WriteReply
+from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
-    NamespaceId,
-    WriteItem,
-    WriteReply,
     WriteSpan,
 )
 from kvorum.node.runtime.driver import EngineClient

@@ -9,8 +9,6 @@ from typing import Final, cast
 import grpc
 import grpc.aio
 
-from kvorum.client.options import Tls
-from kvorum.client.transport.batch import BatchChannel
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.node.config import NodeConfig
@@ -18,7 +16,7 @@ from kvorum.node.control.auth import credentials
 from kvorum.node.control.cluster.compression import Compressor
 from kvorum.node.control.cluster.peer import Peer
 from kvorum.node.control.cluster.peer_calls import BULK, GRPC, PeerBulk
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system.channels import (
     FIXED_WINDOW_OPTIONS,
     Options,
@@ -30,6 +28,8 @@ from kvorum.system.proxy import proxy_option
 from kvorum.system.tls_files import TlsFiles
 from kvorum.v1 import common_pb2
 from kvorum.v1.zone_traffic import ZONE_HEADER
+from kvorum.wire.batch import BatchChannel
+from kvorum.wire.options import Tls
 
 _HEAD_BYTES_MAX: Final = 64 << 10
 

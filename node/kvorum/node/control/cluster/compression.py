@@ -18,9 +18,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.pacing.backoff import Backoff
-from kvorum.node.engine.events import NamespaceId, Snapshot
+from kvorum.core.parsing.values import split_address
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.blocks import Snapshot
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member, split_address
+from kvorum.placement.topology import Member
 from kvorum.v1 import replication_pb2
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from kvorum.consensus.machines import Change, ControlMachine, MalformedError, NamespaceEntry
+from kvorum.consensus.machines.change_feed import Change
 from kvorum.consensus.machines.control.commands import decode_slots
 from kvorum.consensus.machines.control.credentials import decode_credential, is_credential
 from kvorum.consensus.machines.control.machine import (
@@ -21,6 +21,7 @@ from kvorum.consensus.machines.control.machine import (
     POLICY,
     QUOTA,
     SLOTS,
+    ControlMachine,
 )
 from kvorum.consensus.machines.control.migrations import MoveEntry, name_of
 from kvorum.consensus.machines.control.namespaces import (
@@ -30,19 +31,23 @@ from kvorum.consensus.machines.control.namespaces import (
     PREFERS_LATENCY,
     TOMBSTONES_MAX,
     HostLeaseEntry,
+    NamespaceEntry,
     NamespacePolicy,
     fingerprint_of,
 )
 from kvorum.consensus.machines.control.nodes import LeaderEntry, NodeEntry, ValueEntry
+from kvorum.consensus.machines.encoding import MalformedError
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.control.cluster.fencing import POLICY_PREFIX
 from kvorum.node.control.cluster.group import AppliedIndex, ChangeNotifier, Group, KeepaliveTimer
 from kvorum.node.control.cluster.incarnation import CLUSTER_POLICY, decode_incarnation
-from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy, SetQuota
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, SetQuota
 from kvorum.node.ipc.messages import SetSynced
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member, SlotMap
 from kvorum.placement.credentials import Credential
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 
 UPDATE_CHANGES_MAX: Final = 256
 UPDATE_BYTES_MAX: Final = 2 << 20

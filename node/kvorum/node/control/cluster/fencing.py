@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control.commands import LeaseGuard
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core.errors import LeaseExpiredError
 
 AUTOSCALER_LEASE: Final = "autoscaler"

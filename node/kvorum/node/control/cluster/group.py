@@ -8,12 +8,13 @@ import itertools
 from collections.abc import AsyncIterator, Callable
 from typing import Final, Generic, Protocol, TypeVar
 
-from kvorum.consensus import Status, Subscriber
-from kvorum.consensus.interface import Event
-from kvorum.consensus.machines import ControlMachine, Kind, Machine, Proposal, Result
+from kvorum.consensus.interface import Event, Status, Subscriber
+from kvorum.consensus.machines.base import Machine
+from kvorum.consensus.machines.command import Kind, Proposal, Result
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import error_fields
 from kvorum.core.errors import UnavailableError
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.system import periodic
 
 M_co = TypeVar("M_co", bound=Machine, covariant=True)

@@ -11,7 +11,7 @@ from kvorum.consensus.machines.control.host_logs import is_valid
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.node.ipc.host_messages import ReadUnlogged
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement.host_changes import Action, HostChange, Page, Position
+from kvorum.placement.hosts.changes import Action, HostChange, Page, Position
 from kvorum.v1 import host_pb2
 
 _LOG: Final = logging.getLogger(__name__)

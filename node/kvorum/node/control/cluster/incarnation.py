@@ -13,7 +13,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from kvorum.node.runtime.storage.files import errno_name, read_checksummed, write_checksummed
+from kvorum.system.files import errno_name, read_checksummed, write_checksummed
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -22,6 +22,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.pacing.backoff import Backoff
+from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.auth import credentials
 from kvorum.node.control.certificates import setting_file_errors
@@ -29,8 +30,9 @@ from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.state import FILE, ClusterState, RedactedState
 from kvorum.node.runtime import tls_checks
-from kvorum.node.runtime.storage.files import sync_path
-from kvorum.placement import ClusterFile, Member, split_address
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.topology import Member
+from kvorum.system.files import sync_path
 from kvorum.system.tls_files import TlsFiles
 from kvorum.v1 import cluster_pb2, membership_pb2, membership_pb2_grpc
 

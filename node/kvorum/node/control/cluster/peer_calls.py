@@ -19,20 +19,20 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from kvorum.client.options import Tls, Transport
-from kvorum.client.transport.bulk.call import CONNECT_S, AsyncCall, Call
-from kvorum.client.transport.bulk.endpoints import Endpoint, resolved
-from kvorum.client.transport.bulk.executor import TRANSFER_THREADS_MAX, IoExecutor
-from kvorum.client.transport.bulk.pool import ConnectionPool
-from kvorum.client.transport.rpc import request_context
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
+from kvorum.core.parsing.values import split_address
 from kvorum.node.ipc.data_settings import OneSidedAccess
 from kvorum.node.ipc.messages import PullSource
-from kvorum.placement import split_address
 from kvorum.system.proxy import peer_proxy
 from kvorum.v1 import bulk_pb2, bulk_pb2_grpc, status
-from kvorum.v1.bulk.calls import Method
+from kvorum.v1.context import request_context
 from kvorum.v1.frames import Frame, serialize
+from kvorum.wire.connections.call import CONNECT_S, AsyncCall, Call
+from kvorum.wire.connections.endpoints import Endpoint, resolved
+from kvorum.wire.connections.executor import TRANSFER_THREADS_MAX, IoExecutor
+from kvorum.wire.connections.pool import ConnectionPool
+from kvorum.wire.frames.calls import Method
+from kvorum.wire.options import Tls, Transport
 
 _LOG: Final = logging.getLogger(__name__)
 

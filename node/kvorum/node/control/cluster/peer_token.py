@@ -16,15 +16,16 @@ from kvorum.core.errors import (
     PermissionDeniedError,
     UnauthenticatedError,
 )
-from kvorum.core.parsing.documents import read_text
 from kvorum.core.parsing.values import parse_token
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.auth import Authenticator, Caller, credentials
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.join import first_response
 from kvorum.node.control.cluster.state import RedactedState
-from kvorum.placement import ClusterFile, ClusterMap
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.topology import ClusterMap
 from kvorum.system import periodic
+from kvorum.system.files import read_text
 from kvorum.v1 import membership_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -18,9 +18,11 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.state import ClusterState, contradiction, slot_difference
-from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import Credential
 from kvorum.placement.moves import COPYING, SWITCHED, served
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -14,13 +14,15 @@ from typing import Final
 
 import msgspec
 
-from kvorum.consensus.machines import MalformedError
 from kvorum.consensus.machines.control.commands import decode_slots
+from kvorum.consensus.machines.encoding import MalformedError
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import tenant_salt
-from kvorum.node.runtime.storage.files import read_checksummed, write_checksummed
-from kvorum.placement import ClusterFile, ClusterMap, Member, SlotMap, SlotRun
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import HOST, Credential, RedactedFile, effective
+from kvorum.placement.slots import SlotMap, SlotRun
+from kvorum.placement.topology import ClusterMap, Member
+from kvorum.system.files import read_checksummed, write_checksummed
 
 _LOG: Final = logging.getLogger(__name__)
 

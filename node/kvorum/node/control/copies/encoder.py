@@ -19,17 +19,20 @@ from kvorum.core.checksum import verify
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError
 from kvorum.node.control.blocks.frame_packer import FRAME_HEAD_BYTES, FramePacker
 from kvorum.node.control.cluster.compression import Coded, Compressor, CompressPart
-from kvorum.node.engine.events import (
-    Corrupt,
-    EndRead,
+from kvorum.node.engine.events.base import (
     Miss,
     NamespaceId,
     ReplicaBlock,
     Replicate,
     ReplicateTombstone,
+)
+from kvorum.node.engine.events.blocks import (
+    Corrupt,
+    DescribeReplicas,
+    DropOverwritten,
+    EndRead,
     Snapshot,
 )
-from kvorum.node.engine.events.blocks import DescribeReplicas, DropOverwritten
 from kvorum.node.engine.replication_queue import QueueEntry
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.runtime.driver import EngineClient

@@ -18,11 +18,12 @@ from kvorum.node.control.copies.encoder import ReplicationEncoder, TrafficStats,
 from kvorum.node.control.copies.receiver import ReplicaStream
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context
-from kvorum.node.engine.events import BlockInfo, NamespaceId, NamespaceRecord, Replicate, Stat
+from kvorum.node.engine.events.base import BlockInfo, NamespaceId, NamespaceRecord, Replicate
+from kvorum.node.engine.events.blocks import Stat
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.engine.replication_queue import QueueEntry
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import edge_pb2, replication_pb2
 from kvorum.v1.frames import fill_frames
 

@@ -24,11 +24,11 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import Peer
 from kvorum.node.control.copies.fills import Filler, block_messages
-from kvorum.node.engine.events import DropSlots, Effect, NamespaceId, Refetch
-from kvorum.node.engine.events.cluster import Block, DropSuspects, Invalidate
+from kvorum.node.engine.events.base import Effect, NamespaceId, Refetch
+from kvorum.node.engine.events.cluster import Block, DropSlots, DropSuspects, Invalidate
 from kvorum.node.ipc.mirror_messages import LEASE_S, POLL_S
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import edge_pb2
 
 _LOG: Final = logging.getLogger(__name__)

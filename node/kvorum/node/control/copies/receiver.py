@@ -32,19 +32,15 @@ from kvorum.node.control.blocks.put_stream import PartWriter, check_next
 from kvorum.node.control.cluster.peer_calls import PeerBulk
 from kvorum.node.control.copies.encoder import LOST
 from kvorum.node.control.rpc.proto_conversion import check_payload, check_replica
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Extent, Miss, NamespaceId, Outcome, ReplicaBlock
+from kvorum.node.engine.events.blocks import (
     AbortReplica,
     ApplyTombstone,
     BeginReplica,
     CommitReplica,
-    Extent,
-    Miss,
-    NamespaceId,
-    Outcome,
-    ReplicaBlock,
+    DropOverwritten,
     ReplicaGrant,
 )
-from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.ipc.messages import PullReplicas, SyncDeletes
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.v1 import replication_pb2

@@ -11,7 +11,7 @@ from typing import Final
 from grpc_health.v1 import health, health_pb2
 
 from kvorum.node.control.health.checks import Checks
-from kvorum.node.http import Access, Request, Response, Route
+from kvorum.node.http.routes import Access, Request, Response, Route
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -12,13 +12,13 @@ import time
 from pathlib import Path
 from typing import Final, NoReturn
 
+from kvorum.core.parsing.values import split_address
 from kvorum.core.status.conditions import CONDITIONS
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.certificates import NodeCertificates
 from kvorum.node.control.health import connections
 from kvorum.node.control.rpc.interceptor import Admission
 from kvorum.node.runtime.process import descriptor_limit
-from kvorum.placement import split_address
 from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)

@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final, Protocol
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.events import NamespaceRecord
-from kvorum.placement import ClusterMap, Member
-from kvorum.placement.directory import location_ids, location_slot, pack_ids
+from kvorum.node.engine.events.base import NamespaceRecord
+from kvorum.placement.hosts.directory import location_ids, location_slot, pack_ids
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import host_pb2
 
 _HEDGE_S: Final = 0.05

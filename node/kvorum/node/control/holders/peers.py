@@ -21,9 +21,9 @@ from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.copies.fills import Filler
 from kvorum.node.control.holders.holder_health import HolderHealth
 from kvorum.node.control.rpc.context import ReadContext
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import common_pb2, edge_pb2, host_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -20,19 +20,19 @@ from kvorum.node.control.copies.fills import FILL_S_MAX
 from kvorum.node.control.holders.peers import blocks_message, is_host
 from kvorum.node.control.holders.remote_blocks import RemoteBlocks
 from kvorum.node.control.rpc.interceptor import remaining_s
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, host_leases_ms
+from kvorum.node.engine.events.cluster import (
     PINS_MAX,
+    FindSavedPins,
+    GetPinRoom,
+    ListChangedPins,
     ListPrefixes,
     MergePins,
-    NamespaceId,
-    NamespaceRecord,
     PinMark,
     PinResults,
 )
-from kvorum.node.engine.events.base import host_leases_ms
-from kvorum.node.engine.events.cluster import FindSavedPins, GetPinRoom, ListChangedPins
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import edge_pb2, host_pb2, replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -18,10 +18,11 @@ from kvorum.node.control.holders.holder_health import RecentCopies
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import CopyProgress, HostPeers, blocks_message
 from kvorum.node.control.rpc.proto_conversion import block_stat
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Stat, Touch
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.blocks import Stat, Touch
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.process import ignore_exception
-from kvorum.placement.host_changes import Follower, RunningCopy
+from kvorum.placement.hosts.changes import Follower, RunningCopy
 from kvorum.v1 import cache_pb2, edge_pb2, host_pb2
 
 SOURCES_MAX: Final = 65_536

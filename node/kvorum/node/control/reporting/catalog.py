@@ -17,7 +17,7 @@ from kvorum.core.status.conditions import CONDITIONS
 from kvorum.core.status.disk_status import drive_conditions
 from kvorum.core.status.histogram import Histogram
 from kvorum.core.status.supply import Source
-from kvorum.node.engine.events import Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.node.runtime.request_counts import CallStats, DataTimings
 from kvorum.system.exposition import Metric, Series
 from kvorum.v1 import cluster_pb2

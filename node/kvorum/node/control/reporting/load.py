@@ -8,7 +8,8 @@ from dataclasses import asdict
 from kvorum.core.status.histogram import Histogram
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.control.rpc.interceptor import Admission
-from kvorum.node.engine.events import GetReuse, Miss
+from kvorum.node.engine.events.base import Miss
+from kvorum.node.engine.events.load import GetReuse
 from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.runtime.driver import EngineClient

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.consensus.machines.control.namespaces import fingerprint_of
 from kvorum.node.control.cluster.control_view import ControlView
-from kvorum.node.http import Response
+from kvorum.node.http.routes import Response
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric as Family

@@ -11,7 +11,7 @@ from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.interceptor import Admission, Context
 from kvorum.node.control.rpc.proto_conversion import check_namespace
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.credentials import HOST, PEER
 from kvorum.v1 import common_pb2

@@ -31,7 +31,14 @@ from kvorum.core.validation import (
     check_name,
     check_range,
 )
-from kvorum.node.engine.events import BlockInfo, Miss, NamespaceRecord, Outcome, Policy, WriteReply
+from kvorum.node.engine.events.base import (
+    BlockInfo,
+    Miss,
+    NamespaceRecord,
+    Outcome,
+    Policy,
+    WriteReply,
+)
 from kvorum.placement.edges import Edge
 from kvorum.v1 import (
     cache_pb2,

@@ -6,16 +6,8 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.structures.columns import sorted_by
 from kvorum.core.validation import check_range
-from kvorum.node.engine.events import (
-    ApplyTombstone,
-    BlockInfo,
-    Delete,
-    Miss,
-    Pin,
-    Prune,
-    ReplicateTombstone,
-    Stat,
-)
+from kvorum.node.engine.events.base import BlockInfo, Miss, ReplicateTombstone
+from kvorum.node.engine.events.blocks import ApplyTombstone, Delete, Pin, Prune, Stat
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import NO_ROW

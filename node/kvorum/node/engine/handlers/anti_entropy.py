@@ -14,40 +14,36 @@ from kvorum.core.structures.columns import sorted_by
 from kvorum.core.structures.set_sketch import Sketch
 from kvorum.core.validation import check_range
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Miss, Replicate, ReplicateTombstone
+from kvorum.node.engine.events.cluster import (
     CLAIMS_MAX,
     COMPARED_MAX,
     DROPPED_MAX,
+    IN_USE_MS,
     SEARCHED_MAX,
+    USES_MIN,
     CheckClaims,
     Claim,
     ClaimResults,
     DropBlocks,
+    DropOlder,
     DropSlots,
+    DropSuspects,
     FindMissing,
     GetDigest,
+    GetHeldSlots,
     GetSketch,
+    Invalidate,
     ListBlocks,
+    ListLastUse,
+    ListMostUsed,
     ListOccupiedSlots,
     ListPrefixes,
     ListTombstones,
-    Miss,
-    NamespaceDigest,
-    Page,
-    Replicate,
-    ReplicateTombstone,
-)
-from kvorum.node.engine.events.cluster import (
-    IN_USE_MS,
-    USES_MIN,
-    DropOlder,
-    DropSuspects,
-    GetHeldSlots,
-    Invalidate,
-    ListLastUse,
-    ListMostUsed,
     ListVersions,
+    NamespaceDigest,
     NamespaceVersion,
+    Page,
     SetLastUse,
 )
 from kvorum.node.engine.index.namespaces import Namespace, block_hashes

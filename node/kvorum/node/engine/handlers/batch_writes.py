@@ -14,16 +14,13 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.core.errors import DrainingError, InternalError, KvorumError, NamespaceNotFoundError
 from kvorum.core.structures.columns import gather, present, records, scaled, scatter, split, take
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Condition, Outcome, Replicate, WriteReply
+from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     EvictAhead,
-    Outcome,
-    Replicate,
     WriteBatch,
-    WriteReply,
     WriteSpan,
 )
 from kvorum.node.engine.handlers.validation import are_valid_single_parts

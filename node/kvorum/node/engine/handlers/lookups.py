@@ -19,18 +19,15 @@ from kvorum.core.structures.bloom import BITS_PER_KEY, FILTER_BYTES_MAX, HASHES,
 from kvorum.core.structures.columns import gather, union, with_flag
 from kvorum.native import accelerated
 from kvorum.node.engine.clock import Clock
-from kvorum.node.engine.events import (
-    BlockView,
-    FilterView,
+from kvorum.node.engine.events.base import BlockView, FilterView, Miss, NamespaceId, ReadAhead
+from kvorum.node.engine.events.blocks import (
+    LocatedParts,
+    LocateParts,
     Lookup,
     LookupReply,
-    Miss,
-    NamespaceId,
     PartSpan,
     Touch,
 )
-from kvorum.node.engine.events.base import ReadAhead
-from kvorum.node.engine.events.blocks import LocatedParts, LocateParts
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.eviction.retention import LEASE_MS_END
 from kvorum.node.engine.eviction.segment_links import PromptPath

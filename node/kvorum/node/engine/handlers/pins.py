@@ -11,19 +11,17 @@ import numpy as np
 
 from kvorum.core import limits
 from kvorum.core.validation import check_range
-from kvorum.node.engine.events import (
-    PINS_MAX,
-    ListPins,
-    MergePins,
-    NamespaceId,
-    PinMark,
-    PinPage,
-    PinResults,
-)
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.cluster import (
+    PINS_MAX,
     FindSavedPins,
     GetPinRoom,
     ListChangedPins,
+    ListPins,
+    MergePins,
+    PinMark,
+    PinPage,
+    PinResults,
     ReleasePins,
 )
 from kvorum.node.engine.events.load import GetPinnedBytes

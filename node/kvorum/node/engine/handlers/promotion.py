@@ -6,8 +6,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.core.errors import InternalError, KvorumError, OverloadedError
-from kvorum.node.engine.events import AbortPromote, BeginPromote, CommitPromote, PromoteGrant
-from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.engine.events.tiers import (
+    AbortPromote,
+    BeginPromote,
+    CommitPromote,
+    PromoteGrant,
+    Purpose,
+)
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, RECODED

@@ -13,21 +13,17 @@ from numpy.typing import NDArray
 
 from kvorum.core.errors import InternalError, OverloadedError
 from kvorum.core.structures.columns import gather
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Event, Extent, Miss, NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.blocks import (
     BeginReadBatch,
-    Cold,
     Corrupt,
     CorruptPart,
     EndRead,
-    Event,
-    Extent,
-    Miss,
-    NamespaceId,
     PartSpan,
     ReadBatch,
-    ReplicaBlock,
     Snapshot,
 )
+from kvorum.node.engine.events.tiers import Cold
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import CANDIDATE, COLD, HAS_COPY, LIVE, PARKED, UNREADABLE
 from kvorum.node.engine.state import State

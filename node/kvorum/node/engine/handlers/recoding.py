@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from kvorum.core.errors import InternalError, KvorumError, OverloadedError
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Extent
+from kvorum.node.engine.events.blocks import EndRead
+from kvorum.node.engine.events.tiers import (
     AbortRecode,
     BeginRecode,
     CommitRecode,
-    EndRead,
-    Extent,
     Recodable,
     StageRecode,
 )

@@ -12,24 +12,24 @@ import numpy as np
 
 from kvorum.core.errors import InternalError, KvorumError, NamespaceNotFoundError
 from kvorum.core.structures.columns import scatter, take
-from kvorum.node.engine.events import (
-    AbortReplica,
-    BeginReplica,
-    CommitReplica,
+from kvorum.node.engine.events.base import (
     Extent,
     Miss,
     Outcome,
     ReplicaBlock,
-    ReplicaGrant,
     Replicate,
     ReplicateTombstone,
-    SetSkew,
 )
 from kvorum.node.engine.events.blocks import (
+    AbortReplica,
+    BeginReplica,
     BeginReplicas,
+    CommitReplica,
     CommitReplicas,
     DescribeReplicas,
     DropOverwritten,
+    ReplicaGrant,
+    SetSkew,
 )
 from kvorum.node.engine.events.tiers import BlockVersion
 from kvorum.node.engine.handlers.validation import check_replica

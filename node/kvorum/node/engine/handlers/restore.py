@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.structures.columns import capped, fill, flattened, take
-from kvorum.node.engine.events import ColdRows, RestoreColdBatch
+from kvorum.node.engine.events.tiers import ColdRows, RestoreColdBatch
 from kvorum.node.engine.handlers.replicas import ReplicaHandler
 from kvorum.node.engine.handlers.tiers import HANDLE_END
 from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_replica

@@ -8,18 +8,17 @@ import numpy as np
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.structures.columns import sorted_by
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Extent, Miss, NamespaceId
+from kvorum.node.engine.events.tiers import (
     BeginDemote,
     DemoteBlocks,
     Demotion,
     DemotionBatch,
-    Extent,
     ForgetCold,
-    Miss,
-    NamespaceId,
+    ListInUse,
+    MarkInUse,
     SetCold,
 )
-from kvorum.node.engine.events.tiers import ListInUse, MarkInUse
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, RECODED
 from kvorum.node.engine.state import State

@@ -9,7 +9,8 @@ import numpy as np
 
 from kvorum.core.config.tuning import canonical_eviction
 from kvorum.core.structures.columns import take
-from kvorum.node.engine.events import ListPopular, MakeRoom, NamespaceId, SetEviction
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.load import ListPopular, MakeRoom, SetEviction
 from kvorum.node.engine.eviction.registry import POLICIES
 from kvorum.node.engine.eviction.switch import PolicySwitch
 from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, REACHABLE

@@ -13,7 +13,7 @@ from kvorum.core.config.codec_policy import LOSSY_CLASSES
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError
 from kvorum.core.keys import slot_of
 from kvorum.core.validation import check_range
-from kvorum.node.engine.events import ReplicaBlock, WriteItem
+from kvorum.node.engine.events.base import ReplicaBlock, WriteItem
 from kvorum.node.engine.index.namespaces import Namespace
 
 CODECS_END: Final = 256

@@ -5,14 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
-from kvorum.node.engine.events import (
-    BeginWriteBatch,
-    Condition,
-    Outcome,
-    Replicate,
-    WriteItem,
-    WriteReply,
-)
+from kvorum.node.engine.events.base import Condition, Outcome, Replicate, WriteItem, WriteReply
+from kvorum.node.engine.events.blocks import BeginWriteBatch
 from kvorum.node.engine.handlers.validation import check_item
 from kvorum.node.engine.index.insertion import InsertBatch
 from kvorum.node.engine.index.namespaces import Namespace

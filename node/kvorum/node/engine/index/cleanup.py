@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import Effect, Miss, Refetch
+from kvorum.node.engine.events.base import Effect, Miss, Refetch
 from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces
 from kvorum.node.engine.index.store import BlockStore

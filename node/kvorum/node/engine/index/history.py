@@ -8,7 +8,7 @@ from itertools import repeat
 from typing import Final
 
 from kvorum.core.structures.columns import prefixed, present
-from kvorum.node.engine.events import Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.node.engine.index.namespaces import Namespace
 
 _REASON_BITS: Final = 8

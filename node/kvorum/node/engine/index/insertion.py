@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from kvorum.core.structures.columns import ends, fill, group_sums, present, scaled, scatter
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import ReplicaBlock, WriteItem
+from kvorum.node.engine.events.base import ReplicaBlock, WriteItem
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.namespaces import Namespace, key_words

@@ -24,7 +24,8 @@ from kvorum.core.errors import (
 from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.core.keys import blocks_per_segment
 from kvorum.core.layout import BlockLayout
-from kvorum.node.engine.events import BUCKETS, Condition, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import Condition, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.cluster import BUCKETS
 
 _FACTOR: Final = 0x9E3779B97F4A7C15
 _MASK: Final = (1 << 64) - 1

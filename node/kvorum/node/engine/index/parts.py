@@ -25,7 +25,8 @@ from kvorum.core.structures.columns import (
     take,
 )
 from kvorum.native import accelerated
-from kvorum.node.engine.events import Extent, PartSpan
+from kvorum.node.engine.events.base import Extent
+from kvorum.node.engine.events.blocks import PartSpan
 from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, OFFLOADED, UNUSED, Allocator
 

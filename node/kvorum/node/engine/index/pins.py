@@ -24,14 +24,8 @@ from typing import Final, NamedTuple
 
 from kvorum.core.structures.fair_record import FairRecord, HighWaterMarks
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import (
-    PINS_MAX,
-    Event,
-    NamespaceId,
-    NamespaceRecord,
-    PinMark,
-    PinPage,
-)
+from kvorum.node.engine.events.base import Event, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.cluster import PINS_MAX, PinMark, PinPage
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import DISPLACED, REACHABLE

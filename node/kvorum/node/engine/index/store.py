@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from kvorum.core.structures.columns import fill, gather, scatter
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import DropCold, Effect, Miss, ReplicaBlock, SegmentEvicted
+from kvorum.node.engine.events.base import DropCold, Effect, Miss, ReplicaBlock, SegmentEvicted
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.copies import ColdCopies
 from kvorum.node.engine.index.history import MissHistory

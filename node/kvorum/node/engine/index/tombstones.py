@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from kvorum.core.structures.fair_record import FairRecord
 from kvorum.node.engine.clock import COUNTER_BITS, Clock
-from kvorum.node.engine.events import Effect, Event, NamespaceId, PersistTombstone
+from kvorum.node.engine.events.base import Effect, Event, NamespaceId, PersistTombstone
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.watermarks import Watermarks
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from kvorum.core.errors import QuotaError
-from kvorum.node.engine.events import SetQuota
+from kvorum.node.engine.events.blocks import SetQuota
 from kvorum.node.engine.events.tiers import SetColdCapacity
 from kvorum.node.engine.index.namespaces import Namespace, Namespaces, TenantUsage
 

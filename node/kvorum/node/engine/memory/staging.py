@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import Condition, WriteItem
+from kvorum.node.engine.events.base import Condition, WriteItem
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.memory.reservations import Reservations

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from kvorum.core.structures.columns import gather
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.events import Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.store import BlockStore

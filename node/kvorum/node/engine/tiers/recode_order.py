@@ -8,7 +8,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.node.engine.events import BeginRecode, NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.tiers import BeginRecode
 from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, NO_RECODE, RECODED
 from kvorum.node.engine.state import State
 

@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.node.engine.events import BeginDemote
+from kvorum.node.engine.events.tiers import BeginDemote
 from kvorum.node.engine.index.table import DISPLACED, HAS_COPY, LIVE, NO_ROW, REACHABLE
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.recode_order import RecodeOrder

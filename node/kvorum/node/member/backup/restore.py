@@ -12,7 +12,8 @@ from collections.abc import AsyncIterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from kvorum.consensus.machines import Kind, NamespaceEntry, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.consensus.machines.shard.commands import Condition
 from kvorum.consensus.machines.shard.named_values import NAME_BYTES_MAX
 from kvorum.consensus.machines.shard.slot_ownership import NUMBER_MAX, Transition, TransitionSlots

@@ -22,11 +22,11 @@ from kvorum.node.control.cluster.peer import Peer
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.engine.clock import AHEAD_MS_MAX
-from kvorum.node.engine.events import SetSkew
+from kvorum.node.engine.events.blocks import SetSkew
 from kvorum.node.member.cluster.latency import LatencyWindow
 from kvorum.node.member.cluster.membership import Membership, later_incarnation
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1 import node_health_pb2, replication_pb2
 

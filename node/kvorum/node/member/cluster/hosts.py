@@ -21,8 +21,8 @@ from kvorum.core.status.tally import COUNT_MAX
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.placement.directory import HOSTS_MAX, Directory
-from kvorum.placement.host_serials import HostProgress, Serials
+from kvorum.placement.hosts.directory import HOSTS_MAX, Directory
+from kvorum.placement.hosts.serials import HostProgress, Serials
 from kvorum.system import periodic
 from kvorum.v1 import host_pb2, load_pb2
 

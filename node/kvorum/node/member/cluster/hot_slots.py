@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.node.engine.events import HOT_MAX
+from kvorum.node.engine.events.cluster import HOT_MAX
 from kvorum.placement.mirrors import MirrorPlan, ReadLoad
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.mirrors import mirror_messages

@@ -15,7 +15,7 @@ from kvorum.core import error_fields
 from kvorum.core.errors import IncarnationError, KvorumError
 from kvorum.node.member.cluster.hot_slots import HotSlots
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 
 
 class MemberState(enum.IntEnum):

@@ -21,10 +21,11 @@ from kvorum.core.validation import check_range
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import Lookup, NamespaceId, Prune, SegmentEvicted, Stat
+from kvorum.node.engine.events.base import NamespaceId, SegmentEvicted
+from kvorum.node.engine.events.blocks import Lookup, Prune, Stat
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)

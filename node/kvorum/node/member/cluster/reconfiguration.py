@@ -12,8 +12,9 @@ from kvorum.node.control.data_launcher import slot_runs
 from kvorum.node.ipc.messages import SetSlots, SetTenants
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import ClusterMap, SlotMap
 from kvorum.placement.credentials import Credential, effective
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap
 
 
 class Reconfigurer:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
-from kvorum.consensus import AppliedThrough, Event, Status
+from kvorum.consensus.interface import AppliedThrough, Event, Status
 from kvorum.core.errors import KvorumError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
@@ -20,11 +20,11 @@ from kvorum.node.control.health.checks import Checks, Facts, GroupFacts, PeerFac
 from kvorum.node.control.health.probes import GrpcProbes
 from kvorum.node.control.health.resources import Resources
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.groups import Groups
-from kvorum.node.groups.replica import CoalescedCall
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.member.cluster.heartbeat import ClockSkewEstimator
 from kvorum.node.member.cluster.membership import Membership
+from kvorum.node.member.groups.groups import Groups
+from kvorum.node.member.groups.replica import CoalescedCall
 from kvorum.node.member.health.peers import ShardPeers
 from kvorum.node.member.health.stop_costs import stop_costs
 from kvorum.node.member.replication.anti_entropy import AntiEntropy

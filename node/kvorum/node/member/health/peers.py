@@ -11,7 +11,7 @@ from kvorum.core.errors import DeadlineError, KvorumError, ProtocolVersionError,
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.health.checks import STARTING
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)

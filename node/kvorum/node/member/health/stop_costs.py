@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceRecord
 from kvorum.node.engine.status import EngineStatus
 
 _HINT: Final = "a cold tier (cold_dir) avoids this"

@@ -13,7 +13,7 @@ from kvorum.node.control.lifecycle import NodeIdentity
 from kvorum.node.engine.events.cluster import Block
 from kvorum.node.ipc.mirror_messages import LEASE_S, SetLease
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 
 
 class HotMirror(Mirror):

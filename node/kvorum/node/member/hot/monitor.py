@@ -15,14 +15,13 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import SetHotSlots
-from kvorum.node.engine.events.cluster import GetReadLoad
+from kvorum.node.engine.events.cluster import GetReadLoad, SetHotSlots
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.hot.mirror import HotMirror
 from kvorum.node.member.timers import scaled_s
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
 from kvorum.placement.mirrors import MirrorPlan, ReadLoad, SlotLoad, mirror_shards, plan_mirrors
+from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1 import replication_pb2
 from kvorum.v1.mirrors import parse_mirrors

@@ -23,7 +23,7 @@ from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS, ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import NamespaceRecord, Replicate
+from kvorum.node.engine.events.base import NamespaceRecord, Replicate
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.engine.events.cluster import ListVersions
 from kvorum.node.member.replication.comparison import DeleteAuditor, ReplicaComparer

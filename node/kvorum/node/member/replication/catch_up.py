@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from kvorum.core.errors import KvorumError, ProtocolVersionError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import Event
+from kvorum.node.engine.events.base import Event
 from kvorum.node.ipc.change_messages import (
     ApplyChanges,
     BeginCatchUp,
@@ -29,7 +29,7 @@ from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.replication.comparison import CALL_S, CURRENT_LAG_MS_MAX
 from kvorum.node.member.replication.refill import STALL_S, is_lost
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1 import node_health_pb2
 

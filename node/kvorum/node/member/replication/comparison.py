@@ -33,29 +33,26 @@ from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError, TooLa
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Replicate
+from kvorum.node.engine.events.blocks import ApplyTombstone, Stat
+from kvorum.node.engine.events.cluster import (
     BUCKETS,
     CLAIMS_MAX,
     COMPARED_MAX,
-    ApplyTombstone,
     Claim,
     ClaimResults,
     FindMissing,
     GetDigest,
     ListBlocks,
     NamespaceDigest,
-    NamespaceId,
-    NamespaceRecord,
     PinMark,
     PinResults,
-    Replicate,
-    Stat,
     slots_of,
 )
 from kvorum.node.member.cluster.heartbeat import heartbeat_request
 from kvorum.node.member.replication.pins import PinSender
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import replication_pb2
 
 CALL_S: Final = 5.0

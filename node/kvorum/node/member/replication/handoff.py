@@ -22,22 +22,15 @@ from typing import Final, TypeAlias
 from kvorum.core import limits
 from kvorum.core.errors import TooLargeError
 from kvorum.node.control.cluster.slot_map import ServedSlots
-from kvorum.node.engine.events import (
-    BUCKETS,
-    DropBlocks,
-    FindMissing,
-    GetDigest,
-    NamespaceId,
-    NamespaceRecord,
-    Replicate,
-)
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Replicate
+from kvorum.node.engine.events.cluster import BUCKETS, DropBlocks, FindMissing, GetDigest
 from kvorum.node.engine.replication_queue import REFUSALS_MAX
 from kvorum.node.member.cluster.hot_slots import HotSlots
 from kvorum.node.member.replication.comparison import ReplicaComparer
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.member.replication.throttle import BackfillThrottle
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 
 TRIES_MAX: Final = 8
 """Offers of a block that its replica refuses, within about 45 minutes."""

@@ -17,15 +17,9 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import (
-    DropBlocks,
-    ListBlocks,
-    ListPrefixes,
-    NamespaceId,
-    NamespaceRecord,
-    Replicate,
-    Stat,
-)
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Replicate
+from kvorum.node.engine.events.blocks import Stat
+from kvorum.node.engine.events.cluster import DropBlocks, ListBlocks, ListPrefixes
 from kvorum.node.member.replication.comparison import CALL_S
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.runtime.driver import EngineClient

@@ -11,10 +11,12 @@ from collections.abc import AsyncIterator, Collection
 from kvorum.core.errors import ProtocolVersionError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import ListBlocks, NamespaceId, Page, Replicate, Stat
+from kvorum.node.engine.events.base import NamespaceId, Replicate
+from kvorum.node.engine.events.blocks import Stat
+from kvorum.node.engine.events.cluster import ListBlocks, Page
 from kvorum.node.member.replication.comparison import CALL_S, ReplicaComparer
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import shard_pb2
 
 

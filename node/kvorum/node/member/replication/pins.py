@@ -8,16 +8,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from kvorum.node.engine.events import (
-    ListPins,
-    ListPrefixes,
-    MergePins,
-    NamespaceId,
-    NamespaceRecord,
-    PinMark,
-    PinResults,
-    Replicate,
-)
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Replicate
+from kvorum.node.engine.events.cluster import ListPins, ListPrefixes, MergePins, PinMark, PinResults
 from kvorum.node.runtime.driver import EngineClient
 
 NEW_PAGES_MAX: Final = 32

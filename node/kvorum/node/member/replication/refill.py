@@ -24,7 +24,8 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS, ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import BUCKETS, NamespaceId, NamespaceRecord, Replicate
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Replicate
+from kvorum.node.engine.events.cluster import BUCKETS
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.replication.anti_entropy import is_spread
 from kvorum.node.member.replication.comparison import CALL_S, ReplicaComparer, count_fitting
@@ -34,7 +35,7 @@ from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)

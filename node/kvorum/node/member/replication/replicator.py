@@ -23,26 +23,25 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.single_flight import SingleFlight
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import (
     DropCold,
     Effect,
     NamespaceId,
     PersistTombstone,
+    ReadAhead,
     Refetch,
     Replicate,
     ReplicateTombstone,
     SegmentEvicted,
-    Stat,
 )
-from kvorum.node.engine.events.base import ReadAhead
-from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.blocks import DropOverwritten, Stat
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.member.cluster.membership import AbsenceTracker, Membership, MemberState
 from kvorum.node.member.replication.delete_gate import DeleteGate
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.member.replication.throttle import BackfillThrottle, NodeThrottle
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import common_pb2, replication_pb2
 
 _LOG: Final = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 
 RECHECK_ROUNDS: Final = 60
 """Rounds after which a settled namespace is compared again. That covers what no version shows, such

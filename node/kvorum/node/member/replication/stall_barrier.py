@@ -18,7 +18,7 @@ from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.replication.refill import STALL_S, is_lost
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1.node_health_pb2 import ListChangesResponse
 

@@ -22,16 +22,16 @@ from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.control.copies.encoder import ReplicationEncoder, TrafficStats, read_batches
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import Replicate
+from kvorum.node.engine.events.base import Replicate
 from kvorum.node.engine.replication_queue import Queued, ReplicationQueue
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1 import replication_pb2
-from kvorum.v1.bulk.calls import Method
 from kvorum.v1.frames import Frame, replicate_frames
+from kvorum.wire.frames.calls import Method
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from kvorum.core.status.histogram import Histogram
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events import Replicate, ReplicateTombstone
+from kvorum.node.engine.events.base import Replicate, ReplicateTombstone
 from kvorum.node.member.replication.stream import ReplicationStream
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1 import shard_pb2
 

@@ -13,10 +13,11 @@ from collections.abc import Mapping
 from kvorum.core.config.zone_prices import CopyBudget
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Refetch, Replicate, Stat
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Refetch, Replicate
+from kvorum.node.engine.events.blocks import Stat
 from kvorum.node.engine.events.cluster import ListMostUsed
 from kvorum.node.engine.status import ListUsage
-from kvorum.node.groups.prices import ClusterPrices
+from kvorum.node.member.groups.prices import ClusterPrices
 from kvorum.node.member.replication.comparison import ReplicaComparer
 from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.member.replication.stream import ReplicationStream

@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control.audit import NamespaceAudit
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.node.control.cluster.group import Group
-from kvorum.node.groups.audit import is_running
+from kvorum.node.member.groups.audit import is_running
 from kvorum.v1.audit_pb2 import (
     AUDIT_ENGINE_STATE_PAUSED,
     AUDIT_ENGINE_STATE_SERVING,

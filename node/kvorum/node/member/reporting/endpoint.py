@@ -15,7 +15,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.reporting.catalog import METRICS, Snapshot
 from kvorum.node.control.reporting.scrape import block_tokens_of, cold_disk_bytes, scrape
-from kvorum.node.http import Access, Request, Response, Route
+from kvorum.node.http.routes import Access, Request, Response, Route
 from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext

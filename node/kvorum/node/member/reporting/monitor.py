@@ -15,11 +15,11 @@ from typing import Final, NoReturn
 from kvorum.core.errors import KvorumError
 from kvorum.core.status.histogram import Histogram
 from kvorum.core.status.supply import add_supply
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups import Groups
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.ipc.messages import GetTimings, Ping
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.cluster.latency import WINDOW_S, LatencyWindow
+from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.reporting.hosts import HostActivity
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.request_counts import CallStats

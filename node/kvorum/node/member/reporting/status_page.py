@@ -23,9 +23,9 @@ from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.node.http.routes import Access, Request, Response, Route
 from kvorum.node.member.reporting.monitor import SAMPLE_S, SAMPLES_MAX, Monitor
-from kvorum.placement import ClusterMap, Member
 from kvorum.placement.credentials import concealed
 from kvorum.placement.edges import EDGES_POLICY, SHARE_POLICY, decode_edges, decode_share
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.audit_status import describe_audit
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state

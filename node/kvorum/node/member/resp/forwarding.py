@@ -20,7 +20,7 @@ from kvorum.core.validation import check_range
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Context, WatchStreams
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.resp.buffers import SMALL_BYTES_MAX, MemoryBudget
 from kvorum.node.member.resp.operations import (
     BATCH_OPERATIONS_MAX,
@@ -32,7 +32,7 @@ from kvorum.node.member.resp.operations import (
 )
 from kvorum.node.member.resp.protocol import REQUEST_BYTES_MAX, Chunks
 from kvorum.node.member.resp.store import KeyStore
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import frames, status
 from kvorum.v1.frames import Frame
 from kvorum.v1.resp_pb2 import ForwardRequest, ForwardResponse, KeyOperation, KeyResult

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvorum.consensus.machines import Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.commands import bump_generation, create_namespace
 from kvorum.core import limits
 from kvorum.core.errors import (
@@ -29,7 +29,7 @@ from kvorum.core.fingerprint import opaque_fingerprint
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.control_view import entry_policy
 from kvorum.node.control.rpc.proto_conversion import policy_of
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.resp.forwarding import Forwarder
@@ -44,7 +44,7 @@ from kvorum.node.member.resp.operations import (
 )
 from kvorum.node.member.resp.store import KeyStore
 from kvorum.node.member.strong.tier import TIER_STRONG
-from kvorum.placement import ClusterMap, Member
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import namespace_pb2
 
 DATABASES_MAX: Final = 16

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.resp.protocol import Chunks
 
 KEY_BYTES_MAX: Final = 4 << 10

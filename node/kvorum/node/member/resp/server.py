@@ -12,6 +12,7 @@ import ssl
 from typing import Final
 
 from kvorum.core.errors import UnavailableError
+from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.http.listener import accept, bind_near, listen
 from kvorum.node.member.context import ServiceContext
@@ -19,7 +20,6 @@ from kvorum.node.member.resp.buffers import SEND_S_MAX, SMALL_BYTES_MAX, Budgets
 from kvorum.node.member.resp.keyspace import Keyspace
 from kvorum.node.member.resp.session import AUTHENTICATION_S_MAX, Session, Shared
 from kvorum.node.runtime.process import descriptor_limit
-from kvorum.placement import split_address
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)

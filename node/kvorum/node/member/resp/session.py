@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.auth import credentials
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.resp.buffers import SMALL_BYTES_MAX, Budgets, Outbox, RequestMemory
 from kvorum.node.member.resp.commands import (

@@ -31,22 +31,19 @@ from kvorum.core.errors import (
 from kvorum.core.keys import slot_of
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.config import NodeConfig
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Condition, Miss, NamespaceRecord, WriteItem
+from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     Corrupt,
     Delete,
     EndRead,
-    ListBlocks,
-    Miss,
-    NamespaceRecord,
     Snapshot,
     Touch,
-    WriteItem,
     WriteSpan,
 )
+from kvorum.node.engine.events.cluster import ListBlocks
 from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.replication.replicator import Replicator

@@ -11,10 +11,10 @@ from kvorum.core.audit.ledger import ENGINES_MAX, MATCHES_MAX
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.control.cluster.group import require_control
 from kvorum.node.control.rpc.interceptor import ConcurrencyLimit, Context, WatchStreams
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups.audit import AuditRecorder, LedgerWatches, find_audit
-from kvorum.node.groups.audit_matches import Matcher, SharedMatches
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.groups.audit import AuditRecorder, LedgerWatches, find_audit
+from kvorum.node.member.groups.audit_matches import Matcher, SharedMatches
 from kvorum.v1 import audit_pb2, audit_pb2_grpc
 from kvorum.v1.audit_messages import report_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.consensus.machines import Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.nodes import LEASE_MS_MAX
 from kvorum.consensus.machines.encoding import Reader

@@ -17,14 +17,15 @@ from kvorum.node.control.blocks.eventual import (
 from kvorum.node.control.blocks.get_stream import CopyAbsent
 from kvorum.node.control.rpc import proto_conversion
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
-from kvorum.node.engine.events import Delete, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.blocks import Delete
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.replication.delete_gate import DeleteGate
 from kvorum.node.member.replication.zone_copies import ZoneCopies
 from kvorum.node.member.service.creations import CreationCheck
 from kvorum.node.member.service.hosts.reads import HostReads
 from kvorum.node.member.service.strong_blocks import Frames, StrongBlocks
-from kvorum.placement.host_changes import Action
+from kvorum.placement.hosts.changes import Action
 from kvorum.v1 import cache_pb2, cache_pb2_grpc, common_pb2
 from kvorum.v1.frames import Frame
 

@@ -8,18 +8,18 @@ from dataclasses import asdict, replace
 from importlib.metadata import version
 from typing import Final, TypeAlias
 
-from kvorum.consensus import Status
+from kvorum.consensus.interface import Status
 from kvorum.node.control.reporting.status import namespace_status
 from kvorum.node.control.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.node.engine.status import NamespaceUsage
-from kvorum.node.groups.edge_registry import OffloadFeed
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.groups.edge_registry import OffloadFeed
 from kvorum.node.member.replication.replicator import PeerReport, Replicator
 from kvorum.node.member.reporting.audits import STATUS_NAMESPACES_MAX, audit_statuses
 from kvorum.node.member.reporting.monitor import Monitor
 from kvorum.node.member.strong.quotas import strong_usage
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
 
 Drain: TypeAlias = "Callable[[float | None], Awaitable[int]]"

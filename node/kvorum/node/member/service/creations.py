@@ -8,10 +8,10 @@ above all that the member knows. Only then does it need the control group.
 
 from __future__ import annotations
 
-from kvorum.consensus.machines import NamespaceEntry
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.core.errors import UnavailableError
 from kvorum.node.control.rpc.interceptor import remaining_s
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.context import ServiceContext
 
 

@@ -7,9 +7,9 @@ from kvorum.core.validation import check_count
 from kvorum.node.control.copies.fills import FillSource, MaySend, block_messages
 from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
-from kvorum.node.engine.events import Stat, Touch
-from kvorum.node.groups.edge_registry import EdgeRegistry
+from kvorum.node.engine.events.blocks import Stat, Touch
 from kvorum.node.ipc.mirror_messages import ReadInvalidations, ServedAtEdge
+from kvorum.node.member.groups.edge_registry import EdgeRegistry
 from kvorum.placement.edges import Edge
 from kvorum.v1 import edge_pb2, edge_pb2_grpc
 

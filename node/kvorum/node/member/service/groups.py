@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvorum.consensus.machines import Kind, MalformedError, Result
+from kvorum.consensus.machines.command import Kind, Result
 from kvorum.consensus.machines.control.commands import decode_join_node
+from kvorum.consensus.machines.encoding import MalformedError
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.control.cluster.control_view import ControlUpdate
 from kvorum.node.control.cluster.group import CONTROL, require_control
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
-from kvorum.node.groups import Groups
-from kvorum.node.groups.member_changes import MemberChange
 from kvorum.node.member.cluster.hosts import HostRegistry
+from kvorum.node.member.groups.groups import Groups
+from kvorum.node.member.groups.member_changes import MemberChange
 from kvorum.v1 import group_pb2, group_pb2_grpc
 
 

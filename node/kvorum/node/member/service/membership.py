@@ -5,24 +5,25 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.credentials import (
     decode_credential,
     is_credential,
     set_credential,
 )
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, UnavailableError, shown
 from kvorum.node.control.auth import wrong_token
 from kvorum.node.control.cluster.fencing import check_fence
 from kvorum.node.control.cluster.group import CONTROL_SHARD, require_control
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
-from kvorum.node.groups.member_changes import MemberChange
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext
-from kvorum.placement import Member
+from kvorum.node.member.groups.member_changes import MemberChange
 from kvorum.placement.credentials import ADMIN, HOST, PEER, Credential, Token, effective
+from kvorum.placement.topology import Member
 from kvorum.v1 import common_pb2, membership_pb2, membership_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)

@@ -13,19 +13,19 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final
 
-from kvorum.consensus.machines import ShardMachine
 from kvorum.consensus.machines.shard import slot_export
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.core import limits
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import ConcurrencyLimit, Context, remaining_s
+from kvorum.node.member.migration.coordinator import Rebalancer, RebalanceTarget
+from kvorum.node.member.migration.executor import MigrationExecutor
+from kvorum.node.member.migration.pins import find_pins, pin_usage
 from kvorum.node.member.replication.in_use import stored_groups
 from kvorum.node.member.replication.throttle import NodeThrottle
 from kvorum.node.member.strong.tier import StrongHost
-from kvorum.node.migration.coordinator import Rebalancer, RebalanceTarget
-from kvorum.node.migration.executor import MigrationExecutor
-from kvorum.node.migration.pins import find_pins, pin_usage
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.moves import BATCH_SLOTS_MAX
 from kvorum.v1 import shard_pb2, shard_pb2_grpc, strong_pb2, strong_pb2_grpc

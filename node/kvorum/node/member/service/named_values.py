@@ -11,7 +11,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable
 from typing import Final, NamedTuple
 
-from kvorum.consensus.machines import NamespaceEntry
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.consensus.machines.shard.commands import Condition, slot_bits
 from kvorum.consensus.machines.shard.named_values import NAME_BYTES_MAX, NAMED_SIZE_MAX
 from kvorum.core import limits
@@ -32,21 +32,18 @@ from kvorum.core.keys import named_block_key, named_slot, slot_of
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Condition as WriteCondition
+from kvorum.node.engine.events.base import Miss, NamespaceId, NamespaceRecord, WriteItem
+from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     BeginWriteBatch,
     CommitWriteBatch,
     CorruptPart,
     Delete,
     EndRead,
-    Miss,
-    NamespaceId,
-    NamespaceRecord,
     Touch,
-    WriteItem,
     WriteSpan,
 )
-from kvorum.node.engine.events import Condition as WriteCondition
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.creations import CreationCheck
 from kvorum.node.member.strong.named_values import (

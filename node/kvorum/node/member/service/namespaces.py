@@ -13,7 +13,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Final
 
-from kvorum.consensus.machines import Kind, Outcome, Result
+from kvorum.consensus.machines.command import Kind, Outcome, Result
 from kvorum.consensus.machines.control.commands import (
     bump_generation,
     change_namespace,
@@ -44,11 +44,11 @@ from kvorum.node.control.rpc.proto_conversion import (
     namespace_message,
     policy_of,
 )
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
-from kvorum.node.groups.reports import ReleaseGate
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.context import ServiceContext
-from kvorum.placement.host_changes import Action, HostChange
+from kvorum.node.member.groups.reports import ReleaseGate
+from kvorum.placement.hosts.changes import Action, HostChange
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)

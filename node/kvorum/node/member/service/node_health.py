@@ -9,7 +9,7 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError
 from kvorum.core.validation import check_range
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.ipc.change_messages import ChangeKind, ReadChanges
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.context import ServiceContext

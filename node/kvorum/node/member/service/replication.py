@@ -21,7 +21,8 @@ from kvorum.node.control.cluster.compression import WIRE_CODECS
 from kvorum.node.control.cluster.peer_calls import PeerBulk
 from kvorum.node.control.copies.receiver import ReplicaStream
 from kvorum.node.control.rpc.interceptor import Context
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.cluster import (
     BUCKETS,
     CLAIMS_MAX,
     HOT_MAX,
@@ -30,12 +31,11 @@ from kvorum.node.engine.events import (
     Claim,
     GetDigest,
     GetSketch,
+    ListVersions,
     MergePins,
-    NamespaceId,
     PinMark,
     slots_of,
 )
-from kvorum.node.engine.events.cluster import ListVersions
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.cluster.prefix_pruner import handle_prune
 from kvorum.node.member.context import ServiceContext

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from struct import iter_unpack
 from typing import Any, Final, TypeAlias
 
-from kvorum.consensus.machines import NamespaceEntry
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.core.errors import InternalError, KvorumError, OutcomeUnknownError, UnavailableError
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.node.control.blocks.frame_packer import Send
@@ -21,7 +21,7 @@ from kvorum.node.control.blocks.put_stream import check_frame
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.control.rpc.proto_conversion import miss_value
-from kvorum.node.engine.events import Miss, NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.base import Miss, NamespaceId, NamespaceRecord
 from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.manifest_ops import fingerprint_digest
@@ -29,9 +29,9 @@ from kvorum.node.member.strong.tier import TIER_STRONG, StrongHost
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.request_counts import CallStats
 from kvorum.v1 import cache_pb2, common_pb2, status
-from kvorum.v1.bulk import REFUSED, PutItem, PutResult
 from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
+from kvorum.wire.frames.writes import REFUSED, PutItem, PutResult
 
 MARGIN_S: Final = 0.05
 """Time reserved for sending the response."""

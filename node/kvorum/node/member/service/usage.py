@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from struct import pack
 from typing import Final
 
-from kvorum.consensus.machines import Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.billing import BillingState, HotPrefix, Prices, encode_body
 from kvorum.consensus.machines.control.namespaces import fingerprint_of
 from kvorum.core import limits
@@ -27,8 +27,8 @@ from kvorum.core.pricing import format_amount
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.control.rpc.proto_conversion import check_report, extras_of
-from kvorum.node.groups.usage import UsageRecorder
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.groups.usage import UsageRecorder
 from kvorum.v1 import common_pb2, prices, usage_pb2, usage_pb2_grpc
 
 PAGE_ROWS_MAX: Final = 2_048

@@ -8,17 +8,18 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.consensus.machines import NamespaceEntry, ShardMachine
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.consensus.machines.shard.commands import Ownership
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import Manifest
 from kvorum.consensus.machines.shard.slot_ownership import NOWHERE, SlotOwnership
 from kvorum.core.errors import UnavailableError
 from kvorum.node.control.cluster.group import Group
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.strong.payload import PayloadId
 from kvorum.node.member.strong.peer_client import PeerClient
 from kvorum.node.member.strong.store.payload_store import PayloadStore
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 
 _REFUSED_MAX: Final = 65_536
 

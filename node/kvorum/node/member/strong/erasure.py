@@ -13,8 +13,7 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from kvorum.consensus.machines import ShardMachine
-from kvorum.consensus.machines.shard.machine import Removals
+from kvorum.consensus.machines.shard.machine import Removals, ShardMachine
 from kvorum.node.member.strong.garbage_collection import PayloadCollector
 from kvorum.system import periodic
 

@@ -21,7 +21,8 @@ from dataclasses import replace
 from operator import countOf
 from typing import Final, NoReturn
 
-from kvorum.consensus.machines import Kind, NamespaceEntry
+from kvorum.consensus.machines.command import Kind
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.consensus.machines.shard.commands import Condition, DeleteItem, encode_delete
 from kvorum.consensus.machines.shard.machine import GENERATION_DELETED
 from kvorum.consensus.machines.shard.manifests import PARTS, split_key

@@ -14,12 +14,12 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final
 
-from kvorum.consensus.machines import NamespaceEntry
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.consensus.machines.shard.manifests import Manifest
 from kvorum.core.errors import ChecksumError, KvorumError, UnavailableError
 from kvorum.node.control.blocks.frame_packer import GetWriter, Send
 from kvorum.node.control.rpc.proto_conversion import check_frame_range, miss_value
-from kvorum.node.engine.events import Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.context import StrongContext
 from kvorum.node.member.strong.payload import Payload, PayloadId, block_digest

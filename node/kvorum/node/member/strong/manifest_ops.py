@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
-from kvorum.consensus.machines import Kind, NamespaceEntry, Outcome, Proposal, Result, ShardMachine
-from kvorum.consensus.machines.command import CLIENT_BYTES
+from kvorum.consensus.machines.command import CLIENT_BYTES, Kind, Outcome, Proposal, Result
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.consensus.machines.encoding import Reader
 from kvorum.consensus.machines.shard.commands import (
     Condition,
@@ -26,6 +26,7 @@ from kvorum.consensus.machines.shard.commands import (
     decode_item_results,
     encode_delete,
 )
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import Manifest, manifest_key
 from kvorum.consensus.machines.shard.slot_ownership import MigrationStage
 from kvorum.core.errors import (
@@ -41,7 +42,7 @@ from kvorum.core.errors import (
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.write_id import parse_write_id
 from kvorum.node.control.rpc.proto_conversion import miss_value
-from kvorum.node.engine.events import Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.node.member.strong.context import StrongContext
 from kvorum.v1 import cache_pb2, common_pb2
 

@@ -12,7 +12,9 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from typing import Final, NamedTuple
 
-from kvorum.consensus.machines import Change, Kind, NamespaceEntry, Outcome, Result
+from kvorum.consensus.machines.change_feed import Change
+from kvorum.consensus.machines.command import Kind, Outcome, Result
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.consensus.machines.encoding import Reader
 from kvorum.consensus.machines.shard.commands import Condition, NamedDelete, NamedPut
 from kvorum.consensus.machines.shard.manifests import Manifest, manifest_of

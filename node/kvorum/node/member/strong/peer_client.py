@@ -12,7 +12,6 @@ from typing import Any, Final, TypeAlias
 
 import grpc.aio
 
-from kvorum.client.transport.batch import only_response
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError, UnavailableError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import rpc_errors
@@ -20,12 +19,13 @@ from kvorum.node.control.cluster.peer_calls import BULK, GRPC, PeerCall, PeerMet
 from kvorum.node.ipc.messages import PullSource
 from kvorum.node.member.strong.payload import Payload, PayloadId
 from kvorum.node.member.strong.store.payload_store import PayloadStore
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import strong_pb2, strong_pb2_grpc
 from kvorum.v1.batching import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
-from kvorum.v1.bulk.calls import PATHS, Method
 from kvorum.v1.frames import Frame, decode_fetch_response, encode, stage_frames, strong_fetch_frames
 from kvorum.v1.status import from_rpc_error
+from kvorum.wire.batch import only_response
+from kvorum.wire.frames.calls import PATHS, Method
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from kvorum.consensus.machines import Kind, NamespaceEntry, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.consensus.machines.shard.commands import (
     CommitItem,
     Condition,

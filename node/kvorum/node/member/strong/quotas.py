@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, NoReturn
 
-from kvorum.consensus.machines import NamespaceEntry, ShardMachine
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import MANIFESTS_MAX, Usage
 from kvorum.consensus.machines.shard.named_values import (
     INLINE_BYTES_MAX,
@@ -26,7 +27,7 @@ from kvorum.consensus.machines.shard.named_values import (
 from kvorum.core.errors import KvorumError, QuotaError
 from kvorum.node.control.cluster.group import Group
 from kvorum.node.control.memory_budget import BLOCK_BYTES, VALUE_BYTES
-from kvorum.node.engine.events import SetQuota
+from kvorum.node.engine.events.blocks import SetQuota
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.system import periodic
 

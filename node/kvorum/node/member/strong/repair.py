@@ -20,8 +20,8 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Final, NoReturn, TypeAlias
 
-from kvorum.consensus.machines import Kind
 from kvorum.consensus.machines.change_feed import Change
+from kvorum.consensus.machines.command import Kind
 from kvorum.consensus.machines.shard import slot_export
 from kvorum.consensus.machines.shard.commands import ConfirmItem, encode_confirm
 from kvorum.consensus.machines.shard.manifests import PARTS, Manifest, manifest_of, split_key

@@ -13,8 +13,9 @@ import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Final, NoReturn
 
-from kvorum.consensus import AppliedThrough, Event
-from kvorum.consensus.machines import NamespaceEntry, Outcome
+from kvorum.consensus.interface import AppliedThrough, Event
+from kvorum.consensus.machines.command import Outcome
+from kvorum.consensus.machines.control.namespaces import NamespaceEntry
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.write_id import parse_write_id
 from kvorum.node.config import NodeConfig
@@ -22,9 +23,9 @@ from kvorum.node.control.blocks.frame_packer import Send
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.group import members_of
 from kvorum.node.control.memory_budget import limits_of
-from kvorum.node.engine.events import NamespaceId
-from kvorum.node.groups import Groups
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.ipc.forwarded_put import ForwardedPut
+from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.context import StrongContext
 from kvorum.node.member.strong.erasure import Eraser
@@ -44,7 +45,8 @@ from kvorum.node.member.strong.repair import (
 from kvorum.node.member.strong.store.payload_store import PayloadStore
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.storage.payload_paths import PAYLOAD_DIRECTORY
-from kvorum.placement import ClusterFile, Member
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2, status
 from kvorum.v1.frames import Frame
 

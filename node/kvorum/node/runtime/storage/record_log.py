@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.core.checksum import crc32c
-from kvorum.node.runtime.storage.files import atomic_write
+from kvorum.system.files import atomic_write
 
 CRC_BYTES: Final = 4
 

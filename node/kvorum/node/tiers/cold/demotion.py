@@ -11,19 +11,16 @@ from typing import Final
 
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, KvorumError
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Extent, NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.blocks import CorruptPart, EndRead
+from kvorum.node.engine.events.tiers import (
     BeginDemote,
-    CorruptPart,
     DemoteBlocks,
     Demotion,
     DemotionBatch,
-    EndRead,
-    Extent,
-    NamespaceId,
-    ReplicaBlock,
+    ListInUse,
     SetCold,
 )
-from kvorum.node.engine.events.tiers import ListInUse
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.drive import Drive

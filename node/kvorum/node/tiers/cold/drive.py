@@ -11,8 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvorum.core.status.disk_status import DRIVE_CONDITIONS, DriveCondition
-from kvorum.node.engine.events import ForgetCold
-from kvorum.node.runtime.storage.files import errno_name
+from kvorum.node.engine.events.tiers import ForgetCold
 from kvorum.node.tiers.cold.drive_list import create_id, read_id
 from kvorum.node.tiers.cold.health import DriveHealth, condition_of
 from kvorum.node.tiers.cold.recovery import DirectoryLock, remove_segments
@@ -20,6 +19,7 @@ from kvorum.node.tiers.cold.space import FileSystem, file_system
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.cold.threads import IoThreads
 from kvorum.node.tiers.settings import DRIVE_THREADS, SegmentSettings
+from kvorum.system.files import errno_name
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader

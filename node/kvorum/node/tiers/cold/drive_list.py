@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from kvorum.node.runtime.storage.files import read_checksummed, sync_path, write_checksummed
+from kvorum.system.files import read_checksummed, sync_path, write_checksummed
 from kvorum.system.paths import exists
 
 _LIST_MAGIC: Final = b"KVD1"

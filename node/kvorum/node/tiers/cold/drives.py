@@ -20,8 +20,8 @@ import numpy as np
 from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
 from kvorum.core.status.disk_status import drive_counter
-from kvorum.node.engine.events import ColdRows, ForgetCold, ReplicaBlock
-from kvorum.node.runtime.storage.files import errno_name
+from kvorum.node.engine.events.base import ReplicaBlock
+from kvorum.node.engine.events.tiers import ColdRows, ForgetCold
 from kvorum.node.tiers.cold import health
 from kvorum.node.tiers.cold.drive import SEQUENCE_BITS, SEQUENCE_MASK, Drive
 from kvorum.node.tiers.cold.drive_list import DriveList
@@ -31,6 +31,7 @@ from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.errors import AbandonedError, ColdDiskError, DriveUnavailableError
 from kvorum.node.tiers.settings import SegmentSettings
 from kvorum.system import periodic
+from kvorum.system.files import errno_name
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader

@@ -27,7 +27,8 @@ from numpy.typing import NDArray
 from kvorum.core import limits
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, TooLargeError
-from kvorum.node.engine.events import ColdRows, NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.tiers.settings import GRANULE_BYTES
 
 HEADER_BYTES_MAX: Final = 1 << 20

@@ -21,19 +21,13 @@ import numpy as np
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
-from kvorum.node.engine.events import ReplicaBlock
-from kvorum.node.runtime.storage.files import (
-    NO_SPACE_ERRNOS,
-    punch_hole,
-    read_all,
-    sync_path,
-    write_all,
-)
+from kvorum.node.engine.events.base import ReplicaBlock
 from kvorum.node.tiers.cold.format import Record, header_length, padded, read_header
 from kvorum.node.tiers.cold.threads import report_progress, transfer
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.parts import check_part, copy, verify_sums
 from kvorum.node.tiers.settings import GRANULE_BYTES
+from kvorum.system.files import NO_SPACE_ERRNOS, punch_hole, read_all, sync_path, write_all
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader

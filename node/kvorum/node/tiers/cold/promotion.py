@@ -19,14 +19,14 @@ from itertools import chain, islice
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError, KvorumError, NamespaceNotFoundError, TooLargeError
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.tiers import (
     AbortPromote,
     BeginPromote,
     CommitPromote,
-    NamespaceId,
     PromoteGrant,
+    Purpose,
 )
-from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import ChecksumError
-from kvorum.node.runtime.storage.files import sync_path
 from kvorum.node.tiers.cold.format import (
     IndexRows,
     Record,
@@ -49,6 +48,7 @@ from kvorum.node.tiers.cold.removals import ERASED, TOMBSTONE_BYTES, read_tombst
 from kvorum.node.tiers.cold.threads import report_progress
 from kvorum.node.tiers.errors import ColdDiskError, DirectoryInUseError
 from kvorum.node.tiers.settings import GRANULE_BYTES
+from kvorum.system.files import sync_path
 
 # a sequence number holds 31 bits of segment number
 _NUMBER: Final = re.compile(r"0{4}[0-7][0-9a-f]{7}")

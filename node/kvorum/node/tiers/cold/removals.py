@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.core.errors import ChecksumError
-from kvorum.node.runtime.storage.files import sync_path
 from kvorum.node.runtime.storage.record_log import CRC_BYTES, RecordLog, read_log
 from kvorum.node.tiers.cold.io import SegmentDirectory
 from kvorum.node.tiers.cold.threads import IoThreads, report_progress
+from kvorum.system.files import sync_path
 
 _TOMBSTONE: Final = struct.Struct("<QI")  # sequence number, low 32 bits of the segment number
 TOMBSTONE_BYTES: Final = _TOMBSTONE.size + CRC_BYTES

@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
-from kvorum.node.engine.events import ColdRows, ReplicaBlock
+from kvorum.node.engine.events.base import ReplicaBlock
+from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters
 from kvorum.node.tiers.cold.compaction import Compactor, InUse
 from kvorum.node.tiers.cold.erasure import Eraser

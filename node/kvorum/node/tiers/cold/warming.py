@@ -6,7 +6,7 @@ import asyncio
 from typing import Final, NoReturn
 
 from kvorum.core.pacing.rate_limiter import RateLimiter
-from kvorum.node.engine.events import ListPopular, MakeRoom
+from kvorum.node.engine.events.load import ListPopular, MakeRoom
 from kvorum.node.engine.events.tiers import Purpose
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.cold.promotion import Promoter

@@ -14,13 +14,13 @@ from itertools import groupby, zip_longest
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.tiers import ListInUse, MarkInUse, Purpose
 from kvorum.node.runtime.driver import Driver
-from kvorum.node.runtime.storage.files import read_checksummed, write_checksummed
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.promotion import Promoter
+from kvorum.system.files import read_checksummed, write_checksummed
 
 _LOG: Final = logging.getLogger(__name__)
 

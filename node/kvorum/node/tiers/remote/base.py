@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.engine.events import NamespaceId, ReplicaBlock
+from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
 
 Lifetime = Callable[[ReplicaBlock], int]
 """Returns the milliseconds until a block expires; 0 if it does not."""

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.runtime.storage.files import atomic_write, sync_path
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.errors import disk_error
+from kvorum.system.files import atomic_write, sync_path
 from kvorum.system.paths import exists
 
 _LOG: Final = logging.getLogger(__name__)

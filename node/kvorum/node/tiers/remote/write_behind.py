@@ -22,15 +22,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import ChecksumError, KvorumError
-from kvorum.node.engine.events import (
-    AbortReplica,
-    BeginReplica,
-    CommitReplica,
-    NamespaceId,
-    Outcome,
-    ReplicaBlock,
-    ReplicaGrant,
-)
+from kvorum.node.engine.events.base import NamespaceId, Outcome, ReplicaBlock
+from kvorum.node.engine.events.blocks import AbortReplica, BeginReplica, CommitReplica, ReplicaGrant
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.errors import ColdStoreError

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.connector.keyed import keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import releases, routes
 from kvorum.core.errors import UnavailableError
 

@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import FOLLOW_UPS_MAX
-from kvorum.client.results import NodeLease
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.client.types.results import NodeLease
 from kvorum.core.lookups.block_states import STATE, count_present, pack_missing
 from kvorum.core.lookups.lookup_mode import LookupMode
 from kvorum.core.lookups.miss_reason import MissReason

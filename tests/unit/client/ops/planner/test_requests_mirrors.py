@@ -6,7 +6,7 @@ import numpy as np
 
 from kvorum.client import AsyncClient
 from kvorum.placement.mirrors import STALE_S_MAX
-from tests.unit.client.test_metadata import meta
+from tests.unit.client.types.test_metadata import meta
 
 NOW_S = 100.0
 

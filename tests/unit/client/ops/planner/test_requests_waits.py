@@ -8,13 +8,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from kvorum.client.config.settings import ClientSettings
+from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.planner.budgets import LookupBudget
 from kvorum.client.ops.planner.fetch import FetchPlan
 from kvorum.client.ops.planner.lookup import LookupPlan
 from kvorum.client.ops.planner.requests import RequestPlanner
 from kvorum.client.ops.planner.store import StorePlan
-from kvorum.client.settings import ClientSettings
-from kvorum.client.stats import ClientStats
 from kvorum.client.transport.health import HealthTracker
 from kvorum.client.transport.lookup_messages import LookupQuery
 from kvorum.core.errors import (
@@ -24,7 +24,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from tests.unit.client.ops.test_lookup import meta
 
 META = meta(None, 2)

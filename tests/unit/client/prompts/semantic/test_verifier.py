@@ -3,8 +3,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.client.prompts.semantic import Verifier
 from kvorum.client.prompts.semantic.terms import default_lexicon
+from kvorum.client.prompts.semantic.verifier import Verifier
 from kvorum.core.errors import InvalidArgumentError
 
 VERIFIERS = [Verifier(), Verifier(rewording=True)]

@@ -12,7 +12,6 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from kvorum.client.buffers.shm import SharedMemory
 from kvorum.client.transport.bulk.sessions import BulkTransport
 from kvorum.client.transport.bulk.strong_put import StrongPut
 from kvorum.client.transport.store_messages import PutContext
@@ -25,15 +24,19 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.keys import Chain
-from kvorum.placement import Member
-from kvorum.v1 import bulk, cache_pb2
-from kvorum.v1.bulk.calls import CALLS_FIELD
+from kvorum.placement.topology import Member
+from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
-from tests.unit.client.transport.bulk.peer import NODE, Peer, scripted_connection, timeouts
+from kvorum.wire.connections.shared_memory import SharedMemory
+from kvorum.wire.frames.calls import CALLS_FIELD
+from kvorum.wire.frames.errors import pack_error
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.writes import PutResult, pack_results
 from tests.unit.client.transport.bulk.test_put import area, batch
+from tests.unit.wire.connections.peer import NODE, Peer, scripted_connection, timeouts
 
 DATA = b"x" * 5_000
-STORED = bulk.PutResult(1, None, 2, 5, ("a", "b"), 3)
+STORED = PutResult(1, None, 2, 5, ("a", "b"), 3)
 
 
 def store(conn, size=10_000, messages=1, blocks=1):
@@ -79,7 +82,7 @@ def store(conn, size=10_000, messages=1, blocks=1):
 
 
 def refusing(error: KvorumError) -> Callable[[Peer], None]:
-    return lambda peer: peer.answer(peer.take(), bulk.pack_error(error), opcode=bulk.Opcode.ERROR)
+    return lambda peer: peer.answer(peer.take(), pack_error(error), opcode=Opcode.ERROR)
 
 
 def hang_up(peer: Peer) -> None:
@@ -90,9 +93,9 @@ def hang_up(peer: Peer) -> None:
 def test_staged_store_sends_a_commit_without_payload() -> None:
     def script(peer: Peer) -> None:
         request = peer.take()
-        assert request[0].opcode == bulk.Opcode.COMMIT
+        assert request[0].opcode == Opcode.COMMIT
         assert not request[2]
-        peer.answer(request, bulk.pack_results([STORED]), count=1)
+        peer.answer(request, pack_results([STORED]), count=1)
 
     with scripted_connection(script) as conn:
         assert store(conn) == [STORED]
@@ -149,8 +152,8 @@ def after_two_messages(respond):
 
 
 def failing(error):
-    body = bulk.pack_error(error)
-    return after_two_messages(lambda peer, to: peer.answer(to, body, opcode=bulk.Opcode.ERROR))
+    body = pack_error(error)
+    return after_two_messages(lambda peer, to: peer.answer(to, body, opcode=Opcode.ERROR))
 
 
 def responding(payload, **fields):
@@ -216,7 +219,7 @@ def test_only_a_window_that_was_sent_has_an_unknown_outcome(monkeypatch, second,
         monkeypatch.setattr(f"kvorum.client.transport.bulk.strong_put.{name}", 1)
 
     def script(peer):
-        peer.answer(peer.take(), bulk.pack_results([STORED]), count=1)
+        peer.answer(peer.take(), pack_results([STORED]), count=1)
         second(peer)
 
     with scripted_connection(script) as conn:

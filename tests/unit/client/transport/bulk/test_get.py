@@ -22,8 +22,10 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.lookups.miss_reason import MissReason
-from kvorum.v1 import bulk
-from tests.unit.client.transport.bulk.peer import (
+from kvorum.wire.frames.errors import pack_error
+from kvorum.wire.frames.header import FATAL, LAST, REPLY, Opcode, pack_frame
+from kvorum.wire.frames.reads import GetItem, Part, pack_verdicts, parse_read
+from tests.unit.wire.connections.peer import (
     INCARNATION,
     SIZE,
     GuardedDestination,
@@ -68,7 +70,7 @@ def test_frames_of_an_answer_may_come_in_any_order() -> None:
             parts(*map(part, data[2:]), first=2),
             b"".join(data[2:]),
             count=2,
-            flags=bulk.REPLY,
+            flags=REPLY,
         )
         peer.answer(request, parts(*map(part, data[:2])), b"".join(data[:2]), count=2)
 
@@ -81,7 +83,7 @@ def test_frames_of_an_answer_may_come_in_any_order() -> None:
 @pytest.mark.parametrize("bit", [0, SIZE * 8 // 2, SIZE * 8 - 1])
 def test_flipped_bit_fails_only_its_block_and_is_reported_to_the_node(bit: int) -> None:
     data = list(blocks(3))
-    reported: list[list[bulk.GetItem]] = []
+    reported: list[list[GetItem]] = []
 
     def script(peer: Peer) -> None:
         request = peer.take()
@@ -89,9 +91,9 @@ def test_flipped_bit_fails_only_its_block_and_is_reported_to_the_node(bit: int) 
         wrong[bit // 8] ^= 1 << bit % 8
         peer.answer(request, parts(*map(part, data)), data[0] + wrong + data[2], count=3)
         report = peer.take()
-        assert report[0].opcode == bulk.Opcode.REPORT
-        reported.append(bulk.parse_read(report[0], report[1]).items)
-        peer.answer(report, bulk.pack_verdicts([True]), count=1)
+        assert report[0].opcode == Opcode.REPORT
+        reported.append(parse_read(report[0], report[1]).items)
+        peer.answer(report, pack_verdicts([True]), count=1)
 
     target = GuardedDestination(3)
     with scripted_connection(script) as conn:
@@ -107,7 +109,7 @@ def test_miss_keeps_its_reason_and_other_blocks_are_received() -> None:
     data = blocks(3)
 
     def script(peer: Peer) -> None:
-        body = parts(part(data[0]), bulk.Part(int(MissReason.EVICTED)), part(data[2]))
+        body = parts(part(data[0]), Part(int(MissReason.EVICTED)), part(data[2]))
         peer.answer(peer.take(), body, data[0] + data[2], count=3)
 
     target = GuardedDestination(3)
@@ -169,7 +171,7 @@ def test_oversized_part_is_not_written() -> None:
 def _duplicate_part(peer: Peer, request: Request) -> None:
     data = blocks(2)
     for _ in range(2):
-        peer.answer(request, parts(part(data[0])), data[0], count=1, flags=bulk.REPLY)
+        peer.answer(request, parts(part(data[0])), data[0], count=1, flags=REPLY)
 
 
 def _position_out_of_range(peer: Peer, request: Request) -> None:
@@ -189,13 +191,11 @@ def _other_request(peer: Peer, request: Request) -> None:
 
 
 def _no_reply(peer: Peer, request: Request) -> None:
-    peer.answer(
-        request, parts(*map(part, blocks(2))), b"".join(blocks(2)), count=2, flags=bulk.LAST
-    )
+    peer.answer(request, parts(*map(part, blocks(2))), b"".join(blocks(2)), count=2, flags=LAST)
 
 
 def _other_opcode(peer: Peer, request: Request) -> None:
-    peer.answer(request, opcode=bulk.Opcode.PING)
+    peer.answer(request, opcode=Opcode.PING)
 
 
 def _other_payload(peer: Peer, request: Request) -> None:
@@ -204,13 +204,13 @@ def _other_payload(peer: Peer, request: Request) -> None:
 
 
 def _huge(peer: Peer, request: Request) -> None:
-    frame = bulk.pack_frame(request[0].opcode, request[0].request_id, b"", count=2**31)
+    frame = pack_frame(request[0].opcode, request[0].request_id, b"", count=2**31)
     peer.socket.sendall(frame)
 
 
 def _huge_body(peer: Peer, request: Request) -> None:
     body = b"x" * (limits.BULK_BODY_BYTES_MAX + 1)
-    peer.socket.sendall(bulk.pack_frame(request[0].opcode, request[0].request_id, body)[:64])
+    peer.socket.sendall(pack_frame(request[0].opcode, request[0].request_id, body)[:64])
 
 
 def _noise(peer: Peer, request: Request) -> None:  # noqa: ARG001
@@ -218,7 +218,7 @@ def _noise(peer: Peer, request: Request) -> None:  # noqa: ARG001
 
 
 def _flipped_header(peer: Peer, request: Request) -> None:
-    frame = bytearray(bulk.pack_frame(request[0].opcode, request[0].request_id, b"body"))
+    frame = bytearray(pack_frame(request[0].opcode, request[0].request_id, b"body"))
     frame[20] ^= 4
     peer.socket.sendall(frame)
 
@@ -226,11 +226,11 @@ def _flipped_header(peer: Peer, request: Request) -> None:
 def _flipped_body(peer: Peer, request: Request) -> None:
     body = parts(*map(part, blocks(2)))
     frame = bytearray(
-        bulk.pack_frame(
+        pack_frame(
             request[0].opcode,
             request[0].request_id,
             body,
-            flags=bulk.REPLY | bulk.LAST,
+            flags=REPLY | LAST,
             incarnation=INCARNATION,
             count=2,
             payload_bytes=2 * SIZE,
@@ -281,14 +281,14 @@ def test_response_from_another_incarnation_is_rejected() -> None:
         GuardedDestination(1).bulk_get(conn, timeouts()).run()
 
 
-@pytest.mark.parametrize("flags", [0, bulk.FATAL])
+@pytest.mark.parametrize("flags", [0, FATAL])
 def test_error_response_is_raised_and_closes_the_connection_only_if_fatal(flags: int) -> None:
     error = OverloadedError("full", retry_after_s=0.5)
 
     def script(peer: Peer) -> None:
         request = peer.take()
-        flagged = bulk.REPLY | bulk.LAST | flags
-        peer.answer(request, bulk.pack_error(error), opcode=bulk.Opcode.ERROR, flags=flagged)
+        flagged = REPLY | LAST | flags
+        peer.answer(request, pack_error(error), opcode=Opcode.ERROR, flags=flagged)
 
     with scripted_connection(script) as conn:
         with pytest.raises(OverloadedError) as caught:
@@ -303,11 +303,11 @@ def test_truncated_response_raises_unavailable_and_confirms_no_block(sent: int) 
 
     def script(peer: Peer) -> None:
         request = peer.take()
-        frame = bulk.pack_frame(
-            bulk.Opcode.GET,
+        frame = pack_frame(
+            Opcode.GET,
             request[0].request_id,
             parts(*map(part, data)),
-            flags=bulk.REPLY | bulk.LAST,
+            flags=REPLY | LAST,
             incarnation=INCARNATION,
             count=2,
             payload_bytes=2 * SIZE,

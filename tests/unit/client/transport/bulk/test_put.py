@@ -11,25 +11,34 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.client.buffers.shm import StagingArea
 from kvorum.client.transport.bulk.put import put, put_one
 from kvorum.client.transport.store_messages import PutBatch
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError, InternalError, InvalidArgumentError, OverloadedError
 from kvorum.system import memfd
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.writes import with_store_bytes
-from tests.unit.client.transport.bulk.peer import Peer, scripted_connection, timeouts
+from kvorum.wire.connections.shared_memory import StagingArea
+from kvorum.wire.frames.errors import pack_error
+from kvorum.wire.frames.header import LAST, REPLY, TRAILER, Opcode, pack_frame
+from kvorum.wire.frames.writes import (
+    IF_ABSENT,
+    REFUSED,
+    PutItem,
+    PutResult,
+    pack_results,
+    parse_put,
+    with_store_bytes,
+)
+from tests.unit.wire.connections.peer import Peer, scripted_connection, timeouts
 
-STORED = bulk.PutResult(1, None, 1, 5, ("a",), 2)
+STORED = PutResult(1, None, 1, 5, ("a",), 2)
 
 
 def batch(*data: bytes) -> PutBatch:
     items = [
-        bulk.PutItem(bytes([at]) * 64, bytes(64), at, 0, 0, 1, (len(one),), bytes(4), size=len(one))
+        PutItem(bytes([at]) * 64, bytes(64), at, 0, 0, 1, (len(one),), bytes(4), size=len(one))
         for at, one in enumerate(data)
     ]
-    return PutBatch(items, [[memoryview(one)] for one in data], "w", bulk.IF_ABSENT, 1)
+    return PutBatch(items, [[memoryview(one)] for one in data], "w", IF_ABSENT, 1)
 
 
 def area(size: int) -> StagingArea:
@@ -47,35 +56,35 @@ def test_single_batch_is_sent_with_its_payload_and_checksums() -> None:
     def script(peer: Peer) -> None:
         request = peer.take()
         got.append(request)
-        peer.answer(request, bulk.pack_results([STORED, STORED]), count=2)
+        peer.answer(request, pack_results([STORED, STORED]), count=2)
 
     with scripted_connection(script) as conn:
         assert put(conn, lambda _: [batch(*data)], timeouts()) == [STORED, STORED]
         assert conn.open
     header, body, payload = got[0]
     assert payload == b"".join(data)
-    items = bulk.parse_put(header, body).items
+    items = parse_put(header, body).items
     assert [item.frame_crc32c for item in items] == [struct.pack("<I", crc32c(x)) for x in data]
     assert [item.offset for item in items] == [0, 0]
 
 
 def test_rejection_is_reported_per_item() -> None:
-    refused = bulk.PutResult(bulk.REFUSED, OverloadedError("full"))
+    refused = PutResult(REFUSED, OverloadedError("full"))
 
     def script(peer: Peer) -> None:
-        peer.answer(peer.take(), bulk.pack_results([STORED, refused]), count=2)
+        peer.answer(peer.take(), pack_results([STORED, refused]), count=2)
 
     with scripted_connection(script) as conn:
         results = put(conn, lambda _: [batch(b"a", b"b")], timeouts())
         assert conn.open
-    assert [result.outcome for result in results] == [1, bulk.REFUSED]
+    assert [result.outcome for result in results] == [1, REFUSED]
     assert isinstance(results[1].error, OverloadedError)
 
 
 def test_node_error_leaves_the_connection_usable() -> None:
     def script(peer: Peer) -> None:
-        peer.answer(peer.take(), bulk.pack_error(OverloadedError("full")), opcode=bulk.Opcode.ERROR)
-        peer.answer(peer.take(), bulk.pack_results([STORED]), count=1)
+        peer.answer(peer.take(), pack_error(OverloadedError("full")), opcode=Opcode.ERROR)
+        peer.answer(peer.take(), pack_results([STORED]), count=1)
 
     with scripted_connection(script) as conn:
         with pytest.raises(OverloadedError) as caught:
@@ -88,7 +97,7 @@ def test_node_error_leaves_the_connection_usable() -> None:
 @pytest.mark.parametrize("count", [0, 2])
 def test_wrong_result_count_closes_the_connection(count: int) -> None:
     def script(peer: Peer) -> None:
-        peer.answer(peer.take(), bulk.pack_results([STORED] * count), count=count)
+        peer.answer(peer.take(), pack_results([STORED] * count), count=count)
 
     with scripted_connection(script) as conn:
         with pytest.raises((InternalError, InvalidArgumentError)):
@@ -99,11 +108,11 @@ def test_wrong_result_count_closes_the_connection(count: int) -> None:
 def test_extra_bytes_after_a_put_response_are_rejected() -> None:
     def script(peer: Peer) -> None:
         header, _, _ = peer.take()
-        frame = bulk.pack_frame(
+        frame = pack_frame(
             header.opcode,
             header.request_id,
-            bulk.pack_results([STORED]),
-            flags=bulk.REPLY | bulk.LAST,
+            pack_results([STORED]),
+            flags=REPLY | LAST,
             incarnation=7,
             count=1,
         )
@@ -121,15 +130,15 @@ def test_staged_bytes_are_at_the_item_offsets(monkeypatch: pytest.MonkeyPatch) -
     def script(peer: Peer) -> None:
         request = peer.take()
         got.append(request)
-        peer.answer(request, bulk.pack_results([STORED, STORED]), count=2)
+        peer.answer(request, pack_results([STORED, STORED]), count=2)
 
     with scripted_connection(script) as conn:
         results = put(conn, lambda _: [batch(*data)], timeouts())
     assert results == [STORED, STORED]
     header, body, payload = got[0]
-    assert (header.opcode, payload) == (bulk.Opcode.COMMIT, b"")
+    assert (header.opcode, payload) == (Opcode.COMMIT, b"")
     array = stage.array
-    for item, sent in zip(bulk.parse_put(header, body).items, data, strict=True):
+    for item, sent in zip(parse_put(header, body).items, data, strict=True):
         staged = array[item.offset : item.offset + item.size].tobytes()
         assert staged == sent
         assert item.frame_crc32c == struct.pack("<I", crc32c(sent))
@@ -143,12 +152,12 @@ def test_payload_larger_than_the_staging_area_is_sent_over_the_connection(
     def script(peer: Peer) -> None:
         request = peer.take()
         got.append(request)
-        peer.answer(request, bulk.pack_results([STORED]), count=1)
+        peer.answer(request, pack_results([STORED]), count=1)
 
     with scripted_connection(script) as conn:
         monkeypatch.setattr("kvorum.client.transport.bulk.put._stage", lambda *_: stage)
         assert put(conn, lambda _: [batch(bytes(5_000))], timeouts()) == [STORED]
-    assert got[0][0].opcode == bulk.Opcode.PUT
+    assert got[0][0].opcode == Opcode.PUT
     assert got[0][2] == bytes(5_000)
 
 
@@ -176,7 +185,7 @@ def test_a_large_batch_uses_a_checksum_trailer_if_the_node_supports_it(
 
     def script(peer: Peer) -> None:
         got.append(peer.take())
-        peer.answer(got[0], with_store_bytes(bulk.pack_results([STORED] * count), 9), count=count)
+        peer.answer(got[0], with_store_bytes(pack_results([STORED] * count), 9), count=count)
 
     with scripted_connection(script) as conn:
         conn.supports_trailers, conn.supports_batch_trailers = node != "none", node == "batch"
@@ -186,6 +195,6 @@ def test_a_large_batch_uses_a_checksum_trailer_if_the_node_supports_it(
             results = put_one(conn, large, timeouts())
         assert (results, conn.store_bytes) == ([STORED] * count, 9)
     header, body, payload = got[0]
-    declared = {item.frame_crc32c for item in bulk.parse_put(header, body).items}
+    declared = {item.frame_crc32c for item in parse_put(header, body).items}
     assert payload == bytes(data) * count + (sums * count if has_trailer else b"")
-    assert (header.flags, declared) == ((bulk.TRAILER, {bytes(8)}) if has_trailer else (0, {sums}))
+    assert (header.flags, declared) == ((TRAILER, {bytes(8)}) if has_trailer else (0, {sums}))

@@ -6,15 +6,15 @@ import math
 import operator
 from unittest import mock
 
-from kvorum.client.options import Transport
-from kvorum.client.settings import ClientSettings
-from kvorum.client.transport.bulk.endpoints import Endpoint
+from kvorum.client.config.settings import ClientSettings
 from kvorum.client.transport.bulk.sessions import BulkTransport
-from kvorum.placement import Member
-from tests.unit.client.transport.bulk.peer import DIGEST, NODE
-from tests.unit.client.transport.bulk.test_pool import TOKEN, must_acquire
-from tests.unit.client.transport.bulk.test_pool_memory import memory_of, node  # noqa: F401  # a fixture
+from kvorum.placement.topology import Member
+from kvorum.wire.connections.endpoints import Endpoint
+from kvorum.wire.options import Transport
 from tests.unit.client.virtual import timed
+from tests.unit.wire.connections.peer import DIGEST, NODE
+from tests.unit.wire.connections.test_pool import TOKEN, must_acquire
+from tests.unit.wire.connections.test_pool_memory import memory_of, node  # noqa: F401  # a fixture
 
 HOUR_S = 3_600
 

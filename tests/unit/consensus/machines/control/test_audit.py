@@ -2,9 +2,10 @@
 
 import pytest
 
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.audit import EngineEntry, Update, encode_bodies
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import limits
 from tests.unit.consensus.machines.controlling import CANONICAL, POLICY, Control
 from tests.unit.consensus.machines.proposing import restored

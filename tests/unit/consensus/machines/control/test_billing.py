@@ -4,8 +4,9 @@ from decimal import Decimal
 
 import pytest
 
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.billing import HotPrefix, Prices, Report, Totals, encode_body
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import limits
 from kvorum.core.pricing import PriceList
 from tests.unit.consensus.machines.proposing import Log, restored

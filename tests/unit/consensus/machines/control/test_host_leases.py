@@ -11,7 +11,7 @@ from kvorum.consensus.machines.control.host_leases import (
     Step,
 )
 from kvorum.consensus.machines.control.host_logs import Enroll, HostLogs, RosterEntry, encode_body
-from kvorum.placement.host_changes import Poll, Position
+from kvorum.placement.hosts.changes import Poll, Position
 
 HOST = RosterEntry("gpu", 1, has_drives=True)
 POLL = Poll(Position(1, 0), has_lapsed=False)

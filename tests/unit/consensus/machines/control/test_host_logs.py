@@ -2,10 +2,11 @@
 
 import pytest
 
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control import commands, host_logs
 from kvorum.consensus.machines.control.host_logs import Append, Enroll, Forget, RosterEntry
-from kvorum.placement.host_changes import Action, HostChange, Position
+from kvorum.consensus.machines.control.machine import ControlMachine
+from kvorum.placement.hosts.changes import Action, HostChange, Position
 from tests.unit.consensus.machines.controlling import CANONICAL, POLICY, Control
 from tests.unit.consensus.machines.proposing import restored
 

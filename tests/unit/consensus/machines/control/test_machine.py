@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.consensus.machines import Change, ControlMachine, Kind, Outcome
+from kvorum.consensus.machines.change_feed import Change
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control import machine as kinds
 from kvorum.consensus.machines.control.commands import decode_slots
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.namespaces import (
     NamespaceEntry,
     NamespacePolicy,
@@ -15,7 +17,7 @@ from kvorum.consensus.machines.control.namespaces import (
 )
 from kvorum.consensus.machines.control.nodes import LeaseEntry, NodeEntry, NodeState
 from kvorum.consensus.machines.encoding import MalformedError
-from kvorum.placement import Move
+from kvorum.placement.plan import Move
 from tests.unit.consensus.machines.controlling import (
     CANONICAL,
     FINGERPRINT,

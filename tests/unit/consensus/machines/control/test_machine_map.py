@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control import commands
 from kvorum.consensus.machines.control.commands import Bootstrap, LeaseGuard
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.nodes import NodeState
-from kvorum.placement import Member, Move, SlotMap, SlotRun
+from kvorum.placement.plan import Move
+from kvorum.placement.slots import SlotMap, SlotRun
+from kvorum.placement.topology import Member
 from tests.unit.consensus.machines.controlling import (
     MEMBERS,
     SLOTS,

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.consensus.machines import ControlMachine, Kind, Outcome
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.commands import LeaseGuard, decode_slots
-from kvorum.consensus.machines.control.machine import MOVE, SLOTS
+from kvorum.consensus.machines.control.machine import MOVE, SLOTS, ControlMachine
 from kvorum.consensus.machines.control.migrations import MoveEntry, PlanMoves
 from kvorum.consensus.machines.control.nodes import NodeState
-from kvorum.placement import Batch, Member, Move, MoveStep, SlotMap
+from kvorum.placement.moves import Batch, MoveStep
+from kvorum.placement.plan import Move
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 from tests.unit.consensus.machines.controlling import numbered, remove
 from tests.unit.consensus.machines.manual_commands import (
     move_slots,

@@ -17,10 +17,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.consensus.machines import Outcome
+from kvorum.consensus.machines.command import Outcome
 from kvorum.consensus.machines.control.commands import LeaseGuard
-from kvorum.placement import MoveStep
 from kvorum.placement.move_driver import MoveDriver, Order
+from kvorum.placement.moves import MoveStep
 from tests.unit.consensus.machines.moving import SLOT, World
 
 POINTS_MAX = 300

@@ -6,7 +6,7 @@ from typing import cast
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Outcome, ShardMachine
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.encoding import Writer
 from kvorum.consensus.machines.shard.commands import (
     Condition,
@@ -20,6 +20,7 @@ from kvorum.consensus.machines.shard.commands import (
 from kvorum.consensus.machines.shard.machine import (
     BLOCKS_TABLE,
     GENERATION_DELETED,
+    ShardMachine,
 )
 from kvorum.consensus.machines.shard.manifests import TOMBSTONE_MS
 from tests.unit.consensus.machines.proposing import (

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from kvorum.consensus.machines import Kind, Outcome, ShardMachine
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.encoding import Reader
 from kvorum.consensus.machines.shard.commands import Condition, DeleteItem, NamedDelete
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import PARTS
 from kvorum.consensus.machines.shard.slot_export import (
     NAMED,

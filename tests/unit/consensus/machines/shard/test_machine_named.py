@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Outcome, ShardMachine
+from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.shard.commands import (
     Condition,
     NamedDelete,
     NamedPut,
     encode_commit,
 )
-from kvorum.consensus.machines.shard.machine import NAMED_TABLE
+from kvorum.consensus.machines.shard.machine import NAMED_TABLE, ShardMachine
 from kvorum.consensus.machines.shard.named_values import NAMED_PARTS, named_key
 from kvorum.consensus.machines.shard.slot_export import BLOCK, NAMED
 from kvorum.core.errors import InvalidArgumentError, TooLargeError

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.consensus.machines import Kind, Outcome, ShardMachine
-from kvorum.consensus.machines.command import Proposal
+from kvorum.consensus.machines.command import Kind, Outcome, Proposal
 from kvorum.consensus.machines.shard.commands import Ownership, encode_commit, slot_bits
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.slot_ownership import (
     MigrationStage,
     SlotOwnership,

@@ -14,19 +14,20 @@ import pytest
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, OverloadedError
 from kvorum.node.bulk.connections.deliveries import UNDELIVERED_BYTES_MAX
 from kvorum.node.bulk.server import UNSENT_BYTES_MAX
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import DESCRIBE, LAST, Opcode, pack_frame
+from kvorum.wire.frames.lookups import pack_lookup
+from kvorum.wire.frames.reads import pack_read
+from kvorum.wire.frames.writes import PutItem, pack_put
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, item, running, wanted
 
 DATA = random.Random(10).randbytes(4 * MIB)
 
 
-def put_frame(*items: bulk.PutItem, payload: bytes, handle: int) -> bytes:
-    body = bulk.pack_put(items, "rig")
+def put_frame(*items: PutItem, payload: bytes, handle: int) -> bytes:
+    body = pack_put(items, "rig")
     size = sum(one.size for one in items)
-    head = bulk.pack_frame(
-        bulk.Opcode.PUT, 9, body, handle=handle, count=len(items), payload_bytes=size
-    )
+    head = pack_frame(Opcode.PUT, 9, body, handle=handle, count=len(items), payload_bytes=size)
     return head + payload
 
 
@@ -57,7 +58,7 @@ async def test_reader_reset_at_any_byte_releases_all_memory(where: str, taken: i
         client = await rig.client(where)
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
-        client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one) for one in items] * 8), count=32)
+        client.send(Opcode.GET, pack_read([wanted(one) for one in items] * 8), count=32)
         await rig.call(client._exactly, taken)
         abandon(client)
         await eventually_async(lambda: rig.server.status()["connections"] == 0)
@@ -73,9 +74,9 @@ async def test_stalled_reader_holds_bounded_memory_and_is_disconnected(where: st
         client = await rig.client(where)
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
-        body = bulk.pack_read([wanted(one) for one in items] * 4)
+        body = pack_read([wanted(one) for one in items] * 4)
         for _ in range(25):
-            await rig.call(client.send, bulk.Opcode.GET, body, count=16)
+            await rig.call(client.send, Opcode.GET, body, count=16)
         held = []
 
         def is_cut_off() -> bool:
@@ -94,11 +95,11 @@ async def test_stalled_reader_is_disconnected_even_if_it_keeps_sending_pings() -
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
-        body = bulk.pack_read([wanted(one) for one in items] * 4)
-        await rig.call(client.send, bulk.Opcode.GET, body, count=16)
+        body = pack_read([wanted(one) for one in items] * 4)
+        await rig.call(client.send, Opcode.GET, body, count=16)
         with contextlib.suppress(OSError):  # raised once the server disconnects
             for _ in range(100):
-                client.send(bulk.Opcode.PING, b"alive")
+                client.send(Opcode.PING, b"alive")
                 await asyncio.sleep(0.05)
         assert rig.server.status()["cut_off"] == 1
         await rig.settled()
@@ -110,7 +111,7 @@ async def test_late_tcp_reader_does_not_see_reused_memory_with_several_tenants()
         client = await rig.client()
         one = item(DATA[: 96 << 10])
         await rig.call(client.put, one, payload=DATA[: 96 << 10])
-        request = client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
+        request = client.send(Opcode.GET, pack_read([wanted(one)]), count=1)
         await eventually_async(lambda: rig.server.status()["items_read"] == 1)
         await rig.settled()
         rig.flip(DATA[: 96 << 10])  # as another store would
@@ -123,7 +124,7 @@ async def test_a_reader_that_pauses_holds_little_socket_memory():
         client = await rig.client()
         one = item(DATA)
         await rig.call(client.put, one, payload=DATA)
-        client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
+        client.send(Opcode.GET, pack_read([wanted(one)]), count=1)
         await eventually_async(lambda: rig.server.status()["bytes_out"] > UNSENT_BYTES_MAX)
         await asyncio.sleep(0.1)
         received = len(client.socket.recv(len(DATA), socket.MSG_PEEK))
@@ -137,7 +138,7 @@ async def test_slow_reader_that_makes_progress_is_not_disconnected() -> None:
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
-        client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one) for one in items]), count=4)
+        client.send(Opcode.GET, pack_read([wanted(one) for one in items]), count=4)
         reply = bytearray()
         while len(reply) < 4 * MIB:
             await asyncio.sleep(0.15)  # 2.4 s in total, with steady progress
@@ -179,7 +180,7 @@ async def test_unauthenticated_connection_times_out_and_an_idle_one_does_not() -
         silent = await rig.client(opened=False)
         with pytest.raises(ConnectionError):
             await rig.call(silent.receive)
-        assert (await rig.call(idle.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(idle.round_trip, Opcode.PING, b"on")).body == b"on"
 
 
 async def test_connections_are_bounded_and_the_refusal_is_typed() -> None:
@@ -200,16 +201,16 @@ async def test_requests_on_one_connection_are_bounded() -> None:
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
-        body = bulk.pack_read([wanted(one) for one in items] * 8)
+        body = pack_read([wanted(one) for one in items] * 8)
         for _ in range(5):
-            client.send(bulk.Opcode.GET, body, count=32)
+            client.send(Opcode.GET, body, count=32)
         refused: list[str] = []
 
         def drain() -> None:
             done = 0
             while done < 5:
                 try:
-                    done += bool(client.receive().header.flags & bulk.LAST)
+                    done += bool(client.receive().header.flags & LAST)
                 except OverloadedError as error:
                     refused.append(error.field)
                     done += 1
@@ -223,13 +224,13 @@ async def test_request_id_that_is_in_use_is_refused() -> None:
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
-        body = bulk.pack_read([wanted(one) for one in items] * 8)
-        client.send(bulk.Opcode.GET, body, count=32)
+        body = pack_read([wanted(one) for one in items] * 8)
+        client.send(Opcode.GET, body, count=32)
         client.next_id -= 1
-        client.send(bulk.Opcode.GET, body, count=32)
+        client.send(Opcode.GET, body, count=32)
 
         def drain() -> None:
-            while not client.receive().header.flags & bulk.LAST:
+            while not client.receive().header.flags & LAST:
                 pass
 
         with pytest.raises(InvalidArgumentError):
@@ -241,17 +242,17 @@ async def test_a_read_ends_at_its_deadline_between_two_frames() -> None:
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
-        body = bulk.pack_read([wanted(one) for one in items] * 25)
-        client.send(bulk.Opcode.GET, body, count=100, deadline_ms=30)
+        body = pack_read([wanted(one) for one in items] * 25)
+        client.send(Opcode.GET, body, count=100, deadline_ms=30)
         await asyncio.sleep(0.1)  # the client does not read meanwhile
 
         def drain() -> None:
-            while not client.receive().header.flags & bulk.LAST:
+            while not client.receive().header.flags & LAST:
                 pass
 
         with pytest.raises(DeadlineError):
             await rig.call(drain)
-        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(client.round_trip, Opcode.PING, b"on")).body == b"on"
 
 
 async def test_a_read_can_be_cancelled() -> None:
@@ -259,23 +260,21 @@ async def test_a_read_can_be_cancelled() -> None:
         client = await rig.client()
         items = [item(DATA[i * MIB :][:MIB]) for i in range(4)]
         await rig.call(client.put, *items, payload=DATA)
-        number = client.send(
-            bulk.Opcode.GET, bulk.pack_read([wanted(one) for one in items] * 25), count=100
-        )
+        number = client.send(Opcode.GET, pack_read([wanted(one) for one in items] * 25), count=100)
         client.next_id = number
-        client.send(bulk.Opcode.CANCEL)
+        client.send(Opcode.CANCEL)
 
         def drain() -> int:
             frames = 0
             try:
-                while not client.receive().header.flags & bulk.LAST:
+                while not client.receive().header.flags & LAST:
                     frames += 1
             except DeadlineError:
                 return frames
             raise AssertionError("the read went on to its end")
 
         assert await rig.call(drain) < 13
-        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(client.round_trip, Opcode.PING, b"on")).body == b"on"
 
 
 @pytest.mark.slow
@@ -283,8 +282,8 @@ async def test_a_read_can_be_cancelled() -> None:
 async def test_put_past_its_deadline_releases_its_grant_and_keeps_the_connection() -> None:
     async with running() as rig:
         client = await rig.client()
-        body = bulk.pack_put([item(DATA[:MIB])], "rig")
-        client.send(bulk.Opcode.PUT, body, count=1, payload_bytes=MIB, deadline_ms=500)
+        body = pack_put([item(DATA[:MIB])], "rig")
+        client.send(Opcode.PUT, body, count=1, payload_bytes=MIB, deadline_ms=500)
         await rig.call(client.socket.sendall, DATA[: MIB // 2])
         await eventually_async(lambda: rig.fake_node.open_grants == 1)
         await asyncio.sleep(0.6)
@@ -293,7 +292,7 @@ async def test_put_past_its_deadline_releases_its_grant_and_keeps_the_connection
         await rig.call(client.socket.sendall, DATA[MIB - 1 : MIB])
         with pytest.raises(DeadlineError):
             await rig.call(client.receive)
-        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(client.round_trip, Opcode.PING, b"on")).body == b"on"
 
 
 @pytest.mark.slow
@@ -302,10 +301,8 @@ async def test_unread_responses_apply_backpressure_to_requests() -> None:
     """Goal: the server buffers a bounded amount of responses for a client that never reads."""
     async with running(stall_s=0.6) as rig:
         client = await rig.client()
-        body = bulk.pack_lookup([bytes([i]) * 64 for i in range(256)])
-        frame = bulk.pack_frame(
-            bulk.Opcode.LOOKUP, 5, body, handle=client.handle, count=256, flags=bulk.DESCRIBE
-        )
+        body = pack_lookup([bytes([i]) * 64 for i in range(256)])
+        frame = pack_frame(Opcode.LOOKUP, 5, body, handle=client.handle, count=256, flags=DESCRIBE)
         client.socket.settimeout(0.3)
 
         def flood() -> None:

@@ -26,12 +26,16 @@ from kvorum.core.errors import (
     UnauthenticatedError,
 )
 from kvorum.node.bulk.role import epoch_of
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import REPLY, Opcode, pack_frame
+from kvorum.wire.frames.lookups import pack_lookup
+from kvorum.wire.frames.reads import pack_read
+from kvorum.wire.frames.session import pack_auth, pack_open
+from kvorum.wire.frames.writes import pack_put
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import DIGEST, TOKEN, Client, Rig, item, running, wanted
 from tests.unit.node.fake_node import OPAQUE
 
-HEADER = bulk.pack_frame(bulk.Opcode.AUTH, 1, bulk.pack_auth(TOKEN))
+HEADER = pack_frame(Opcode.AUTH, 1, pack_auth(TOKEN))
 
 
 def after(client: Client, data: bytes) -> KvorumError | None:
@@ -55,10 +59,10 @@ def after(client: Client, data: bytes) -> KvorumError | None:
         (HEADER[:4] + b"\2" + HEADER[5:], ProtocolVersionError),
         (HEADER[:63] + bytes([HEADER[63] ^ 1]) + HEADER[64:], ChecksumError),
         (HEADER[:-1] + bytes([HEADER[-1] ^ 1]), ChecksumError),
-        (bulk.pack_frame(bulk.Opcode.AUTH, 1, bytes(64)), UnauthenticatedError),
-        (bulk.pack_frame(bulk.Opcode.PING, 1), UnauthenticatedError),
-        (bulk.pack_frame(bulk.Opcode.GET, 1, bytes(100), count=1), UnauthenticatedError),
-        (bulk.pack_frame(99, 1), UnauthenticatedError),
+        (pack_frame(Opcode.AUTH, 1, bytes(64)), UnauthenticatedError),
+        (pack_frame(Opcode.PING, 1), UnauthenticatedError),
+        (pack_frame(Opcode.GET, 1, bytes(100), count=1), UnauthenticatedError),
+        (pack_frame(99, 1), UnauthenticatedError),
         (HEADER[:63], None),
         (HEADER[:-1], None),
         (b"", None),
@@ -77,7 +81,7 @@ async def test_invalid_first_bytes_close_the_connection(
 
 def forged(**fields: int) -> bytes:
     """Return a header with a valid checksum and values that `pack_frame` would not write."""
-    head = bytearray(bulk.pack_frame(bulk.Opcode.AUTH, 1))
+    head = bytearray(pack_frame(Opcode.AUTH, 1))
     places = {"count": (36, "<I"), "body_bytes": (40, "<I"), "payload_bytes": (48, "<Q")}
     for name, value in fields.items():
         at, form = places[name]
@@ -106,26 +110,26 @@ async def test_header_over_the_limits_is_refused_immediately(fields: dict[str, i
     ("opcode", "body", "fields", "kind"),
     [
         (77, b"", {}, ProtocolVersionError),
-        (bulk.Opcode.ERROR, b"", {}, ProtocolVersionError),
-        (bulk.Opcode.PING, b"", {"flags": bulk.REPLY}, ProtocolVersionError),
-        (bulk.Opcode.PING, b"", {"epoch": 5}, MapMismatchError),
-        (bulk.Opcode.PING, b"", {"incarnation": 8}, IncarnationError),
-        (bulk.Opcode.LOOKUP, bulk.pack_lookup([]), {}, InvalidArgumentError),
-        (bulk.Opcode.LOOKUP, bulk.pack_lookup([b"k" * 64]), {"count": 2}, InvalidArgumentError),
-        (bulk.Opcode.GET, b"", {"count": 1}, InvalidArgumentError),
-        (bulk.Opcode.GET, bulk.pack_read([wanted(item(b"x"))]), {"count": 1, "handle": 9},
+        (Opcode.ERROR, b"", {}, ProtocolVersionError),
+        (Opcode.PING, b"", {"flags": REPLY}, ProtocolVersionError),
+        (Opcode.PING, b"", {"epoch": 5}, MapMismatchError),
+        (Opcode.PING, b"", {"incarnation": 8}, IncarnationError),
+        (Opcode.LOOKUP, pack_lookup([]), {}, InvalidArgumentError),
+        (Opcode.LOOKUP, pack_lookup([b"k" * 64]), {"count": 2}, InvalidArgumentError),
+        (Opcode.GET, b"", {"count": 1}, InvalidArgumentError),
+        (Opcode.GET, pack_read([wanted(item(b"x"))]), {"count": 1, "handle": 9},
          InvalidArgumentError),
-        (bulk.Opcode.GET, bulk.pack_read([wanted(item(b"x"))]), {"count": 1_025},
+        (Opcode.GET, pack_read([wanted(item(b"x"))]), {"count": 1_025},
          TooLargeError),
-        (bulk.Opcode.GET, bulk.pack_read([wanted(item(b"x"), slot=20_000)]), {"count": 1},
+        (Opcode.GET, pack_read([wanted(item(b"x"), slot=20_000)]), {"count": 1},
          InvalidArgumentError),
-        (bulk.Opcode.PUT, bulk.pack_put([item(b"x")], ""), {"count": 1, "payload_bytes": 0},
+        (Opcode.PUT, pack_put([item(b"x")], ""), {"count": 1, "payload_bytes": 0},
          InvalidArgumentError),
-        (bulk.Opcode.PUT, bulk.pack_put([item(b"x")], "w", 7), {"count": 1}, InvalidArgumentError),
-        (bulk.Opcode.OPEN, bulk.pack_open(bytes(64), "ns"), {}, InvalidArgumentError),
-        (bulk.Opcode.OPEN, bulk.pack_open(b"d" * 64, "No Name"), {}, InvalidArgumentError),
-        (bulk.Opcode.AUTH, b"short", {}, InvalidArgumentError),
-        (bulk.Opcode.AUTH, bulk.pack_auth(TOKEN, b"m" * 32), {}, MapMismatchError),
+        (Opcode.PUT, pack_put([item(b"x")], "w", 7), {"count": 1}, InvalidArgumentError),
+        (Opcode.OPEN, pack_open(bytes(64), "ns"), {}, InvalidArgumentError),
+        (Opcode.OPEN, pack_open(b"d" * 64, "No Name"), {}, InvalidArgumentError),
+        (Opcode.AUTH, b"short", {}, InvalidArgumentError),
+        (Opcode.AUTH, pack_auth(TOKEN, b"m" * 32), {}, MapMismatchError),
     ],
 )  # fmt: skip
 async def test_bad_request_is_refused_and_keeps_the_connection(
@@ -135,14 +139,14 @@ async def test_bad_request_is_refused_and_keeps_the_connection(
         client = await rig.client()
         with pytest.raises(kind):
             await rig.call(client.round_trip, opcode, body, **fields)
-        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
+        assert (await rig.call(client.round_trip, Opcode.PING, b"on")).body == b"on"
 
 
 async def test_matching_epoch_and_incarnation_are_accepted() -> None:
     async with running() as rig:
         client = await rig.client()
         reply = await rig.call(
-            client.round_trip, bulk.Opcode.PING, epoch=epoch_of(DIGEST), incarnation=7
+            client.round_trip, Opcode.PING, epoch=epoch_of(DIGEST), incarnation=7
         )
         assert (reply.header.epoch, reply.header.incarnation) == (epoch_of(DIGEST), 7)
 
@@ -150,19 +154,19 @@ async def test_matching_epoch_and_incarnation_are_accepted() -> None:
 async def test_payload_of_a_refused_request_is_discarded() -> None:
     async with running() as rig:
         client = await rig.client()
-        body = bulk.pack_put([item(b"x" * 1_000_000)], "w")
+        body = pack_put([item(b"x" * 1_000_000)], "w")
         for fields in ({"handle": 3}, {"count": 3}):
             with pytest.raises(InvalidArgumentError):
                 await rig.call(
                     client.round_trip,
-                    bulk.Opcode.PUT,
+                    Opcode.PUT,
                     body,
                     b"x" * 1_000_000,
                     **{"count": 1} | fields,
                 )
         with pytest.raises(InvalidArgumentError):
-            await rig.call(client.round_trip, bulk.Opcode.PING, b"", b"payload")
-        assert (await rig.call(client.round_trip, bulk.Opcode.PING, b"on")).body == b"on"
+            await rig.call(client.round_trip, Opcode.PING, b"", b"payload")
+        assert (await rig.call(client.round_trip, Opcode.PING, b"on")).body == b"on"
 
 
 async def test_unknown_namespace_raises_namespace_not_found() -> None:
@@ -178,11 +182,11 @@ async def test_unknown_namespace_raises_namespace_not_found() -> None:
 async def test_handles_are_bounded() -> None:
     async with running(handles_max=3) as rig:
         client = await rig.client()
-        body = bulk.pack_open(OPAQUE.digest(), "ns")
+        body = pack_open(OPAQUE.digest(), "ns")
         for _ in range(2):
-            await rig.call(client.round_trip, bulk.Opcode.OPEN, body)
+            await rig.call(client.round_trip, Opcode.OPEN, body)
         with pytest.raises(OverloadedError):
-            await rig.call(client.round_trip, bulk.Opcode.OPEN, body)
+            await rig.call(client.round_trip, Opcode.OPEN, body)
 
 
 async def test_expired_session_closes_its_connections() -> None:
@@ -190,7 +194,7 @@ async def test_expired_session_closes_its_connections() -> None:
         first, second = await rig.client(), await rig.client()
         rig.fake_node.time.pass_ms(60_001)
         with pytest.raises(UnauthenticatedError):
-            await rig.call(first.round_trip, bulk.Opcode.PING)
+            await rig.call(first.round_trip, Opcode.PING)
         with pytest.raises(UnauthenticatedError):
             await rig.call(second.receive)  # without sending a request
         await eventually_async(lambda: rig.server.status()["connections"] == 0)
@@ -238,13 +242,13 @@ async def test_server_keeps_serving_after_mutated_frames() -> None:
     """Method: 300 seeded mutations of a valid exchange, then a valid exchange."""
     one = item(b"x" * 5_000, 2_000, 3_000)
     frames = [
-        bulk.pack_frame(bulk.Opcode.AUTH, 1, bulk.pack_auth(TOKEN)),
-        bulk.pack_frame(bulk.Opcode.OPEN, 2, bulk.pack_open(OPAQUE.digest(), "ns")),
-        bulk.pack_frame(bulk.Opcode.PUT, 3, bulk.pack_put([one], "w"), handle=1, count=1,
+        pack_frame(Opcode.AUTH, 1, pack_auth(TOKEN)),
+        pack_frame(Opcode.OPEN, 2, pack_open(OPAQUE.digest(), "ns")),
+        pack_frame(Opcode.PUT, 3, pack_put([one], "w"), handle=1, count=1,
                         payload_bytes=5_000) + b"x" * 5_000,
-        bulk.pack_frame(bulk.Opcode.GET, 4, bulk.pack_read([wanted(one)]), handle=1, count=1),
-        bulk.pack_frame(bulk.Opcode.CANCEL, 4),
-        bulk.pack_frame(bulk.Opcode.LOOKUP, 5, bulk.pack_lookup([one.key]), handle=1, count=1),
+        pack_frame(Opcode.GET, 4, pack_read([wanted(one)]), handle=1, count=1),
+        pack_frame(Opcode.CANCEL, 4),
+        pack_frame(Opcode.LOOKUP, 5, pack_lookup([one.key]), handle=1, count=1),
     ]  # fmt: skip
     async with running() as rig:
         for seed in range(300):

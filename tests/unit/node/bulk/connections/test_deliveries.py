@@ -7,7 +7,8 @@ import random
 
 from kvorum.node.bulk.connections.deliveries import READ_BYTES_PER_S_MIN, Deliveries, SendfilePins
 from kvorum.node.bulk.connections.jobs import OutgoingFrame
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.reads import pack_read
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import item, running, wanted
 
@@ -84,7 +85,7 @@ async def test_grant_is_held_until_the_reader_consumes_the_bytes():
         client = await rig.client("unix")
         one = item(DATA)
         await rig.call(client.put, one, payload=DATA)
-        client.send(bulk.Opcode.GET, bulk.pack_read([wanted(one)]), count=1)
+        client.send(Opcode.GET, pack_read([wanted(one)]), count=1)
         await eventually_async(lambda: rig.server.status()["bytes_out"] > len(DATA))
         await asyncio.sleep(0.1)
         assert rig.fake_node.open_grants == 1

@@ -14,7 +14,9 @@ import pytest
 from kvorum import native
 from kvorum.core.errors import ChecksumError
 from kvorum.system import cgroups
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import LAST, Opcode
+from kvorum.wire.frames.reads import pack_read
+from kvorum.wire.frames.writes import pack_put
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
 from tests.unit.node.bulk.test_server_tls import Certificates
@@ -43,11 +45,11 @@ async def test_concurrent_clients_get_their_own_bytes(tmp_path, kind):
             expected = [None] * 4 + [ChecksumError, None]
             assert refused(client.put(*items, payload=bytes(corrupt))) == expected
             assert refused(client.put(*items, payload=data)) == [None] * 6
-            body = bulk.pack_read(list(map(wanted, items)))
-            first = client.send(bulk.Opcode.GET, body, count=6)
-            ping = client.send(bulk.Opcode.PING)
+            body = pack_read(list(map(wanted, items)))
+            first = client.send(Opcode.GET, body, count=6)
+            ping = client.send(Opcode.PING)
             replies = [client.receive()]
-            while sum(bool(reply.header.flags & bulk.LAST) for reply in replies) < 2:
+            while sum(bool(reply.header.flags & LAST) for reply in replies) < 2:
                 replies.append(client.receive())
             assert {reply.header.request_id for reply in replies} == {first, ping}
             assert b"".join(reply.payload for reply in replies) == data
@@ -66,17 +68,17 @@ async def test_concurrent_clients_get_their_own_bytes(tmp_path, kind):
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize("opcode", [bulk.Opcode.PUT, bulk.Opcode.GET])
+@pytest.mark.parametrize("opcode", [Opcode.PUT, Opcode.GET])
 @pytest.mark.parametrize("copies", [False, True])
 async def test_stalled_clients_occupy_no_thread_and_are_dropped(opcode, copies):
     async with running(memory=128 * MIB, io_threads=1, tcp_copies=copies) as rig:
         stalled, other, one = await rig.client(), await rig.client(), item(DATA)
-        if opcode == bulk.Opcode.PUT:
-            body = bulk.pack_put([one], "rig")
+        if opcode == Opcode.PUT:
+            body = pack_put([one], "rig")
             stalled.send(opcode, body, DATA[:60_000], count=1, payload_bytes=len(DATA))
         else:
             await rig.call(stalled.put, one, payload=DATA)
-            stalled.send(opcode, bulk.pack_read([wanted(one)]), count=1)
+            stalled.send(opcode, pack_read([wanted(one)]), count=1)
         context = rig.server._context
         await eventually_async(lambda: context.reactor.offloaded == 1)
         before = context.reactor.thread_transfers

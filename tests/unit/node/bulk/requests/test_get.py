@@ -11,18 +11,21 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import ArenaFullError, InternalError
-from kvorum.node.engine.events import BeginReadBatch, Cold, Miss, NamespaceId, ReadBatch
+from kvorum.node.engine.events.base import Miss, NamespaceId
+from kvorum.node.engine.events.blocks import BeginReadBatch, ReadBatch
+from kvorum.node.engine.events.tiers import Cold
 from kvorum.node.runtime.driver import Driver
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.reads import GetItem, Part, pack_read, parse_verdicts
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, running, wanted
 from tests.unit.node.fake_node import SPACE
 
 DATA = random.Random(11).randbytes(4 * MIB)
 
 
-def reported(client: Client, *items: bulk.GetItem) -> list[bool]:
-    reply = client.round_trip(bulk.Opcode.REPORT, bulk.pack_read(items), count=len(items))
-    return bulk.parse_verdicts(reply.header, reply.body)
+def reported(client: Client, *items: GetItem) -> list[bool]:
+    reply = client.round_trip(Opcode.REPORT, pack_read(items), count=len(items))
+    return parse_verdicts(reply.header, reply.body)
 
 
 async def test_corruption_report_drops_only_corrupt_blocks() -> None:
@@ -83,7 +86,7 @@ class ColdEngine:
             self.cold -= set(keys)
 
 
-async def cold_read(rig: Rig, engine: ColdEngine, client: Client) -> list[tuple[bulk.Part, bytes]]:
+async def cold_read(rig: Rig, engine: ColdEngine, client: Client) -> list[tuple[Part, bytes]]:
     items = [item(DATA[i * 1_000 : (i + 1) * 1_000]) for i in range(3)]
     await rig.call(client.put, *items, payload=DATA[:3_000])
     engine.cold = {items[1].key}

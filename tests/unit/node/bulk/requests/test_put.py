@@ -19,8 +19,8 @@ from kvorum.core.errors import (
     TooLargeError,
 )
 from kvorum.node.bulk.settings import BulkSettings
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.writes import store_bytes_of
+from kvorum.wire.frames.header import TRAILER, Opcode
+from kvorum.wire.frames.writes import OVERWRITE, PutItem, pack_put, parse_results, store_bytes_of
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
 
@@ -29,15 +29,15 @@ DATA = random.Random(11).randbytes(2 * MIB)
 
 async def feed(rig, client, one, payload, pieces, flags=0):
     """Send a PUT in pieces of random size, each once the node has read the previous one."""
-    body, rest = bulk.pack_put([one], "rig"), memoryview(payload)
+    body, rest = pack_put([one], "rig"), memoryview(payload)
     client.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    client.send(bulk.Opcode.PUT, body, count=1, payload_bytes=len(payload), flags=flags)
+    client.send(Opcode.PUT, body, count=1, payload_bytes=len(payload), flags=flags)
     while rest:
         rest = rest[client.socket.send(rest[: pieces()]) :]
         for _ in range(3):
             await asyncio.sleep(0)
     reply = await rig.call(client.receive)
-    return bulk.parse_results(reply.header, reply.body)
+    return parse_results(reply.header, reply.body)
 
 
 @pytest.mark.parametrize("flaw", [None, 0, 9_999, 10_000, 59_999])
@@ -84,8 +84,8 @@ async def test_refused_payload_is_drained_and_keeps_the_connection() -> None:
 async def test_cancelled_put_releases_its_memory_before_its_payload_has_arrived():
     async with running() as rig:
         client = await rig.client()
-        body = bulk.pack_put([item(DATA)], "rig")
-        number = client.send(bulk.Opcode.PUT, body, DATA[:100], count=1, payload_bytes=len(DATA))
+        body = pack_put([item(DATA)], "rig")
+        number = client.send(Opcode.PUT, body, DATA[:100], count=1, payload_bytes=len(DATA))
         await eventually_async(lambda: rig.server.status()["granted_bytes"] == len(DATA))
         (connection,) = rig.server._connections
         connection._cancel(number)
@@ -96,7 +96,7 @@ async def test_cancelled_put_releases_its_memory_before_its_payload_has_arrived(
         assert refused(await rig.call(client.put, item(DATA), payload=DATA)) == [None]
 
 
-def blank(one: bulk.PutItem) -> bulk.PutItem:
+def blank(one: PutItem) -> PutItem:
     return one._replace(frame_crc32c=bytes(len(one.frame_crc32c)))
 
 
@@ -110,7 +110,7 @@ async def test_trailer_is_verified_however_it_is_split(flaw: int | None, frame: 
             sent = bytearray(DATA[:60] + one.frame_crc32c)
             if flaw is not None:
                 sent[flaw] ^= 1
-            (result,) = await feed(rig, client, blank(one), sent, pieces, bulk.TRAILER)
+            (result,) = await feed(rig, client, blank(one), sent, pieces, TRAILER)
             assert refused([result]) == [None if flaw is None else ChecksumError]
             assert flaw is None or f"frame {frame} of 2" in str(result.error)
         assert rig.server.status()["granted_bytes"] == rig.fake_node.open_grants == 0
@@ -123,8 +123,8 @@ async def test_a_block_with_a_trailer_is_the_same_as_one_without(sizes: tuple[in
         client, key = await rig.client(), DATA[:64]
         for data in (DATA[:MIB], DATA[MIB:]):
             one = item(data, *sizes, key=key)
-            put = partial(rig.call, client.put, condition=bulk.OVERWRITE)
-            (first,) = await put(blank(one), payload=data + one.frame_crc32c, flags=bulk.TRAILER)
+            put = partial(rig.call, client.put, condition=OVERWRITE)
+            (first,) = await put(blank(one), payload=data + one.frame_crc32c, flags=TRAILER)
             ((part, found),) = await rig.call(client.get, wanted(one))
             assert (found, part.frame_crc32c) == (data, one.frame_crc32c)
             (again,) = await put(one, payload=data)
@@ -134,7 +134,7 @@ async def test_a_block_with_a_trailer_is_the_same_as_one_without(sizes: tuple[in
 async def test_trailer_requires_one_window_and_is_drained_for_duplicates() -> None:
     async with running() as rig:
         client = await rig.client()
-        put = partial(rig.call, client.put, flags=bulk.TRAILER)
+        put = partial(rig.call, client.put, flags=TRAILER)
         large = [item(b"a")._replace(frame_sizes=(17 * MIB,)) for _ in range(2)]
         for items in ([item(b"a") for _ in range(65)], large):
             with pytest.raises(TooLargeError, match="TRAILER"):
@@ -157,7 +157,7 @@ async def test_each_item_of_a_window_is_verified_against_its_part_of_the_trailer
         rig.role.shards[items[5].slot] = 3
         sent = bytearray(b"".join([*data, *[one.frame_crc32c for one in items]]))
         sent[3 * MIB - 1] ^= 1
-        results = await rig.call(client.put, *map(blank, items), payload=sent, flags=bulk.TRAILER)
+        results = await rig.call(client.put, *map(blank, items), payload=sent, flags=TRAILER)
         assert refused(results) == [None, None, ChecksumError, None, None, NotOwnerError]
         for at in (0, 1, 3, 4):
             ((part, found),) = await rig.call(client.get, wanted(items[at]))
@@ -169,8 +169,8 @@ async def test_a_response_says_how_much_of_the_grant_limit_a_store_may_take() ->
         client, granted = await rig.client(), rig.server._context.granted
         for held, expected in ((0, 7 * MIB), (12 * MIB, 3 * MIB), (20 * MIB, 0)):
             granted.held += held
-            body = bulk.pack_put([item(b"a")], "rig")
-            reply = await rig.call(client.round_trip, bulk.Opcode.PUT, body, b"a", count=1)
+            body = pack_put([item(b"a")], "rig")
+            reply = await rig.call(client.round_trip, Opcode.PUT, body, b"a", count=1)
             granted.held -= held
             assert store_bytes_of(reply.body) == expected
 

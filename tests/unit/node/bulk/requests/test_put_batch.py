@@ -15,7 +15,9 @@ from kvorum.core.errors import (
     OverloadedError,
     TooLargeError,
 )
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.session import ViewLease, pack_open, pack_release
+from kvorum.wire.frames.writes import IF_ABSENT, OVERWRITE, pack_put
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, item, refused, running, wanted
 from tests.unit.node.fake_node import OPAQUE, SPACE
@@ -84,8 +86,8 @@ async def test_another_fingerprint_is_refused() -> None:
     async with running() as rig:
         client = await rig.client()
         digest = bytes(reversed(OPAQUE.digest()))
-        body = bulk.pack_open(digest, SPACE.name)
-        client.handle = (await rig.call(client.round_trip, bulk.Opcode.OPEN, body)).header.handle
+        body = pack_open(digest, SPACE.name)
+        client.handle = (await rig.call(client.round_trip, Opcode.OPEN, body)).header.handle
         results = await rig.call(client.put, item(DATA[:100]), payload=DATA[:100])
         assert refused(results) == [FingerprintError]
 
@@ -99,8 +101,8 @@ async def test_put_over_the_grant_limit_is_refused_per_item() -> None:
         shown = await rig.call(client.view, wanted(one))
         results = await rig.call(client.put, two, payload=DATA[: MIB // 2])
         assert refused(results) == [OverloadedError]
-        lease = bulk.ViewLease(shown.slot, shown.generation)
-        client.send(bulk.Opcode.RELEASE, bulk.pack_release([lease]), count=1)
+        lease = ViewLease(shown.slot, shown.generation)
+        client.send(Opcode.RELEASE, pack_release([lease]), count=1)
         results = await rig.call(client.put, two, payload=DATA[: MIB // 2])
         assert refused(results) == [None]
 
@@ -113,9 +115,7 @@ async def test_identical_block_is_not_written_again() -> None:
         (second,) = await rig.call(client.put, one, payload=DATA[:100])
         assert (first.outcome, second.outcome) == (1, 2)
         other = item(DATA[100:200], key=one.key)
-        (third,) = await rig.call(
-            client.put, other, payload=DATA[100:200], condition=bulk.OVERWRITE
-        )
+        (third,) = await rig.call(client.put, other, payload=DATA[100:200], condition=OVERWRITE)
         assert third.outcome == 1
         assert third.group != first.group
         assert (await rig.call(client.get, wanted(one)))[0][1] == DATA[100:200]
@@ -128,7 +128,7 @@ async def test_payload_length_mismatch_is_refused_and_keeps_the_connection() -> 
             with pytest.raises(InvalidArgumentError) as caught:
                 await rig.call(client.put, item(DATA[:100]), payload=sent)
             assert caught.value.field == "header.payload_bytes"
-        reply = await rig.call(client.round_trip, bulk.Opcode.PING, b"alive")
+        reply = await rig.call(client.round_trip, Opcode.PING, b"alive")
         assert reply.body == b"alive"
 
 
@@ -140,10 +140,8 @@ async def test_the_rest_of_a_corrupt_item_does_not_overwrite_another_block() -> 
         items = [item(first, 4_000, 6_000), item(second)]
         payload = bytes([first[0] ^ 1]) + first[1:] + second
         before = rig.server.status()["bytes_in"]
-        body = bulk.pack_put(items, "rig", bulk.IF_ABSENT)
-        slow.send(
-            bulk.Opcode.PUT, body, payload[:4_000], count=len(items), payload_bytes=len(payload)
-        )
+        body = pack_put(items, "rig", IF_ABSENT)
+        slow.send(Opcode.PUT, body, payload[:4_000], count=len(items), payload_bytes=len(payload))
         await eventually_async(
             lambda: rig.server.status()["bytes_in"] >= before + len(body) + 4_000
         )

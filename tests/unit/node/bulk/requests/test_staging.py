@@ -20,8 +20,9 @@ from kvorum.core.errors import (
 from kvorum.node.bulk.limits import ByteLimit
 from kvorum.node.bulk.requests.staging import enlarged_size
 from kvorum.system import cgroups
-from kvorum.v1 import bulk
-from kvorum.v1.bulk.header import MULTIPLE
+from kvorum.wire.frames.header import MULTIPLE, Opcode, pack_frame
+from kvorum.wire.frames.session import pack_stage, parse_stage
+from kvorum.wire.frames.writes import PutItem, PutResult, pack_put, parse_results
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, item, map_file, refused, running, wanted
 
@@ -30,8 +31,8 @@ DATA = random.Random(9).randbytes(6 * MIB)
 
 def staged(client: Client, size: int) -> memoryview:
     """Request a staging area and map it."""
-    reply = client.round_trip(bulk.Opcode.STAGE, bulk.pack_stage(size))
-    assert bulk.parse_stage(reply.body) == size
+    reply = client.round_trip(Opcode.STAGE, pack_stage(size))
+    assert parse_stage(reply.body) == size
     (fd,) = reply.files
     area = map_file(fd, size, writable=True)
     with pytest.raises(PermissionError):
@@ -40,10 +41,10 @@ def staged(client: Client, size: int) -> memoryview:
     return area
 
 
-def committed(client: Client, *items: bulk.PutItem, **fields: Any) -> list[bulk.PutResult]:
-    body = bulk.pack_put(items, "rig")
-    reply = client.round_trip(bulk.Opcode.COMMIT, body, count=len(items), **fields)
-    return bulk.parse_results(reply.header, reply.body)
+def committed(client: Client, *items: PutItem, **fields: Any) -> list[PutResult]:
+    body = pack_put(items, "rig")
+    reply = client.round_trip(Opcode.COMMIT, body, count=len(items), **fields)
+    return parse_results(reply.header, reply.body)
 
 
 @pytest.mark.parametrize(("count", "size"), [(3, 1_000), (100, 20_000), (3, 2 * MIB)])
@@ -165,8 +166,8 @@ async def test_disconnect_during_the_copy_releases_all_memory(
             copies(*work)
 
         monkeypatch.setattr(FrameSums, "copy", slow)
-        body = bulk.pack_put([item(DATA[: 2 * MIB])], "rig")
-        client.send(bulk.Opcode.COMMIT, body, count=1)
+        body = pack_put([item(DATA[: 2 * MIB])], "rig")
+        client.send(Opcode.COMMIT, body, count=1)
         await eventually_async(lambda: rig.fake_node.open_grants == 1)
         client.close()
         await eventually_async(lambda: rig.server.status()["connections"] == 0)
@@ -209,7 +210,7 @@ async def test_memory_counts_as_staged_until_its_last_copy_ends(
             copies(*work)
 
         monkeypatch.setattr(FrameSums, "copy", slow)
-        client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(DATA[: 2 * MIB])], "rig"), count=1)
+        client.send(Opcode.COMMIT, pack_put([item(DATA[: 2 * MIB])], "rig"), count=1)
         await eventually_async(lambda: rig.fake_node.open_grants == 1)
         client.close()
         await eventually_async(lambda: rig.server.status()["connections"] == 1)
@@ -225,11 +226,11 @@ async def test_area_replaced_while_a_commit_is_queued_is_counted_once() -> None:
     """Method: the response to the first frame precedes the commit, so the commit has to wait."""
     async with running(staging_bytes_max=4 * MIB) as rig:
         client = await rig.client("unix")
-        body = bulk.pack_put([item(DATA[:MIB])], "rig")
+        body = pack_put([item(DATA[:MIB])], "rig")
         frames = (
-            bulk.pack_frame(bulk.Opcode.STAGE, 100, bulk.pack_stage(2 * MIB)),
-            bulk.pack_frame(bulk.Opcode.COMMIT, 101, body, handle=client.handle, count=1),
-            bulk.pack_frame(bulk.Opcode.STAGE, 102, bulk.pack_stage(MIB)),
+            pack_frame(Opcode.STAGE, 100, pack_stage(2 * MIB)),
+            pack_frame(Opcode.COMMIT, 101, body, handle=client.handle, count=1),
+            pack_frame(Opcode.STAGE, 102, pack_stage(MIB)),
         )
         await rig.call(client.socket.sendall, b"".join(frames))
         for _ in frames:
@@ -250,9 +251,9 @@ async def test_area_is_enlarged_on_request_if_there_is_room(limit_mib, flags, gr
     async with running(128 * MIB, staging_bytes_max=limit_mib * MIB) as rig:
         client = await rig.client("unix")
         request = partial(client.round_trip, flags=flags)
-        reply = await rig.call(request, bulk.Opcode.STAGE, bulk.pack_stage(256 << 10))
+        reply = await rig.call(request, Opcode.STAGE, pack_stage(256 << 10))
         os.close(*reply.files)
-        assert bulk.parse_stage(reply.body) == granted_kib << 10
+        assert parse_stage(reply.body) == granted_kib << 10
         assert rig.server.status()["staged_bytes"] == granted_kib << 10
         client.close()
 
@@ -281,7 +282,7 @@ async def test_commits_that_wait_for_a_thread_reserve_nothing(monkeypatch):
         for count, client in enumerate(clients, 1):
             area = await rig.call(staged, client, 2 * MIB)
             area[:] = data = DATA[count:][: 2 * MIB]
-            client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(data)], "rig"), count=1)
+            client.send(Opcode.COMMIT, pack_put([item(data)], "rig"), count=1)
             await eventually_async(lambda n=count: threads.copies + len(threads._waiters) == n)
         assert rig.fake_node.open_grants == 2
         clients.pop(2).close()
@@ -289,6 +290,6 @@ async def test_commits_that_wait_for_a_thread_reserve_nothing(monkeypatch):
         go_on.set()
         for client in clients:
             reply = await rig.call(client.receive)
-            assert refused(bulk.parse_results(reply.header, reply.body)) == [None]
+            assert refused(parse_results(reply.header, reply.body)) == [None]
             client.close()
         await rig.settled()

@@ -13,15 +13,17 @@ import pytest
 from kvorum.core.errors import OverloadedError, TooLargeError
 from kvorum.node.bulk.requests import strong_put
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
-from kvorum.node.engine.events import ApplyNamespace, NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace
 from kvorum.node.ipc.client import StagingMappings
 from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
-from kvorum.v1 import bulk
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.writes import PutResult, pack_put
 from tests.unit.node.bulk.requests.test_staging import committed, staged
 from tests.unit.node.bulk.rig import Client, Rig, item, running
 from tests.unit.node.fake_node import OPAQUE, SPACE
 
-STORED = bulk.PutResult(1, None, 2, 9, ("a", "b"), 3)
+STORED = PutResult(1, None, 2, 9, ("a", "b"), 3)
 DATA = bytes(range(256)) * 20
 
 
@@ -87,7 +89,7 @@ async def test_forwarded_put_gives_the_control_process_a_read_only_staging_area(
 async def test_forwarded_put_continues_after_its_client_disconnects() -> None:
     async with strong() as (rig, control, client):
         await rig.call(staged, client, len(DATA))
-        client.send(bulk.Opcode.COMMIT, bulk.pack_put([item(DATA)], "rig"), count=1)
+        client.send(Opcode.COMMIT, pack_put([item(DATA)], "rig"), count=1)
         forwarded = await control.store()
         found = control.areas.find(forwarded.area)
         client.close()
@@ -101,31 +103,31 @@ async def test_forwarded_puts_in_flight_are_bounded(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(strong_put, "FORWARDED_MAX", 1)
     async with strong() as (rig, control, client):
         await rig.call(staged, client, len(DATA))
-        body = bulk.pack_put([item(DATA)], "rig")
-        client.send(bulk.Opcode.COMMIT, body, count=1)
+        body = pack_put([item(DATA)], "rig")
+        client.send(Opcode.COMMIT, body, count=1)
         forwarded = await control.store()
         with pytest.raises(OverloadedError):
-            await rig.call(client.round_trip, bulk.Opcode.COMMIT, body, count=1)
+            await rig.call(client.round_trip, Opcode.COMMIT, body, count=1)
         control.forwarder.complete(ForwardedPutResult(forwarded.number, (STORED,)))
-        assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
+        assert (await rig.call(client.receive)).header.opcode == Opcode.COMMIT
 
 
 async def test_forwarded_bytes_in_flight_are_bounded_by_the_staging_limit() -> None:
     """The control process copies the bytes, so repeated references to them count each time."""
     async with strong(staging_bytes_max=2 * len(DATA)) as (rig, control, client):
         await rig.call(staged, client, len(DATA))
-        many = bulk.pack_put([item(DATA), item(DATA)], "rig")
+        many = pack_put([item(DATA), item(DATA)], "rig")
         with pytest.raises(TooLargeError):
-            await rig.call(client.round_trip, bulk.Opcode.COMMIT, many, count=2)
-        body = bulk.pack_put([item(DATA)], "rig")
+            await rig.call(client.round_trip, Opcode.COMMIT, many, count=2)
+        body = pack_put([item(DATA)], "rig")
         for _ in range(2):
-            client.send(bulk.Opcode.COMMIT, body, count=1)
+            client.send(Opcode.COMMIT, body, count=1)
         forwarded = [await control.store() for _ in range(2)]
         with pytest.raises(OverloadedError):
-            await rig.call(client.round_trip, bulk.Opcode.COMMIT, body, count=1)
+            await rig.call(client.round_trip, Opcode.COMMIT, body, count=1)
         for one in forwarded:
             control.forwarder.complete(ForwardedPutResult(one.number, (STORED,)))
-            assert (await rig.call(client.receive)).header.opcode == bulk.Opcode.COMMIT
+            assert (await rig.call(client.receive)).header.opcode == Opcode.COMMIT
         committing = asyncio.ensure_future(rig.call(committed, client, item(DATA)))
         control.forwarder.complete(ForwardedPutResult((await control.store()).number, (STORED,)))
         assert await committing == [STORED]

@@ -8,8 +8,11 @@ import struct
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
-from kvorum.node.engine.events import Delete, Miss
-from kvorum.v1 import bulk
+from kvorum.node.engine.events.base import Miss
+from kvorum.node.engine.events.blocks import Delete
+from kvorum.wire.frames.header import Opcode
+from kvorum.wire.frames.reads import Part, Parts, pack_read
+from kvorum.wire.frames.session import ViewLease, pack_release, pack_stage
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.bulk.rig import MIB, Client, Rig, item, map_arena, map_file, running, wanted
 from tests.unit.node.fake_node import OPAQUE, SPACE
@@ -25,11 +28,11 @@ class Shared:
         self.arena = map_arena(arena, rig.fake_node.arena.capacity)
         self.board = map_file(board, 4 * 4_096)
 
-    def valid(self, answer: bulk.Parts) -> bool:
+    def valid(self, answer: Parts) -> bool:
         (generation,) = struct.unpack_from("<I", self.board, 4 * answer.slot)
         return bool(generation == answer.generation)
 
-    def bytes_of(self, part: bulk.Part) -> bytes:
+    def bytes_of(self, part: Part) -> bytes:
         return bytes(self.arena[part.offset : part.offset + part.size])
 
 
@@ -44,8 +47,8 @@ async def test_a_view_shows_the_bytes_until_it_is_released() -> None:
         assert b"".join(map(shared.bytes_of, shown.parts)) == DATA[:200_000]
         assert shared.valid(shown)
         assert rig.server.status()["granted_bytes"] == 200_000
-        lease = bulk.ViewLease(shown.slot, shown.generation)
-        client.send(bulk.Opcode.RELEASE, bulk.pack_release([lease, lease]), count=2)
+        lease = ViewLease(shown.slot, shown.generation)
+        client.send(Opcode.RELEASE, pack_release([lease, lease]), count=2)
         await eventually_async(lambda: not shared.valid(shown))
         await rig.settled()
 
@@ -103,9 +106,9 @@ async def test_disconnect_ends_only_that_clients_views() -> None:
         shared = Shared(rig, second)
         dying = await rig.call(first.view, wanted(one))
         living = await rig.call(second.view, wanted(one))
-        lease = bulk.ViewLease(living.slot, living.generation)
-        first.send(bulk.Opcode.RELEASE, bulk.pack_release([lease]), count=1)  # not its own
-        await rig.call(first.round_trip, bulk.Opcode.PING)
+        lease = ViewLease(living.slot, living.generation)
+        first.send(Opcode.RELEASE, pack_release([lease]), count=1)  # not its own
+        await rig.call(first.round_trip, Opcode.PING)
         assert shared.valid(living)
         first.close()
         await eventually_async(lambda: not shared.valid(dying))
@@ -120,12 +123,12 @@ async def test_stale_release_does_not_end_a_newer_view_in_the_same_slot() -> Non
         await rig.call(client.put, one, payload=DATA[:100])
         for _ in range(2):
             shown = await rig.call(client.view, wanted(one))
-            lease = bulk.ViewLease(shown.slot, shown.generation - 1)
-            client.send(bulk.Opcode.RELEASE, bulk.pack_release([lease]), count=1)
-            await rig.call(client.round_trip, bulk.Opcode.PING)
+            lease = ViewLease(shown.slot, shown.generation - 1)
+            client.send(Opcode.RELEASE, pack_release([lease]), count=1)
+            await rig.call(client.round_trip, Opcode.PING)
             assert rig.server.status()["views"] == 1
             right = lease._replace(generation=shown.generation)
-            client.send(bulk.Opcode.RELEASE, bulk.pack_release([right]), count=1)
+            client.send(Opcode.RELEASE, pack_release([right]), count=1)
 
 
 async def test_misses_make_no_view() -> None:
@@ -162,12 +165,12 @@ async def test_tcp_shares_no_memory(opcode: str) -> None:
     async with running() as rig:
         client = await rig.client("tcp")
         bodies = {
-            "VIEW": bulk.pack_read([wanted(item(b"x"))]),
-            "STAGE": bulk.pack_stage(100),
-            "RELEASE": bulk.pack_release([bulk.ViewLease(0, 1)]),
+            "VIEW": pack_read([wanted(item(b"x"))]),
+            "STAGE": pack_stage(100),
+            "RELEASE": pack_release([ViewLease(0, 1)]),
         }
         with pytest.raises(InvalidArgumentError) as caught:
-            await rig.call(client.round_trip, bulk.Opcode[opcode], bodies[opcode], count=1)
+            await rig.call(client.round_trip, Opcode[opcode], bodies[opcode], count=1)
         assert caught.value.hint == "connect to the Unix socket of a node that shares its arena"
 
 
@@ -183,6 +186,6 @@ async def test_the_views_of_one_connection_hold_no_more_than_its_share() -> None
         assert caught.value.field == "bulk.granted_bytes_max"
         assert rig.server.status()["granted_bytes"] == 400_000
         assert (await rig.call(other.view, wanted(items[1]))).parts[0].size == 400_000
-        lease = bulk.ViewLease(shown.slot, shown.generation)
-        client.send(bulk.Opcode.RELEASE, bulk.pack_release([lease]), count=1)
+        lease = ViewLease(shown.slot, shown.generation)
+        client.send(Opcode.RELEASE, pack_release([lease]), count=1)
         assert (await rig.call(client.view, wanted(items[1]))).parts[0].size == 400_000

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError
-from kvorum.node import NodeConfig
+from kvorum.node.config import NodeConfig
 from kvorum.node.control.blocks import bulk_sessions
 from kvorum.node.control.blocks.bulk_sessions import SESSION_MS, BulkService
 from kvorum.node.control.rpc.interceptor import Admission

@@ -10,7 +10,9 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.control.blocks.get_stream import GetStream
 from kvorum.node.control.blocks.put_stream import PutStream
-from kvorum.node.engine.events import BeginPromote, CommitPromote, Miss, SetCold, Stat
+from kvorum.node.engine.events.base import Miss
+from kvorum.node.engine.events.blocks import Stat
+from kvorum.node.engine.events.tiers import BeginPromote, CommitPromote, SetCold
 from kvorum.node.ipc.messages import PromoteCold
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame, decode_get_response, encode

@@ -23,7 +23,7 @@ from kvorum.core.errors import (
 )
 from kvorum.node.control.blocks.put_stream import PutStream, messages
 from kvorum.node.control.rpc.interceptor import Context
-from kvorum.node.engine.events import Outcome, WriteReply
+from kvorum.node.engine.events.base import Outcome, WriteReply
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
 from tests.unit.node.fake_node import (

@@ -19,9 +19,10 @@ from kvorum.node.control.blocks.put_stream import PutStream
 from kvorum.node.control.cluster.compression import Compressor
 from kvorum.node.control.copies.encoder import ReplicationEncoder, TrafficStats
 from kvorum.node.control.copies.receiver import ReplicaStream
-from kvorum.node.engine.events import Miss, Replicate, Stat
+from kvorum.node.engine.events.base import Miss, Replicate
+from kvorum.node.engine.events.blocks import Stat
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request
 from kvorum.v1.frames import encode as encode_message

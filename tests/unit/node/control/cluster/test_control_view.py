@@ -13,8 +13,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.consensus.interface import AppliedThrough, Event
-from kvorum.consensus.machines import ControlMachine, Kind, NamespacePolicy, Outcome, Result
-from kvorum.consensus.machines.command import NO_SESSION
+from kvorum.consensus.machines.command import NO_SESSION, Kind, Outcome, Result
 from kvorum.consensus.machines.control.commands import (
     Bootstrap,
     bump_generation,
@@ -25,14 +24,18 @@ from kvorum.consensus.machines.control.commands import (
     set_quota,
     with_host_lease,
 )
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.migrations import MoveEntry, PlanMoves
-from kvorum.consensus.machines.control.namespaces import ON_HOSTS
+from kvorum.consensus.machines.control.namespaces import ON_HOSTS, NamespacePolicy
 from kvorum.core.errors import UnavailableError
 from kvorum.node.control.cluster import control_view
 from kvorum.node.control.cluster.control_view import ControlFeed, ControlUpdate, ControlView
-from kvorum.node.engine.events import NamespaceId, SetQuota
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.blocks import SetQuota
 from kvorum.node.ipc.messages import SetSynced
-from kvorum.placement import Batch, Member, SlotMap
+from kvorum.placement.moves import Batch
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
 from tests.unit.consensus.machines.manual_commands import set_slots
 from tests.unit.node.fake_node import OPAQUE, FakeNode, fake_node
 

@@ -11,9 +11,10 @@ from typing import Any, cast
 import pytest
 
 from kvorum.consensus.interface import AppliedThrough, Event
-from kvorum.consensus.machines import ControlMachine, Kind, NamespacePolicy, Outcome, Result
-from kvorum.consensus.machines.command import NO_SESSION
+from kvorum.consensus.machines.command import NO_SESSION, Kind, Outcome, Result
 from kvorum.consensus.machines.control.commands import create_namespace
+from kvorum.consensus.machines.control.machine import ControlMachine
+from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.node.control.cluster.control_view import ControlFeed, ControlUpdate
 from kvorum.node.control.cluster.group import KEEPALIVE_S
 from kvorum.node.member.strong.named_values import NamedValueStore, WatchUpdate

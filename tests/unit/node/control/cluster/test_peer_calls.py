@@ -11,20 +11,22 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvorum.client.transport.bulk.call import AsyncCall
-from kvorum.client.transport.bulk.executor import IoExecutor
 from kvorum.core.errors import OverloadedError, UnavailableError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster import peer_calls
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.peer_calls import BULK, GRPC, PeerBulk, PeerCall, PeerMethod
 from kvorum.node.control.copies.receiver import ReplicaStream
-from kvorum.placement import Member
-from kvorum.v1 import bulk, bulk_pb2, strong_pb2
-from kvorum.v1.bulk.calls import CALLS_FIELD, Method
+from kvorum.placement.topology import Member
+from kvorum.v1 import bulk_pb2, strong_pb2
 from kvorum.v1.frames import Frame
+from kvorum.wire.connections.call import AsyncCall
+from kvorum.wire.connections.executor import IoExecutor
+from kvorum.wire.frames.calls import CALLS_FIELD, Method
+from kvorum.wire.frames.errors import pack_error
+from kvorum.wire.frames.header import REPLY, Opcode
 from tests.integration.support.settling import eventually_async
-from tests.unit.client.transport.bulk.peer import NODE, TIMEOUT_S, scripted_connection
+from tests.unit.wire.connections.peer import NODE, TIMEOUT_S, scripted_connection
 
 FRAMES = [Frame(strong_pb2.StageRequest(), memoryview(bytes([n]) * 100)) for n in range(3)]
 
@@ -60,12 +62,12 @@ async def write_all(call):
 
 
 def failing(error):
-    return lambda peer, to: peer.answer(to, bulk.pack_error(error), opcode=bulk.Opcode.ERROR)
+    return lambda peer, to: peer.answer(to, pack_error(error), opcode=Opcode.ERROR)
 
 
 async def test_a_served_call_stays_on_the_bulk_plane():
     def respond(peer, opening):
-        peer.answer(opening, flags=bulk.REPLY, handle=1)
+        peer.answer(opening, flags=REPLY, handle=1)
         peer.take()
         peer.answer(opening, payload=b"done", count=1)
 
@@ -91,7 +93,7 @@ async def test_a_call_that_was_not_served_is_repeated_over_grpc_in_order(respond
 
 
 def close_after_acknowledgement(peer, opening):
-    peer.answer(opening, flags=bulk.REPLY, handle=1)
+    peer.answer(opening, flags=REPLY, handle=1)
     peer.close()
 
 

@@ -11,9 +11,11 @@ from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.node.control.cluster.state import FILE
-from kvorum.node.runtime.storage.files import write_checksummed
-from kvorum.placement import ClusterFile, Member, SlotMap
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import Credential, Token
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import Member
+from kvorum.system.files import write_checksummed
 
 CLUSTER = ClusterFile.local(1, 2, (7001, 7002), bytes(32), "p" * 16, "a" * 16)
 FIRST, MEMBERS = CLUSTER.map.slots, CLUSTER.map.members

@@ -7,9 +7,10 @@ import pytest
 from kvorum.consensus.machines.control.migrations import MoveEntry
 from kvorum.core.errors import UnavailableError
 from kvorum.node.control.cluster.slot_map import ServedSlots
-from kvorum.placement import Batch, ClusterMap, Member, MoveStep, SlotMap, apply
-from kvorum.placement.moves import COPYING, SWITCHED
-from kvorum.placement.plan import Move
+from kvorum.placement.moves import COPYING, SWITCHED, Batch, MoveStep
+from kvorum.placement.plan import Move, apply
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 
 MEMBERS = tuple(Member(f"n{at}", "a", at, f"127.0.0.1:{7_000 + at}") for at in range(3))
 FIRST = ClusterMap("c", 1, MEMBERS, SlotMap.even(2))

@@ -6,8 +6,11 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.control.cluster.state import ClusterState
-from kvorum.placement import ClusterFile, Member, SlotMap, Tenant
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import Credential, Token
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.tenancy import Tenant
+from kvorum.placement.topology import Member
 
 RED, BLUE = Tenant("red", "1" * 64), Tenant("blue", "2" * 64)
 FILE = replace(

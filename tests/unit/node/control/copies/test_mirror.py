@@ -16,25 +16,26 @@ from kvorum.node.control.copies import mirror
 from kvorum.node.data import invalidations
 from kvorum.node.data.leased_engine import EdgeEngine
 from kvorum.node.edge.edge_mirror import EdgeMirror
-from kvorum.node.engine import EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Event
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
     BeginReadBatch,
     BeginReplica,
     CommitReplica,
     Delete,
-    Event,
     Lookup,
     ReplicaGrant,
     Snapshot,
 )
 from kvorum.node.engine.events.cluster import Block
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
 from kvorum.node.member.service.edge import EdgeService
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cache_pb2, frames
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.control.copies.test_receiver import stored

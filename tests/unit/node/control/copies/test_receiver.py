@@ -14,10 +14,7 @@ from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.node.control.blocks.put_stream import PutStream
 from kvorum.node.control.copies.encoder import ReplicationEncoder, TrafficStats
 from kvorum.node.control.copies.receiver import ReplicaStream
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    CommitReplica,
-    Delete,
+from kvorum.node.engine.events.base import (
     DropCold,
     Event,
     Miss,
@@ -27,8 +24,8 @@ from kvorum.node.engine.events import (
     Policy,
     Refetch,
     Replicate,
-    Stat,
 )
+from kvorum.node.engine.events.blocks import ApplyNamespace, CommitReplica, Delete, Stat
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request, encode

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from kvorum.node.control.copies.receiver import ReplicaStream
-from kvorum.node.engine.events import ApplyNamespace, Delete, Event, Miss
+from kvorum.node.engine.events.base import Event, Miss
+from kvorum.node.engine.events.blocks import ApplyNamespace, Delete
 from tests.unit.node.control.copies.test_receiver import DATA, blocks, history, stored
 from tests.unit.node.fake_node import OPAQUE, SPACE, fake_node
 

@@ -7,7 +7,8 @@ import pytest
 
 from kvorum.core.errors import DeadlineError, DrainingError, OverloadedError, UnavailableError
 from kvorum.node.control.holders.pins import offer_pins
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import host_pb2
 from tests.unit.client.virtual import timed
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.engine.eviction.adaptive_ttl import AdaptiveTtl
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import BlockTable

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.prompts import PAGE, SEGMENT, key_of, words
 from tests.unit.node.engine.steps import define, lookup, put

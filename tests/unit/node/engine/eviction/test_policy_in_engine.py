@@ -9,10 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.core.errors import InternalError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import Miss, NamespaceId
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Miss, NamespaceId
 from kvorum.node.engine.eviction.lru import RadixLru
 from kvorum.node.engine.index.table import NO_ROW
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.prompts import PAGE, SEGMENT, key_of, words
 from tests.unit.node.engine.steps import define, lookup, put

@@ -7,9 +7,23 @@ import pytest
 from kvorum.core import limits
 from kvorum.core.errors import ArenaFullError
 from kvorum.core.lookups.lookup_mode import LookupMode
-from kvorum.node.engine import Engine, EngineSettings, events
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, NamespaceId, SegmentEvicted
+from kvorum.node.engine.events.blocks import (
+    ApplyNamespace,
+    BeginWriteBatch,
+    CommitWriteBatch,
+    Delete,
+    Lookup,
+    Pin,
+    Prune,
+    Stat,
+    Tick,
+    WriteSpan,
+)
 from kvorum.node.engine.events.cluster import SetMirroredSlots
 from kvorum.node.engine.eviction.registry import POLICIES
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import (
     PAGE,
@@ -22,7 +36,7 @@ from tests.unit.node.engine.prompts import (
     words,
 )
 
-SPACE, DIGEST = events.NamespaceId("t", "n"), fingerprint().digest()
+SPACE, DIGEST = NamespaceId("t", "n"), fingerprint().digest()
 PROMPT = "abcdefghijklmnopqrstuvwx"
 LOCAL = (0, 2, 4)
 
@@ -31,12 +45,12 @@ class Node:
     def __init__(self, blocks, policy="learned"):
         self.engine = Engine(EngineSettings(capacity_bytes=blocks * PAGE, eviction=policy))
         self.now_ms, self.evicted = 0, []
-        self.send(events.ApplyNamespace(record("n")))
+        self.send(ApplyNamespace(record("n")))
 
     def send(self, event):
         self.now_ms += 1
         reply, effects = self.engine.handle(event, self.now_ms)
-        self.evicted += [one for one in effects if isinstance(one, events.SegmentEvicted)]
+        self.evicted += [one for one in effects if isinstance(one, SegmentEvicted)]
         return reply
 
     def lookup(self, mode, prompt=PROMPT, segments=LOCAL, lease_ms=0):
@@ -44,17 +58,15 @@ class Node:
         successors = tuple(key for at in segments for key in keys_of(prompt, [at + 1])[:1])
         owned = (True,) * len(keys)
         return self.send(
-            events.Lookup(SPACE, DIGEST, keys, owned, lease_ms, mode=mode, successors=successors)
+            Lookup(SPACE, DIGEST, keys, owned, lease_ms, mode=mode, successors=successors)
         )
 
     def store(self, prompt=PROMPT, segments=LOCAL):
         items = [item(word) for word in names_of(prompt, segments)]
-        grant, answers = self.send(
-            events.BeginWriteBatch(SPACE, DIGEST, "w", events.Condition.IF_ABSENT, items)
-        )
+        grant, answers = self.send(BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, items))
         if grant:
-            granted = [at for at, one in enumerate(answers) if isinstance(one, events.WriteSpan)]
-            self.send(events.CommitWriteBatch(grant, granted))
+            granted = [at for at, one in enumerate(answers) if isinstance(one, WriteSpan)]
+            self.send(CommitWriteBatch(grant, granted))
         return answers
 
     def announce_and_store(self, order=LOCAL):
@@ -62,7 +74,7 @@ class Node:
         return [answer for segment in order for answer in self.store(segments=[segment])]
 
     def stat(self):
-        return self.send(events.Stat(SPACE, DIGEST, keys_of(PROMPT, LOCAL)))
+        return self.send(Stat(SPACE, DIGEST, keys_of(PROMPT, LOCAL)))
 
     def held(self):
         return "".join("." if info.miss else "#" for info in self.stat())
@@ -99,9 +111,9 @@ def test_a_prompt_larger_than_the_arena_keeps_its_beginning(order):
 
 def test_a_block_after_a_gap_does_not_evict_the_prefix_before_it():
     def store(word):
-        begin = events.BeginWriteBatch(SPACE, DIGEST, "w", events.Condition.IF_ABSENT, [item(word)])
+        begin = BeginWriteBatch(SPACE, DIGEST, "w", Condition.IF_ABSENT, [item(word)])
         grant, (answer,) = node.send(begin)
-        return node.send(events.CommitWriteBatch(grant, [0]))[0] if grant else answer
+        return node.send(CommitWriteBatch(grant, [0]))[0] if grant else answer
 
     node, (first, _, third, fourth) = Node(2), names_of(PROMPT, [0])
     node.lookup(LookupMode.ANNOUNCE)
@@ -150,7 +162,7 @@ def test_a_lease_ends_when_all_who_took_it_have_released_it(segments):
     for _ in range(2):
         assert isinstance(node.store("A", [0])[0], ArenaFullError)
         node.lookup(LookupMode.RELEASE, segments=segments)
-    assert isinstance(node.store("A", [0])[0], events.WriteSpan)
+    assert isinstance(node.store("A", [0])[0], WriteSpan)
     check_invariants(node.engine)
 
 
@@ -172,7 +184,7 @@ def test_prune_evicts_later_segments_unless_they_are_in_use(lease_ms, age_ms, he
     node = Node(12)
     node.announce_and_store()
     node.lookup(LookupMode.RETAIN, segments=(0, 2), lease_ms=lease_ms)
-    node.send(events.Prune(SPACE, keys_of(PROMPT, [2])[:1], age_ms))
+    node.send(Prune(SPACE, keys_of(PROMPT, [2])[:1], age_ms))
     assert node.held() == held
     assert node.engine.status().counters["pruned_blocks"] == held.count(".")
 
@@ -180,7 +192,7 @@ def test_prune_evicts_later_segments_unless_they_are_in_use(lease_ms, age_ms, he
 def test_a_pinned_tail_does_not_keep_earlier_segments():
     node = Node(12, "radix-lru")
     node.announce_and_store()
-    node.send(events.Pin(SPACE, DIGEST, keys_of(PROMPT, [4]), pinned=True))
+    node.send(Pin(SPACE, DIGEST, keys_of(PROMPT, [4]), pinned=True))
     node.store("ABCD", [0])
     node.store("EFGH", [0])
     assert node.held() == "........####"
@@ -209,32 +221,32 @@ def test_random_events_keep_the_invariants_and_leak_no_link(policy):
         node.send(
             rng.choice(
                 [
-                    events.Delete(SPACE, DIGEST, keys, (slot(word),)),
-                    events.Prune(SPACE, keys, 0),
-                    events.Pin(SPACE, DIGEST, keys, pinned=rng.random() < 0.3),
+                    Delete(SPACE, DIGEST, keys, (slot(word),)),
+                    Prune(SPACE, keys, 0),
+                    Pin(SPACE, DIGEST, keys, pinned=rng.random() < 0.3),
                 ]
             )
         )
         check_invariants(node.engine)
-    node.send(events.ApplyNamespace(record("n", revision=2, deleted=True)))
-    node.send(events.Tick())
+    node.send(ApplyNamespace(record("n", revision=2, deleted=True)))
+    node.send(Tick())
     assert (node.engine.status().used_bytes, node.engine.status().index_bytes) == (0, 0)
 
 
 def test_a_rank_that_fills_the_staging_limit_leaves_room_for_the_other_rank():
     node, ranked = Node(32), record("ranks", parts=2)
-    node.send(events.ApplyNamespace(ranked))
+    node.send(ApplyNamespace(ranked))
     for part in range(2):
         for word in words(PROMPT):
-            begin = events.BeginWriteBatch(
+            begin = BeginWriteBatch(
                 ranked.id,
                 ranked.fingerprint.digest(),
                 "w",
-                events.Condition.IF_ABSENT,
+                Condition.IF_ABSENT,
                 [item(word, part, 2)],
             )
             if grant := node.send(begin).grant_id:
-                node.send(events.CommitWriteBatch(grant, [0]))
+                node.send(CommitWriteBatch(grant, [0]))
     assert node.engine.status().blocks == 15
 
 

@@ -8,25 +8,21 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, NamespaceNotFoundError, TooLargeError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, NamespaceId, Policy
+from kvorum.node.engine.events.blocks import Delete, Pin, SetQuota, Touch
+from kvorum.node.engine.events.cluster import (
     BUCKETS,
-    Condition,
-    Delete,
     FindMissing,
     GetDigest,
     GetSketch,
+    ListVersions,
     MergePins,
     NamespaceDigest,
-    NamespaceId,
-    Pin,
     PinMark,
-    Policy,
-    SetQuota,
-    Touch,
 )
-from kvorum.node.engine.events.cluster import ListVersions
 from kvorum.node.engine.handlers import anti_entropy
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, words
 from tests.unit.node.engine.steps import define, put
 

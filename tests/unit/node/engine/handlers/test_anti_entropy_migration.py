@@ -6,21 +6,18 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    ApplyTombstone,
-    Delete,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Miss, NamespaceId, Replicate
+from kvorum.node.engine.events.blocks import ApplyTombstone, Delete, Stat
+from kvorum.node.engine.events.cluster import (
     DropBlocks,
     DropSlots,
     FindMissing,
     ListOccupiedSlots,
     ListTombstones,
-    Miss,
-    NamespaceId,
-    Replicate,
-    Stat,
 )
 from kvorum.node.engine.handlers import anti_entropy
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, words
 from tests.unit.node.engine.steps import define, lookup, put

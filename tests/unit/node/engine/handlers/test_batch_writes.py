@@ -10,25 +10,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.core.errors import DrainingError, InvalidArgumentError, KvorumError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    NamespaceId,
+    Policy,
+    Replicate,
+    WriteItem,
+    WriteReply,
+)
+from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     ApplyNamespace,
     BeginReadBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     EndRead,
     Lookup,
-    NamespaceId,
     Pin,
-    Policy,
-    Replicate,
     Snapshot,
-    WriteItem,
-    WriteReply,
     WriteSpan,
 )
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, words
 from tests.unit.node.engine.steps import WriteGrant, define, lookup, write_answers

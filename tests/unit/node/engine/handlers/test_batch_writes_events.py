@@ -7,25 +7,28 @@ import struct
 import pytest
 
 from kvorum.core.errors import InternalError, KvorumError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    Miss,
+    NamespaceId,
+    Outcome,
+    WriteItem,
+    WriteReply,
+)
+from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     BeginReadBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     CorruptPart,
     EndRead,
-    Miss,
-    NamespaceId,
-    Outcome,
     PartSpan,
     ReadBatch,
     WriteBatch,
-    WriteItem,
-    WriteReply,
     WriteSpan,
 )
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of
 from tests.unit.node.engine.steps import define, lookup, put

@@ -8,23 +8,20 @@ from unittest import mock
 import pytest
 
 from kvorum.core.errors import ArenaFullError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, Miss, NamespaceId, WriteItem, WriteReply
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     Delete,
     EvictAhead,
-    Miss,
-    NamespaceId,
     Pin,
-    SetCold,
     Touch,
-    WriteItem,
-    WriteReply,
     WriteSpan,
 )
+from kvorum.node.engine.events.tiers import SetCold
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot, words

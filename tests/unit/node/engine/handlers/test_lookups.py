@@ -8,23 +8,26 @@ from dataclasses import replace
 import pytest
 
 from kvorum.core.keys import slot_of
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    NamespaceId,
+    NamespaceRecord,
+    Policy,
+    WriteItem,
+)
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
     BeginReadBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     Delete,
     EndRead,
     Lookup,
     LookupReply,
-    NamespaceId,
-    NamespaceRecord,
     PartSpan,
-    Policy,
-    WriteItem,
 )
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
 
 SIZE = 64 << 10

@@ -6,9 +6,11 @@ import pytest
 
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.core.structures.bloom import Bloom
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import FilterView, GetFilter, NamespaceId, Tick
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import FilterView, NamespaceId
+from kvorum.node.engine.events.blocks import GetFilter, Tick
 from kvorum.node.engine.handlers.lookups import FILTER_IDLE_MS, REBUILD_PAUSE_MS
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.prompts import PAGE, key_of, words
 from tests.unit.node.engine.steps import define, put
 

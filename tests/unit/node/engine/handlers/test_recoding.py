@@ -7,36 +7,37 @@ from contextlib import suppress
 import pytest
 
 from kvorum.core.errors import ArenaFullError, InternalError, OverloadedError, QuotaError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    AbortPromote,
-    AbortRecode,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, Miss, NamespaceId, ReadAhead
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
-    BeginDemote,
-    BeginPromote,
     BeginReadBatch,
-    BeginRecode,
-    Cold,
-    CommitPromote,
-    CommitRecode,
-    Condition,
     Delete,
+    DescribeReplicas,
     EndRead,
+    LocateParts,
     Lookup,
-    Miss,
-    NamespaceId,
     Pin,
-    Recodable,
-    RecodedPart,
-    SetCold,
-    StageRecode,
     Stat,
     Tick,
     Touch,
 )
-from kvorum.node.engine.events.base import ReadAhead
-from kvorum.node.engine.events.blocks import DescribeReplicas, LocateParts
-from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.engine.events.tiers import (
+    AbortPromote,
+    AbortRecode,
+    BeginDemote,
+    BeginPromote,
+    BeginRecode,
+    Cold,
+    CommitPromote,
+    CommitRecode,
+    Purpose,
+    Recodable,
+    RecodedPart,
+    SetCold,
+    StageRecode,
+)
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.tiers import recode_order
 from kvorum.node.engine.tiers.write_order import RECODE_WAIT_MS
 from tests.unit.node.engine.blocks import blocks_of

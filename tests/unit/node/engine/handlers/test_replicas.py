@@ -13,28 +13,33 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.core.errors import FingerprintError, NamespaceNotFoundError
-from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    BeginReplica,
-    BeginWriteBatch,
-    CommitReplica,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
     Condition,
-    Delete,
-    EndRead,
     Miss,
     NamespaceId,
     Outcome,
     Policy,
     ReplicaBlock,
-    ReplicaGrant,
     Replicate,
+)
+from kvorum.node.engine.events.blocks import (
+    ApplyNamespace,
+    BeginReplica,
+    BeginReplicas,
+    BeginWriteBatch,
+    CommitReplica,
+    CommitReplicas,
+    Delete,
+    DescribeReplicas,
+    EndRead,
+    ReplicaGrant,
     Snapshot,
 )
-from kvorum.node.engine.events.blocks import BeginReplicas, CommitReplicas, DescribeReplicas
 from kvorum.node.engine.index.parts import rank
 from kvorum.node.engine.index.tombstones import RestoreTombstones
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot, words
 from tests.unit.node.engine.steps import WriteGrant, define, lookup, put, write_answers

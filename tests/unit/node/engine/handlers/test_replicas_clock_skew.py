@@ -5,24 +5,27 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
+    Condition,
+    Effect,
+    Miss,
+    Outcome,
+    Replicate,
+    ReplicateTombstone,
+)
+from kvorum.node.engine.events.blocks import (
     ApplyTombstone,
     BeginReplica,
     CommitReplica,
-    Condition,
     Delete,
-    Effect,
     EndRead,
-    Miss,
-    Outcome,
     ReplicaGrant,
-    Replicate,
-    ReplicateTombstone,
     SetSkew,
     Snapshot,
     Tick,
 )
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.handlers.test_tiers import DIGEST, SPACE
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, key_of, slot

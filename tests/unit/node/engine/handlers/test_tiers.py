@@ -5,37 +5,33 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import ArenaFullError, InternalError, InvalidArgumentError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    AbortPromote,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, DropCold, Effect, Miss, NamespaceId, Policy
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
-    BeginDemote,
-    BeginPromote,
     BeginReadBatch,
     BeginWriteBatch,
-    Cold,
-    CommitPromote,
     CommitWriteBatch,
-    Condition,
     Delete,
-    DropCold,
-    Effect,
     EndRead,
-    ForgetCold,
-    ListPins,
-    Miss,
-    NamespaceId,
     PartSpan,
     Pin,
-    Policy,
-    PromoteGrant,
-    SetCold,
     Snapshot,
     Tick,
 )
-from kvorum.node.engine.events.cluster import FindSavedPins
+from kvorum.node.engine.events.cluster import FindSavedPins, ListPins
+from kvorum.node.engine.events.tiers import (
+    AbortPromote,
+    BeginDemote,
+    BeginPromote,
+    Cold,
+    CommitPromote,
+    ForgetCold,
+    PromoteGrant,
+    SetCold,
+)
 from kvorum.node.engine.index.parts import index_bytes
-from kvorum.node.engine.settings import COPY_INDEX_BYTES
+from kvorum.node.engine.settings import COPY_INDEX_BYTES, EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record, slot

@@ -8,18 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    ColdRows,
-    ForgetCold,
-    NamespaceId,
-    Policy,
-    ReplicaBlock,
-    RestoreColdBatch,
-    Snapshot,
-)
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import NamespaceId, Policy, ReplicaBlock
+from kvorum.node.engine.events.blocks import Snapshot
 from kvorum.node.engine.events.cluster import SetMirroredSlots
+from kvorum.node.engine.events.tiers import ColdRows, ForgetCold, RestoreColdBatch
 from kvorum.node.engine.index.parts import index_bytes
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, key_of

@@ -9,21 +9,12 @@ import pytest
 
 from kvorum.core.config.tuning import EVICTIONS
 from kvorum.core.lookups.lookup_mode import LookupMode
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    BeginDemote,
-    BeginPromote,
-    CommitPromote,
-    EndRead,
-    ListPopular,
-    Lookup,
-    MakeRoom,
-    NamespaceId,
-    Pin,
-    SetCold,
-    SetEviction,
-    Tick,
-)
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.blocks import EndRead, Lookup, Pin, Tick
+from kvorum.node.engine.events.load import ListPopular, MakeRoom, SetEviction
+from kvorum.node.engine.events.tiers import BeginDemote, BeginPromote, CommitPromote, SetCold
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, words
 from tests.unit.node.engine.steps import define, lookup, put

@@ -8,19 +8,18 @@ import pytest
 
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, InvalidArgumentError, TooLargeError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    BeginWriteBatch,
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import (
     Condition,
     NamespaceId,
     NamespaceRecord,
     Policy,
     WriteItem,
-    WriteSpan,
 )
+from kvorum.node.engine.events.blocks import ApplyNamespace, BeginWriteBatch, WriteSpan
 from kvorum.node.engine.handlers.validation import check_item, check_keys
 from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record
 
 GOOD = item("a", parts=2)

@@ -13,7 +13,7 @@ import pytest
 
 from kvorum.core.config.codec_policy import LOSSY_CLASSES
 from kvorum.core.errors import FingerprintError
-from kvorum.node.engine.events import WriteItem
+from kvorum.node.engine.events.base import WriteItem
 from kvorum.node.engine.handlers.validation import are_valid_single_parts, check_item
 from kvorum.node.engine.index.namespaces import Namespace
 from tests.unit.node.engine.prompts import item, record

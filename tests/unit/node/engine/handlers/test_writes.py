@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from kvorum.core.errors import FingerprintError, NamespaceNotFoundError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, NamespaceId, Outcome, WriteItem, WriteReply
+from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
     BeginWriteBatch,
-    Condition,
     Corrupt,
     EndRead,
-    NamespaceId,
-    Outcome,
     Snapshot,
     Tick,
-    WriteItem,
-    WriteReply,
 )
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record

@@ -4,25 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.node.engine import Engine
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Effect, Miss, Outcome, Policy, Refetch
+from kvorum.node.engine.events.blocks import (
     BeginReadBatch,
     BeginReplica,
-    CommitPromote,
     CommitReplica,
     CorruptPart,
-    Effect,
     EndRead,
-    ForgetCold,
-    Miss,
-    Outcome,
     PartSpan,
     Pin,
-    Policy,
-    Refetch,
     ReplicaGrant,
     Snapshot,
 )
+from kvorum.node.engine.events.tiers import CommitPromote, ForgetCold
 from tests.unit.node.engine.handlers.test_tiers import (
     DIGEST,
     SPACE,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.node.engine.events import Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.namespaces import Namespace
 from tests.unit.node.engine.prompts import key_of, record

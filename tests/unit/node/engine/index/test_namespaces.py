@@ -15,7 +15,7 @@ from kvorum.core.errors import (
     NamespaceNotFoundError,
     TooLargeError,
 )
-from kvorum.node.engine.events import NamespaceId, NamespaceRecord, Policy
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.engine.index.namespaces import Namespaces
 from tests.unit.node.engine.prompts import fingerprint, record
 

@@ -8,10 +8,12 @@ import tracemalloc
 import pytest
 
 from kvorum.core.checksum import crc32c
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import BeginWriteBatch, Condition, Extent, NamespaceId
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, Extent, NamespaceId
+from kvorum.node.engine.events.blocks import BeginWriteBatch
 from kvorum.node.engine.index.parts import PartTable, group_of, packed
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, Allocator
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of
 from tests.unit.node.engine.steps import WriteGrant, define, write_answers
 

@@ -6,20 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.node.engine import Engine, EngineSettings
 from kvorum.node.engine.clock import Clock
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, NamespaceId, Outcome
+from kvorum.node.engine.events.blocks import (
     BeginReplica,
     CommitReplica,
-    Condition,
     Delete,
-    NamespaceId,
-    Outcome,
     ReplicaGrant,
     Snapshot,
 )
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.tombstones import Tombstones
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, record, slot
 from tests.unit.node.engine.steps import define, put
 

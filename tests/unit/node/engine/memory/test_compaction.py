@@ -7,19 +7,19 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, NamespaceId
+from kvorum.node.engine.events.blocks import (
     BeginReadBatch,
     BeginWriteBatch,
     CommitWriteBatch,
-    Condition,
     EndRead,
     EvictAhead,
     Lookup,
-    NamespaceId,
     PartSpan,
     WriteSpan,
 )
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, words

@@ -5,19 +5,12 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import ArenaFullError, OverloadedError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    BeginWriteBatch,
-    CommitWriteBatch,
-    Condition,
-    NamespaceId,
-    Outcome,
-    Pin,
-    WriteReply,
-)
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, NamespaceId, Outcome, WriteReply
+from kvorum.node.engine.events.blocks import ApplyNamespace, BeginWriteBatch, CommitWriteBatch, Pin
 from kvorum.node.engine.eviction.retention import _PIN_INDEX_BYTES
 from kvorum.node.engine.index.parts import index_bytes
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, item, key_of, record
 from tests.unit.node.engine.steps import define, lookup, put

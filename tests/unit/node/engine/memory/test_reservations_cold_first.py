@@ -6,20 +6,12 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    BeginDemote,
-    BeginPromote,
-    BeginReadBatch,
-    Cold,
-    CommitPromote,
-    EndRead,
-    Miss,
-    NamespaceId,
-    PartSpan,
-    SetCold,
-)
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Miss, NamespaceId
+from kvorum.node.engine.events.blocks import BeginReadBatch, EndRead, PartSpan
+from kvorum.node.engine.events.tiers import BeginDemote, BeginPromote, Cold, CommitPromote, SetCold
 from kvorum.node.engine.memory.reservations import copied_first
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of

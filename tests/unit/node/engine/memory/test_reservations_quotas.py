@@ -5,16 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import QuotaError
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    NamespaceId,
-    Pin,
-    Policy,
-    SetQuota,
-    Tick,
-    WriteReply,
-)
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import NamespaceId, Policy, WriteReply
+from kvorum.node.engine.events.blocks import ApplyNamespace, Pin, SetQuota, Tick
+from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, record
 from tests.unit.node.engine.steps import define, put

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.engine.events import SetSkew
+from kvorum.node.engine.events.blocks import SetSkew
 from kvorum.node.member.cluster import heartbeat as module
 from kvorum.node.member.cluster.heartbeat import FRESH_MS, ClockSkewEstimator
 from kvorum.node.runtime.clock import Clock

@@ -7,7 +7,7 @@ import pytest
 from kvorum.core.errors import IncarnationError
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1 import cluster_pb2
 from tests.unit.node.fake_node import Time
 

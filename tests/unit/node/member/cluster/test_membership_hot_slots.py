@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.node.engine.events import HOT_MAX
+from kvorum.node.engine.events.cluster import HOT_MAX
 from kvorum.node.member.cluster.hot_slots import READS_MIN, HotSlots
 
 ENOUGH = READS_MIN

@@ -4,16 +4,18 @@ import asyncio
 from types import SimpleNamespace
 
 from kvorum.core.errors import UnavailableError
-from kvorum.node.engine import events
+from kvorum.node.engine.events import blocks
+from kvorum.node.engine.events.base import SegmentEvicted
 from kvorum.node.member.cluster.membership import MemberState
 from kvorum.node.member.cluster.prefix_pruner import PrefixPruner, handle_prune
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from tests.unit.client import virtual
 from tests.unit.node.engine.eviction.test_segment_links import PROMPT, SPACE, Node, keys_of
 from tests.unit.node.fake_peer import fake_peer
 
 MEMBERS = tuple(Member(zone, zone, 0, f"{zone}:1") for zone in "abc")
-EVICTED = events.SegmentEvicted(SPACE, keys_of(PROMPT, [1])[-1], keys_of(PROMPT, [2])[:1])
+EVICTED = SegmentEvicted(SPACE, keys_of(PROMPT, [1])[-1], keys_of(PROMPT, [2])[:1])
 TAIL, EMPTY = "....####....", "............"
 
 
@@ -65,7 +67,7 @@ def test_another_copy_keeps_the_tail_and_inherits_the_successors():
         b.store(segments=[1])
         await asyncio.sleep(60)
         assert c.held() == TAIL
-        b.send(events.Prune(SPACE, (EVICTED.key,), 0))
+        b.send(blocks.Prune(SPACE, (EVICTED.key,), 0))
         assert b.evicted == [EVICTED]
 
     after_eviction(scenario)

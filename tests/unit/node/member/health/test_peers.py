@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.core.errors import DeadlineError, IncarnationError
 from kvorum.node.member.health.peers import ShardPeers
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1.node_health_pb2 import GetHealthResponse
 
 

@@ -11,14 +11,17 @@ from kvorum.core.keys import slot_of
 from kvorum.node.control.cluster.slot_map import ServedSlots
 from kvorum.node.control.lifecycle import NodeIdentity
 from kvorum.node.data import invalidations
-from kvorum.node.engine import Engine, EngineSettings
-from kvorum.node.engine.events import ApplyNamespace, Lookup, Miss, Policy
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Miss, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, Lookup
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.ipc.mirror_messages import ReadInvalidations, SetLease
 from kvorum.node.member.hot.mirror import HotMirror
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.control.copies.test_mirror import DIGEST, Core
 from tests.unit.node.control.copies.test_receiver import stored

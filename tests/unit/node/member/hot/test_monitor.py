@@ -11,7 +11,7 @@ from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.member.cluster.hot_slots import HotSlots
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.hot import monitor
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.mirrors import ReadLoad, SlotLoad
 from kvorum.v1 import replication_pb2
 from kvorum.v1.mirrors import mirror_messages

@@ -13,14 +13,15 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvorum.core.errors import NamespaceNotFoundError
-from kvorum.node.engine.events import NamespaceDigest, NamespaceId, Policy, Replicate
-from kvorum.node.engine.events.cluster import NamespaceVersion
+from kvorum.node.engine.events.base import NamespaceId, Policy, Replicate
+from kvorum.node.engine.events.cluster import NamespaceDigest, NamespaceVersion
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.member.cluster.hot_slots import HotSlots
 from kvorum.node.member.replication import anti_entropy
 from kvorum.node.member.replication.anti_entropy import AntiEntropy
 from kvorum.node.member.replication.throttle import BackfillThrottle
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 
 MEMBERS = tuple(Member(f"n{zone}", zone, 0, f"n{zone}:1") for zone in "abc")
 DELETED = NamespaceId("default", "deleted")

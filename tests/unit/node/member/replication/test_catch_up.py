@@ -13,7 +13,7 @@ from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.ipc.change_messages import ApplyChanges, BeginRestore, SetIsolated
 from kvorum.node.member.replication import catch_up
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1.node_health_pb2 import ListChangesResponse
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import Time

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from kvorum.core import limits
-from kvorum.node.engine.events import BUCKETS, COMPARED_MAX, NamespaceDigest
+from kvorum.node.engine.events.cluster import BUCKETS, COMPARED_MAX, NamespaceDigest
 from kvorum.node.member.replication.comparison import plan_sketches
 
 SLOTS = range(limits.SLOTS)

@@ -7,17 +7,10 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.node.engine import Engine
-from kvorum.node.engine.events import (
-    CheckClaims,
-    Claim,
-    ClaimResults,
-    Condition,
-    Delete,
-    Event,
-    ListBlocks,
-    NamespaceId,
-)
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import Condition, Event, NamespaceId
+from kvorum.node.engine.events.blocks import Delete
+from kvorum.node.engine.events.cluster import CheckClaims, Claim, ClaimResults, ListBlocks
 from kvorum.node.engine.handlers import anti_entropy
 from kvorum.node.engine.index.tombstones import RestoreTombstones
 from kvorum.node.member.replication import comparison

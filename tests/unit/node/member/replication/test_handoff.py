@@ -13,20 +13,13 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.node.engine.events import (
-    BUCKETS,
-    DropBlocks,
-    FindMissing,
-    GetDigest,
-    NamespaceId,
-    Policy,
-    Replicate,
-    slots_of,
-)
+from kvorum.node.engine.events.base import NamespaceId, Policy, Replicate
+from kvorum.node.engine.events.cluster import BUCKETS, DropBlocks, FindMissing, GetDigest, slots_of
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.member.replication.handoff import TRIES_MAX, Handoff, RejectedBlocks
 from kvorum.node.member.replication.throttle import BackfillThrottle
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from tests.unit.client import virtual
 
 MEMBERS = tuple(Member(f"n{zone}", zone, 0, f"n{zone}:1") for zone in "abc")

@@ -1,7 +1,7 @@
 """`HeldBlocks` on a real engine: which blocks a node holds for a peer, and which it then drops."""
 
 from kvorum.node.control.blocks.put_stream import PutStream
-from kvorum.node.engine.events import Stat
+from kvorum.node.engine.events.blocks import Stat
 from kvorum.node.member.replication import holding
 from kvorum.node.member.replication.holding import HeldBlocks
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE, fake_node, item, opening, put_frame, take

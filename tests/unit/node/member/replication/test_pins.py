@@ -11,9 +11,25 @@ from hypothesis import strategies as st
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine import Engine, EngineSettings, events
-from kvorum.node.engine.events import NamespaceId, PinMark
+from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.events.base import NamespaceId
+from kvorum.node.engine.events.blocks import (
+    ApplyNamespace,
+    ApplyTombstone,
+    BeginReplica,
+    CommitReplica,
+    Delete,
+    EndRead,
+    Pin,
+    ReplicaGrant,
+    SetSkew,
+    Stat,
+    Tick,
+)
+from kvorum.node.engine.events.cluster import DropSlots, ListPins, MergePins, PinMark
+from kvorum.node.engine.events.tiers import BeginDemote, ForgetCold, SetCold
 from kvorum.node.engine.index import pins
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.member.replication.pins import PinSender
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, record, slot, words
@@ -33,7 +49,7 @@ class Node:
         self.engine = Engine(EngineSettings(**{"capacity_bytes": 16 * PAGE, **limit}))
         self.ahead_ms = 0
         self.senders = {}
-        self.handle(events.ApplyNamespace(record("chat")))
+        self.handle(ApplyNamespace(record("chat")))
 
     def now_ms(self):
         return next(TIME_MS) + self.ahead_ms
@@ -54,14 +70,14 @@ class Node:
 
     def pin(self, *names, pinned=True):
         keys, slots = tuple(map(key_of, names)), tuple(map(slot, names))
-        self.handle(events.Pin(SPACE, DIGEST, keys, pinned, slots))
+        self.handle(Pin(SPACE, DIGEST, keys, pinned, slots))
         return self
 
     def unpin(self, *names):
         return self.pin(*names, pinned=False)
 
     def delete(self, word):
-        event = events.Delete(SPACE, DIGEST, (key_of(word),), (slot(word),))
+        event = Delete(SPACE, DIGEST, (key_of(word),), (slot(word),))
         return self.engine.handle(event, self.now_ms())[1]
 
     def fill(self):
@@ -72,14 +88,14 @@ class Node:
     def shows(self, prompt):
         """Return a letter per block: P is protected by a pin, b is only present."""
         check_invariants(self.engine)
-        infos = self.handle(events.Stat(SPACE, DIGEST, tuple(map(key_of, words(prompt)))))
+        infos = self.handle(Stat(SPACE, DIGEST, tuple(map(key_of, words(prompt)))))
         return "".join("." if one.miss else "P" if one.pinned else "b" for one in infos)
 
     def offer(self, target, *, periodic=False):
         """Send the marks, and return the keys of the blocks to send."""
 
         async def merge(known, marks):
-            return target.handle(events.MergePins(known.id, known.created, tuple(marks)))
+            return target.handle(MergePins(known.id, known.created, tuple(marks)))
 
         async def run():
             sender = self.senders.setdefault(target, PinSender(self, merge))
@@ -91,10 +107,10 @@ class Node:
     def copy(self, target, keys):
         for key in keys:
             snapshot = self.engine.snapshot(SPACE, key, self.now_ms())
-            grant = target.handle(events.BeginReplica(snapshot.block))
-            if isinstance(grant, events.ReplicaGrant):
-                target.handle(events.CommitReplica(grant.id))
-            self.handle(events.EndRead(snapshot.grant_id))
+            grant = target.handle(BeginReplica(snapshot.block))
+            if isinstance(grant, ReplicaGrant):
+                target.handle(CommitReplica(grant.id))
+            self.handle(EndRead(snapshot.grant_id))
 
     def send(self, target, *, periodic=False):
         self.copy(target, self.offer(target, periodic=periodic))
@@ -138,7 +154,7 @@ def test_an_unpin_ends_a_pin_that_waits_for_its_block():
 def test_a_deleted_tail_stays_unpinned_when_it_is_stored_again():
     node, stale, peer = (pinned("abc", tombstones_max=2) for _ in range(3))
     for effect in node.delete("ab"):
-        peer.handle(events.ApplyTombstone(SPACE, effect.key, effect.slot, effect.clock))
+        peer.handle(ApplyTombstone(SPACE, effect.key, effect.slot, effect.clock))
     for one in (node, peer):
         assert one.shows("abc") == "P.."
         for other in "xy":  # displaces the tombstones
@@ -173,26 +189,26 @@ def test_the_pin_limit_holds_and_the_rest_is_pinned_once_there_is_room():
 def test_a_discarded_unpin_still_rejects_the_pin_until_the_slot_has_moved_away():
     stale, node = pinned("a"), Node(unpins_max=2).store("a").unpin("a", "x", "y")
     assert stale.send(node).shows("a") == "b"
-    while node.handle(events.DropSlots((slot("a"),))):
+    while node.handle(DropSlots((slot("a"),))):
         pass
     assert stale.send(node).shows("a") == "P"
 
 
 def test_discarded_unpins_do_not_reject_the_pins_of_another_namespace():
     node, busy = Node(unpins_max=2).store("a"), record("busy")
-    node.handle(events.ApplyNamespace(busy))
+    node.handle(ApplyNamespace(busy))
     source = pinned("a")
     keys = tuple(map(key_of, "wxyz"))
-    node.handle(events.Pin(busy.id, DIGEST, keys, False, (slot("a"),) * 4))
+    node.handle(Pin(busy.id, DIGEST, keys, False, (slot("a"),) * 4))
     assert source.send(node).shows("a") == "P"
 
 
 def test_discarded_unpins_do_not_reject_the_pins_of_a_sender_that_has_applied_them():
     source, node = pinned("a"), Node(unpins_max=0).store("a")
-    node.handle(events.Pin(SPACE, DIGEST, (key_of("x"),), False, (slot("a"),)))
-    marks = source.handle(events.ListPins(SPACE, None, 0)).marks
+    node.handle(Pin(SPACE, DIGEST, (key_of("x"),), False, (slot("a"),)))
+    marks = source.handle(ListPins(SPACE, None, 0)).marks
     for lag_ms, shown in ((None, "b"), (1_000_000, "b"), (0, "P")):
-        node.handle(events.MergePins(SPACE, 1, marks, lag_ms))
+        node.handle(MergePins(SPACE, 1, marks, lag_ms))
         assert node.shows("a") == shown
 
 
@@ -201,7 +217,7 @@ def test_marks_are_bounded(monkeypatch):
     node, names = Node(unpins_max=10), [f"{number}" for number in range(500)]
     node.unpin(*names)
     marks = tuple(PinMark(key_of(f"p{name}"), 1, 1 << 16, True, PAGE) for name in names)
-    node.handle(events.MergePins(SPACE, 1, marks))
+    node.handle(MergePins(SPACE, 1, marks))
     table = node.engine._state.pins
     (kept,) = table._marks.values()
     assert (len(kept.by_key), len(table._waiting)) == (10, 10)
@@ -222,16 +238,16 @@ def test_a_pin_from_a_clock_that_was_ahead_arrives_once_the_clock_is_corrected()
     source, target = Node().store("a"), Node().store("a")
     source.ahead_ms = 3_600_000
     assert source.pin("a").send(target).shows("a") == "b"
-    source.handle(events.SetSkew(-3_600_000, is_sure=True))
+    source.handle(SetSkew(-3_600_000, is_sure=True))
     assert source.send(target).shows("a") == "P"
 
 
 def test_invalid_marks_and_those_of_an_earlier_namespace_change_nothing():
     node, mark = Node().store("a"), PinMark(key_of("a"), slot("a"), 1 << 16, True)
-    node.handle(events.MergePins(SPACE, 7, (mark,)))
+    node.handle(MergePins(SPACE, 7, (mark,)))
     for bad in (mark._replace(key=b"short"), mark._replace(slot=limits.SLOTS)):
         with pytest.raises(InvalidArgumentError):
-            node.handle(events.MergePins(SPACE, 1, (mark, bad)))
+            node.handle(MergePins(SPACE, 1, (mark, bad)))
     assert node.shows("a") == "b"
 
 
@@ -262,14 +278,14 @@ def test_all_nodes_end_with_the_latest_change_of_each_block(steps):
 
 
 def pin_for(node, word, ttl_ms):
-    node.handle(events.Pin(SPACE, DIGEST, (key_of(word),), pinned=True, ttl_ms=ttl_ms))
+    node.handle(Pin(SPACE, DIGEST, (key_of(word),), pinned=True, ttl_ms=ttl_ms))
     return node
 
 
 def wait(time_ms, *nodes):
     for node in nodes:
         node.ahead_ms += time_ms
-        node.handle(events.Tick())
+        node.handle(Tick())
 
 
 @pytest.mark.parametrize("has_block", [True, False])
@@ -295,13 +311,11 @@ def test_an_expiry_does_not_end_a_renewal_that_the_node_missed(ttl_ms):
 
 def copy_to_disk(node, handles):
     """Give every block that needs one a cold copy, and return how many did."""
-    grant_id, demotions = node.handle(
-        events.BeginDemote(bytes_max=1 << 30, blocks_max=64, is_final=True)
-    )
+    grant_id, demotions = node.handle(BeginDemote(bytes_max=1 << 30, blocks_max=64, is_final=True))
     for one in demotions:
-        node.handle(events.SetCold(SPACE, one.block.key, one.block.group, next(handles)))
+        node.handle(SetCold(SPACE, one.block.key, one.block.group, next(handles)))
     if grant_id:
-        node.handle(events.EndRead(grant_id))
+        node.handle(EndRead(grant_id))
     return len(demotions)
 
 
@@ -318,6 +332,6 @@ def test_a_full_index_keeps_a_pinned_prefix_that_is_only_on_disk():
 def test_a_pin_has_a_prefix_written_again_that_a_full_disk_evicted():
     node, handles = Node().store("abc"), count(1)
     copy_to_disk(node, handles)
-    node.handle(events.ForgetCold([1, 2, 3], is_displaced=True))
+    node.handle(ForgetCold([1, 2, 3], is_displaced=True))
     assert copy_to_disk(node, handles) == 0
     assert copy_to_disk(node.pin("ab"), handles) == 2

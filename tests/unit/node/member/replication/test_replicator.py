@@ -10,12 +10,12 @@ import pytest
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.engine.events import Replicate
+from kvorum.node.engine.events.base import Replicate
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.replication.replicator import Replicator
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.unit.node.fake_node import SPACE, Time
 
 FILE = ClusterFile.local(3, 1, [7000, 7001, 7002], bytes(32), "p" * 16, "a" * 16)

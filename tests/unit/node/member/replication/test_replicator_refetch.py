@@ -14,11 +14,12 @@ from kvorum.core.keys import slot_of
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.engine.events import BeginWriteBatch, Condition, Refetch, WriteItem
+from kvorum.node.engine.events.base import Condition, Refetch, WriteItem
+from kvorum.node.engine.events.blocks import BeginWriteBatch
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.replication import replicator as module
 from kvorum.node.member.replication.replicator import Refetcher
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1 import replication_pb2
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.steps import WriteGrant, write_answers

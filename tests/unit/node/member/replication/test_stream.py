@@ -14,13 +14,13 @@ from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.copies import encoder
 from kvorum.node.control.copies.encoder import read_batches
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
-from kvorum.node.engine.events import Replicate, ReplicateTombstone
+from kvorum.node.engine.events.base import Replicate, ReplicateTombstone
 from kvorum.node.engine.replication_queue import QueueEntry, ReplicationQueue
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.replication import stream as module
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterFile
+from kvorum.placement.cluster_file import ClusterFile
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import SPACE, Time, fake_node
 

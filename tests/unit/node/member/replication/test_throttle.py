@@ -12,12 +12,12 @@ from kvorum.core.errors import UnavailableError
 from kvorum.core.pacing.adaptive_rate import IDLE_BYTES_PER_S
 from kvorum.core.status.histogram import Histogram
 from kvorum.node.config import NodeConfig
-from kvorum.node.engine.events import NamespaceId, Replicate
+from kvorum.node.engine.events.base import NamespaceId, Replicate
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.node.member.replication import throttle
 from kvorum.node.member.replication.stream import ReplicationStream
 from kvorum.node.member.replication.throttle import BackfillThrottle, NodeThrottle
-from kvorum.placement import Member
+from kvorum.placement.topology import Member
 from kvorum.v1 import shard_pb2
 from tests.unit.client import virtual
 from tests.unit.node.fake_peer import fake_peer

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.cli.commands.status_audits import audit_headline, audit_tables
-from kvorum.consensus.machines import ControlMachine
+from kvorum.cli.commands.status.audits import audit_headline, audit_tables
 from kvorum.consensus.machines.control.audit import EngineEntry, NamespaceAudit
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core.audit.ledger import EngineRecord, EngineState, Finding, FindingState, Ledger
 from kvorum.node.member.reporting.audit_metrics import METRICS, SERIES_MAX
 from kvorum.node.member.reporting.audits import audit_statuses

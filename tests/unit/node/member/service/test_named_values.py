@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.node.engine.events import NamespaceRecord, Policy
+from kvorum.node.engine.events.base import NamespaceRecord, Policy
 from kvorum.node.member.service.named_values import LastWriterValues
 from tests.unit.node.fake_node import OPAQUE, SPACE
 

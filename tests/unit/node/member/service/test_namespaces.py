@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
-from kvorum.node.engine.events import Policy
+from kvorum.node.engine.events.base import Policy
 from kvorum.node.member.service.namespaces import NamespaceService, next_policy
 from kvorum.v1 import common_pb2, namespace_pb2
-from tests.unit.node.groups.test_audit import FakeNode
+from tests.unit.node.member.groups.test_audit import FakeNode
 
 STRONG = Policy(3, tier=common_pb2.TIER_STRONG)
 

@@ -13,7 +13,8 @@ from kvorum.node.control.cluster.group import AppliedIndex
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.service import replication
-from kvorum.placement import ClusterMap, Member, SlotMap
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import common_pb2, replication_pb2
 from kvorum.v1.frames import Frame
 from tests.unit.node.fake_node import fake_node

@@ -17,12 +17,13 @@ from kvorum.core.errors import (
     QuotaError,
     UnavailableError,
 )
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.member.service.strong_blocks import ForwardedPuts
 from kvorum.node.runtime.driver import EngineClient
-from kvorum.v1 import bulk, cache_pb2, common_pb2
+from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.frames import Frame
+from kvorum.wire.frames.writes import OVERWRITE, REFUSED, PutItem, PutResult
 
 SPACE = NamespaceId("tenant", "strong")
 
@@ -40,11 +41,9 @@ def forwarded_put(*sizes: int, left_ms: int = 60_000) -> ForwardedPut:
     for index, size in enumerate(sizes):
         key = bytes([index]) * limits.KEY_BYTES
         crc = struct.pack("<I", index)
-        items.append(
-            bulk.PutItem(key, bytes(64), index, 3, 0, 1, (size,), crc, offset=at, size=size)
-        )
+        items.append(PutItem(key, bytes(64), index, 3, 0, 1, (size,), crc, offset=at, size=size))
         at += size
-    return ForwardedPut(5, 1, SPACE, b"d" * 64, "w", bulk.OVERWRITE, tuple(items), left_ms)
+    return ForwardedPut(5, 1, SPACE, b"d" * 64, "w", OVERWRITE, tuple(items), left_ms)
 
 
 async def test_forwarded_put_stores_a_snapshot_of_the_staging_area() -> None:
@@ -83,7 +82,7 @@ async def test_forwarded_put_stores_a_snapshot_of_the_staging_area() -> None:
     stores = ForwardedPuts(cast("EngineClient", posted), lambda _: memoryview(area), store)
     stores.start(forwarded_put(1_001, limits.FRAME_BYTES + 7))
     reported = await posted.reported.get()
-    assert reported == ForwardedPutResult(5, (bulk.PutResult(1, None, 2, 9, ("a", "b"), 3),) * 2)
+    assert reported == ForwardedPutResult(5, (PutResult(1, None, 2, 9, ("a", "b"), 3),) * 2)
     assert got == {0: whole[:1_001], 1: whole[1_001:][: limits.FRAME_BYTES + 7]}
 
 
@@ -110,7 +109,7 @@ async def test_failure_or_timeout_of_a_forwarded_put_is_reported_per_item(
     stores = ForwardedPuts(cast("EngineClient", posted), lambda _: area, store)
     stores.start(forwarded_put(4, 6, left_ms=60_000 if end else 1))
     reported = await posted.reported.get()
-    assert [result.outcome for result in reported.results] == [bulk.REFUSED] * 2
+    assert [result.outcome for result in reported.results] == [REFUSED] * 2
     assert {type(result.error) for result in reported.results} == {kind}
 
 

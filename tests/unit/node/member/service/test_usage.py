@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.client.admin.billing import Billing
-from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control.billing import Totals
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.node.control.auth import Caller
 from kvorum.node.member.service import usage
 

@@ -7,10 +7,11 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.consensus.machines import Kind, ShardMachine
+from kvorum.consensus.machines.command import Kind
 from kvorum.consensus.machines.shard.commands import Condition
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.core.errors import UnavailableError
-from kvorum.node.engine.events import Policy
+from kvorum.node.engine.events.base import Policy
 from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.context import StrongContext
 from kvorum.node.member.strong.named_values import NamedValueStore, ValueName

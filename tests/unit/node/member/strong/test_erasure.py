@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from kvorum.consensus.machines import ShardMachine
+from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.node.member.strong.erasure import DELAY_S, URGENT_DELAY_S, Eraser
 
 

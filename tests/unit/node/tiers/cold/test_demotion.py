@@ -6,7 +6,9 @@ import asyncio
 
 import pytest
 
-from kvorum.node.engine.events import BeginDemote, Cold, Condition, EndRead, Pin
+from kvorum.node.engine.events.base import Condition
+from kvorum.node.engine.events.blocks import EndRead, Pin
+from kvorum.node.engine.events.tiers import BeginDemote, Cold
 from kvorum.node.tiers.cold import demotion
 from kvorum.node.tiers.cold.demotion import WriteBudget
 from kvorum.node.tiers.settings import TieringSettings

@@ -11,7 +11,8 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import Condition, Delete, Miss
+from kvorum.node.engine.events.base import Condition, Miss
+from kvorum.node.engine.events.blocks import Delete
 from kvorum.node.tiers.cold import space
 from kvorum.node.tiers.cold.drive_list import DriveList
 from tests.integration.support.settling import eventually_async

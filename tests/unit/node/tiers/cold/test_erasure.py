@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvorum.node.engine.events import ApplyNamespace, NamespaceRecord, Policy, Tick
+from kvorum.node.engine.events.base import NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, Tick
 from kvorum.node.tiers.cold import erasure
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import OPAQUE, SPACE

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvorum.core.errors import ChecksumError, TooLargeError
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.tiers.cold.format import HEADER_BYTES_MAX, pack_record, read_header
 from kvorum.node.tiers.cold.io import SCRATCH_BYTES
 from kvorum.node.tiers.settings import GRANULE_BYTES

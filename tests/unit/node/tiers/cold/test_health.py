@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from kvorum.node.engine.events import Cold, Condition, Miss
-from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.engine.events.base import Condition, Miss
+from kvorum.node.engine.events.tiers import Cold, Purpose
 from kvorum.node.tiers.cold import health
 from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.cold.threads import IoThreads, transfer

@@ -9,20 +9,17 @@ import threading
 import pytest
 
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import (
+from kvorum.node.engine.events.base import Condition, Miss, Policy
+from kvorum.node.engine.events.blocks import (
     BeginReadBatch,
-    Cold,
-    Condition,
     CorruptPart,
     Delete,
     EndRead,
-    Miss,
-    Policy,
+    LocateParts,
     Snapshot,
     Tick,
 )
-from kvorum.node.engine.events.blocks import LocateParts
-from kvorum.node.engine.events.tiers import Purpose
+from kvorum.node.engine.events.tiers import Cold, Purpose
 from kvorum.node.engine.eviction.evictor import NEW_MS
 from kvorum.node.engine.tiers.read_buffers import UNREAD_MS
 from tests.integration.support.settling import eventually_async

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.engine.events import ColdRows
+from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 from tests.unit.node.tiers.blocks import MIB, SPACE, StoreWithThreads, block, open_cold_store
 

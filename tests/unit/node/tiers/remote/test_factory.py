@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.settings import RemoteSettings
-from kvorum.node.tiers.stores import open_store
 
 
 @pytest.mark.parametrize("url", ["", "ftp://x", "s4://bucket", "C:\\x"])
@@ -29,7 +29,7 @@ def test_error_for_a_bad_url_does_not_leak_its_password() -> None:
 @pytest.mark.smoke
 def test_tiers_do_not_import_remote_backends_eagerly() -> None:
     code = (
-        "import sys, kvorum.node.tiers.tiers, kvorum.node.tiers.stores\n"
+        "import sys, kvorum.node.tiers.tiers, kvorum.node.tiers.remote.factory\n"
         "heavy = {'google.protobuf', 'grpc', 'obstore', 'redis'} & set(sys.modules)\n"
         "assert not heavy, heavy"
     )

@@ -8,18 +8,13 @@ import pytest
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
-from kvorum.node.engine.events import (
-    ApplyNamespace,
-    Condition,
-    Delete,
-    Miss,
-    NamespaceRecord,
-    Policy,
-)
+from kvorum.node.engine.events.base import Condition, Miss, NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, Delete
+from kvorum.node.tiers.remote.base import ColdName
+from kvorum.node.tiers.remote.factory import open_store
 from kvorum.node.tiers.remote.store import RemoteStore, path_of
 from kvorum.node.tiers.remote.watermark import DeleteWatermark
 from kvorum.node.tiers.settings import RemoteSettings
-from kvorum.node.tiers.stores import ColdName, open_store
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import payload

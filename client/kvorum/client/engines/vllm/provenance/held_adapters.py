@@ -15,10 +15,10 @@ from typing import Any, Final
 import torch
 from vllm.lora.request import LoRARequest
 
+from kvorum.client.buffers.weights import checksums
 from kvorum.client.engines.vllm import weights
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter
-from kvorum.client.weights import checksums
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 

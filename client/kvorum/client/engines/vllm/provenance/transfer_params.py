@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.client.engines.connector.audit import REQUEST_KEY
+from kvorum.client.engines.shared.audit.sampler import REQUEST_KEY
 from kvorum.client.engines.vllm.interfaces import Request
 
 _HARMLESS_BY_READER: Final = {

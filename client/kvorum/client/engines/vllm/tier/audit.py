@@ -11,9 +11,9 @@ import zlib
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvorum.client.engines.connector.audit_evidence import Part
-from kvorum.client.engines.connector.hit_blocks import ids_of
-from kvorum.client.engines.connector.kv_distance import Span
+from kvorum.client.engines.shared.audit.evidence import Part
+from kvorum.client.engines.shared.audit.hit_blocks import ids_of
+from kvorum.client.engines.shared.audit.kv_distance import Span
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.request_state import (
     Audit,

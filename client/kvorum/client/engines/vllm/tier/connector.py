@@ -33,8 +33,8 @@ from vllm.distributed.parallel_state import get_pp_group
 from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
 from vllm.v1.outputs import KVConnectorOutput
 
-from kvorum.client.engines.connector.keyed import KeyedStore
-from kvorum.client.engines.connector.shared_files import SharedFiles
+from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.client.engines.shared.shared_files import SharedFiles
 from kvorum.client.engines.vllm import identity, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.interfaces import Request

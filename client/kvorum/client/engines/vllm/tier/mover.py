@@ -16,7 +16,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.kv_distance import Sample, Span
+from kvorum.client.engines.shared.audit.kv_distance import Sample, Span
 from kvorum.client.engines.vllm.tier.rows import Names, Row, RowStore
 from kvorum.client.ops.calls import writing_as
 

@@ -34,10 +34,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.hit_blocks import Placed
-from kvorum.client.engines.connector.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
-from kvorum.client.engines.connector.request_contexts import StoredPrefix
-from kvorum.client.results import LocatedBlock
+from kvorum.client.engines.shared.audit.hit_blocks import Placed
+from kvorum.client.engines.shared.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
+from kvorum.client.engines.shared.request_contexts import StoredPrefix
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.keys import chain_of
 

@@ -24,12 +24,12 @@ from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from kvorum.client import Fingerprint, KeyExtras
-from kvorum.client.engines.connector.audit_evidence import Part
-from kvorum.client.engines.connector.hit_blocks import HitBlocks
-from kvorum.client.engines.connector.keyed import KeyedStore
-from kvorum.client.engines.connector.request_contexts import ContextBlocks
-from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.connector.sources import SourceRun, sources_of
+from kvorum.client.engines.shared.audit.evidence import Part
+from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.client.engines.shared.request_contexts import ContextBlocks
+from kvorum.client.engines.shared.settings import ConnectorSettings
+from kvorum.client.engines.shared.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planner import RETRY_STEPS, SAVE_QUEUE_S_MAX, Checks, Planner
@@ -49,8 +49,8 @@ from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
 from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
-from kvorum.client.metrics import Unloaded
-from kvorum.client.results import LocatedBlock
+from kvorum.client.monitoring.metrics import Unloaded
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger("vllm.kvorum")

@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from kvorum.client import Fingerprint
-from kvorum.client.engines.connector.keyed import KeyedStore
-from kvorum.client.engines.connector.kv_distance import Span, merge_ranks
-from kvorum.client.engines.connector.settings import ConnectorSettings
-from kvorum.client.engines.connector.shared_files import SharedFiles
+from kvorum.client.engines.shared.audit.kv_distance import Span, merge_ranks
+from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.client.engines.shared.settings import ConnectorSettings
+from kvorum.client.engines.shared.shared_files import SharedFiles
 from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.tier.audit import merge_spans
 from kvorum.client.engines.vllm.tier.mover import Assignment, Move, Mover, MoveResult
 from kvorum.client.engines.vllm.tier.rows import Names, RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.shares import Share
-from kvorum.client.transport.bulk.endpoints import boot_id
 from kvorum.core.errors import InvalidArgumentError, KvorumError
+from kvorum.wire.connections.endpoints import boot_id
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 

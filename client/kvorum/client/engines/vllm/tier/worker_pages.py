@@ -6,8 +6,8 @@ import itertools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from kvorum.client.engines.connector.floats import format_of
-from kvorum.client.engines.connector.kv_distance import Span
+from kvorum.client.engines.shared.audit.kv_distance import Span
+from kvorum.client.engines.shared.floats import format_of
 from kvorum.client.engines.vllm import releases, routes
 from kvorum.client.engines.vllm.finite import FiniteCheck, Verdict, float_views
 from kvorum.client.engines.vllm.precision import audited_layers

@@ -23,9 +23,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.client import Client
-from kvorum.client.engines.connector.load_queue import LoadQueue
+from kvorum.client.engines.shared.load_queue import LoadQueue
 from kvorum.client.ops.remote_hits import copy_window
-from kvorum.client.results import LocatedBlock
+from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 

@@ -9,14 +9,14 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.rpc.proto_conversion import check_blocks
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.blocks import DropOverwritten
 from kvorum.node.member.cluster.host_search import locate
 from kvorum.node.member.cluster.hosts import HostEntry
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.holder import MemberHolder
-from kvorum.placement import Member
-from kvorum.placement.directory import HOSTS_MAX, unpack_ids
+from kvorum.placement.hosts.directory import HOSTS_MAX, unpack_ids
+from kvorum.placement.topology import Member
 from kvorum.v1 import host_pb2
 
 _REPORT_BYTES_MAX: Final = 16 << 10

@@ -15,7 +15,7 @@ from kvorum.node.engine.events.cluster import GetHeldSlots
 from kvorum.node.ipc.host_messages import WaitHeldChange
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.log_follower import has_host_namespace
-from kvorum.node.runtime.storage.files import atomic_write
+from kvorum.system.files import atomic_write
 
 _LOG: Final = logging.getLogger(__name__)
 

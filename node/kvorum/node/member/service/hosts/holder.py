@@ -13,8 +13,9 @@ from kvorum.node.control.holders.peers import requested_record
 from kvorum.node.control.holders.pins import hold_pins, offer_pins
 from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.control.rpc.proto_conversion import check_blocks, check_lease
-from kvorum.node.engine.events import PINS_MAX, Lookup, NamespaceRecord
-from kvorum.node.engine.events.cluster import GetPinRoom
+from kvorum.node.engine.events.base import NamespaceRecord
+from kvorum.node.engine.events.blocks import Lookup
+from kvorum.node.engine.events.cluster import PINS_MAX, GetPinRoom
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.held_slots import FILE_NAME, HeldSlots
@@ -22,7 +23,7 @@ from kvorum.node.member.service.hosts.log_follower import LogFollower
 from kvorum.node.member.service.hosts.overwrites import Overwrites
 from kvorum.node.member.service.hosts.pin_backup import PinBackup, forward_refused
 from kvorum.node.member.service.hosts.reads import HostReads, PeerDirectory
-from kvorum.placement.host_changes import Follower
+from kvorum.placement.hosts.changes import Follower
 from kvorum.v1 import host_pb2
 
 

@@ -15,7 +15,7 @@ from kvorum.node.ipc.host_messages import ReadOwnChanges
 from kvorum.node.member.cluster.hosts import HostEntry
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.directory import HostDirectory
-from kvorum.placement.directory import unpack_ids
+from kvorum.placement.hosts.directory import unpack_ids
 from kvorum.v1 import host_pb2
 
 _PIN_HOLDER: Final = "members.pins"

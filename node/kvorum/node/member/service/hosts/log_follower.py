@@ -18,13 +18,12 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events import ApplyTombstone, NamespaceId
-from kvorum.node.engine.events.base import host_leases_ms
-from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.base import NamespaceId, host_leases_ms
+from kvorum.node.engine.events.blocks import ApplyTombstone, DropOverwritten
 from kvorum.node.engine.events.cluster import DropSuspects
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.placement.host_changes import Action, Follower, HostChange
+from kvorum.placement.hosts.changes import Action, Follower, HostChange
 from kvorum.system import periodic
 from kvorum.v1 import edge_pb2
 

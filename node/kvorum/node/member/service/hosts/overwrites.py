@@ -14,15 +14,9 @@ from typing import Final, NamedTuple, NoReturn
 from kvorum.core.errors import KvorumError
 from kvorum.core.structures.fair_record import FairRecord
 from kvorum.node.control.holders.remote_blocks import RemoteBlocks
-from kvorum.node.engine.events import (
-    ListPins,
-    ListPrefixes,
-    MergePins,
-    NamespaceId,
-    NamespaceRecord,
-    PinMark,
-)
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.engine.events.blocks import DropOverwritten
+from kvorum.node.engine.events.cluster import ListPins, ListPrefixes, MergePins, PinMark
 from kvorum.node.runtime.driver import EngineClient
 
 _LOG: Final = logging.getLogger(__name__)

@@ -22,8 +22,8 @@ from kvorum.node.control.copies.fills import FILL_S_MAX
 from kvorum.node.control.holders.peers import HostPeers, as_holder
 from kvorum.node.control.holders.pins import OFFER_S_MAX, PinChanges, pins_request
 from kvorum.node.control.rpc.interceptor import remaining_s
-from kvorum.node.engine.events import ListPins, NamespaceId, NamespaceRecord, PinMark
-from kvorum.node.engine.events.base import host_leases_ms
+from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, host_leases_ms
+from kvorum.node.engine.events.cluster import ListPins, PinMark
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.context import ServiceContext
 from kvorum.system import periodic

@@ -17,11 +17,11 @@ from kvorum.node.control.holders.peers import HostPeers
 from kvorum.node.control.holders.pins import replicas_of
 from kvorum.node.control.holders.remote_blocks import RemoteBlocks
 from kvorum.node.control.rpc.interceptor import remaining_s
-from kvorum.node.engine.events import NamespaceRecord
+from kvorum.node.engine.events.base import NamespaceRecord
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext
-from kvorum.placement import Member
-from kvorum.placement.host_changes import Follower
+from kvorum.placement.hosts.changes import Follower
+from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
 
 

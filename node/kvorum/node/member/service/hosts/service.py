@@ -19,7 +19,7 @@ from kvorum.node.member.service.hosts.holder import MemberHolder
 from kvorum.node.member.service.hosts.legacy import LegacyCalls
 from kvorum.node.member.service.hosts.stream import HostStream
 from kvorum.node.member.service.usage import UsageService
-from kvorum.placement.directory import HOSTS_MAX
+from kvorum.placement.hosts.directory import HOSTS_MAX
 from kvorum.v1 import host_pb2, host_pb2_grpc
 
 _MATCHES_MAX: Final = 64

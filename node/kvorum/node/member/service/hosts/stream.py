@@ -14,9 +14,9 @@ from typing import Final
 
 import grpc.aio
 
-from kvorum.consensus.machines import ControlMachine
 from kvorum.consensus.machines.control.host_leases import LeaseRequest
 from kvorum.consensus.machines.control.host_logs import RosterEntry
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import limits
 from kvorum.core.errors import (
     InternalError,
@@ -40,7 +40,7 @@ from kvorum.node.member.cluster.hosts import HostEntry
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.directory import HostDirectory
 from kvorum.node.member.service.usage import UsageService, hot_keys
-from kvorum.placement.host_changes import Action, Poll
+from kvorum.placement.hosts.changes import Action, Poll
 from kvorum.v1 import host_pb2, status
 
 _LOG: Final = logging.getLogger(__name__)

@@ -64,9 +64,9 @@ from kvorum.node.member.strong.store.segments import (
     read_at,
 )
 from kvorum.node.runtime.process import ignore_exception
-from kvorum.node.runtime.storage.files import write_all
 from kvorum.node.runtime.storage.group_commit import GroupCommit
-from kvorum.v1.bulk.pulls import FileRange
+from kvorum.system.files import write_all
+from kvorum.wire.frames.pulls import FileRange
 
 _LOG: Final = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from kvorum.node.member.strong.store.segments import (
     disk_errors,
     punch_hole,
 )
-from kvorum.node.runtime.storage.files import atomic_write
+from kvorum.system.files import atomic_write
 
 FIRST: Final = Extent(0, 1, 0)
 """Sorts before every record."""

@@ -36,14 +36,8 @@ from kvorum.node.member.strong.payload import (
     header_length,
 )
 from kvorum.node.member.strong.store.index import Extent
-from kvorum.node.runtime.storage.files import (
-    NO_SPACE_ERRNOS,
-    errno_name,
-    read_all,
-    sync_path,
-    write_all,
-)
 from kvorum.node.runtime.storage.payload_paths import SUFFIX, segment_path
+from kvorum.system.files import NO_SPACE_ERRNOS, errno_name, read_all, sync_path, write_all
 
 _KEEP_SIZE: Final = 1  # from linux/falloc.h
 _PUNCH_HOLE: Final = 2

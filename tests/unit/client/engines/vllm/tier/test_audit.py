@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.client import KeyExtras
-from kvorum.client.engines.connector.audit import AuditMode
-from kvorum.client.engines.connector.audit_evidence import Part
-from kvorum.client.engines.connector.hit_blocks import HitBlocks, ids_of
+from kvorum.client.engines.shared.audit.evidence import Part
+from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks, ids_of
+from kvorum.client.engines.shared.audit.sampler import AuditMode
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.request_state import Audit, Contents, Lookup
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups, TierAudit

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.connector.request_params import RequestParams
+from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.vllm.provenance.origins import salt_hashes
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys
 from kvorum.client.engines.vllm.tier.packer import Packer

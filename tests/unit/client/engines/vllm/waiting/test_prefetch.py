@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.connector.load_queue import LoadQueue
+from kvorum.client.engines.shared.load_queue import LoadQueue
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch, Prefetcher
-from kvorum.client.results import LocatedBlock
+from kvorum.client.types.results import LocatedBlock
 
 BLOCK_BYTES = 1 << 30
 

@@ -3,8 +3,9 @@
 import asyncio
 from unittest import mock
 
-from kvorum.node.data.host_feed import HeldChanges
-from kvorum.node.engine.events import ApplyNamespace, NamespaceRecord, Policy
+from kvorum.node.data.host.feed import HeldChanges
+from kvorum.node.engine.events.base import NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace
 from kvorum.node.ipc.host_messages import WaitHeldChange
 from kvorum.node.member.service.hosts.held_slots import HeldSlots
 from tests.unit.client.virtual import timed

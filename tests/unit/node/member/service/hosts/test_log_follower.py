@@ -6,9 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.consensus.machines.control import host_logs
-from kvorum.node.engine.events import ApplyNamespace, NamespaceRecord, Policy, Stat
+from kvorum.node.engine.events.base import NamespaceRecord, Policy
+from kvorum.node.engine.events.blocks import ApplyNamespace, Stat
 from kvorum.node.member.service.hosts.log_follower import LogFollower
-from kvorum.placement.host_changes import Action, Follower, HostChange, Position
+from kvorum.placement.hosts.changes import Action, Follower, HostChange, Position
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.control.copies.test_receiver import stored
 from tests.unit.node.fake_node import OPAQUE, SPACE, DirectDriver, fake_node

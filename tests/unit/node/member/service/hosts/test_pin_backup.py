@@ -4,8 +4,8 @@ import asyncio
 import contextlib
 from types import SimpleNamespace
 
-from kvorum.node.engine import events
-from kvorum.node.engine.events.cluster import ListChangedPins
+from kvorum.node.engine.events.blocks import ApplyNamespace
+from kvorum.node.engine.events.cluster import ListChangedPins, ListPins, MergePins
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.service.hosts.pin_backup import PinBackup
 from kvorum.v1 import common_pb2, host_pb2
@@ -84,9 +84,9 @@ async def test_the_next_host_takes_what_one_has_no_room_for():
 @timed
 async def test_a_host_takes_back_what_it_has_passed_on_in_0_6_but_not_what_was_unpinned():
     site = Site(only=Holder())
-    first, second = site.member.handle(events.ListPins(SPACE, tuple(SLOTS), 0)).marks
+    first, second = site.member.handle(ListPins(SPACE, tuple(SLOTS), 0)).marks
     ends = first._replace(pinned=False), second._replace(pinned=False, clock=second.clock + 1)
-    site.hosts["only"].store("ab").handle(events.MergePins(SPACE, RECORD.created, ends))
+    site.hosts["only"].store("ab").handle(MergePins(SPACE, RECORD.created, ends))
     async with running(site.backup):
         await asyncio.sleep(30)
         assert site.shown() == ["Pb"]
@@ -96,7 +96,7 @@ async def test_a_host_takes_back_what_it_has_passed_on_in_0_6_but_not_what_was_u
 async def test_only_namespaces_with_a_change_or_an_unkept_pin_are_listed():
     site = Site(only=Holder())
     for number in range(4):
-        site.member.handle(events.ApplyNamespace(record(f"empty-{number}", policy=ON_HOSTS)))
+        site.member.handle(ApplyNamespace(record(f"empty-{number}", policy=ON_HOSTS)))
         site.member.pin_in(f"unpinned-{number}", pinned=False)
     async with running(site.backup):
         site.offer("only")
@@ -106,17 +106,17 @@ async def test_only_namespaces_with_a_change_or_an_unkept_pin_are_listed():
         assert site.member.requests.keys() == {ListChangedPins}
         site.member.pin_in("new")
         await asyncio.sleep(40)
-        assert site.member.requests[events.ListPins] == 2  # found, and sent as no host offers it
+        assert site.member.requests[ListPins] == 2  # found, and sent as no host offers it
         assert site.hosts["only"].copied == ["a"]
 
 
 @timed
 async def test_earlier_pins_are_sent_once_their_namespace_is_on_hosts():
     site = Site(only=Holder())
-    site.member.handle(events.ApplyNamespace(record("chat", revision=3)))
+    site.member.handle(ApplyNamespace(record("chat", revision=3)))
     async with running(site.backup):
         await asyncio.sleep(30)
         assert site.shown() == [".."]
-        site.member.handle(events.ApplyNamespace(record("chat", revision=4, policy=ON_HOSTS)))
+        site.member.handle(ApplyNamespace(record("chat", revision=4, policy=ON_HOSTS)))
         await asyncio.sleep(30)
         assert site.shown() == ["PP"]

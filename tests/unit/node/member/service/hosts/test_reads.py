@@ -7,12 +7,13 @@ import pytest
 
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
-from kvorum.node.engine.events import NamespaceId
+from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.service.hosts.reads import HostReads
 from kvorum.node.runtime.clock import Clock
-from kvorum.placement import ClusterMap, Member, SlotMap
-from kvorum.placement.host_changes import Follower
+from kvorum.placement.hosts.changes import Follower
+from kvorum.placement.slots import SlotMap
+from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import host_pb2, host_pb2_grpc
 
 KEY = bytes(64)

@@ -1,0 +1,101 @@
+"""`kvorum backup`: takes or verifies a backup."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+import msgspec
+
+from kvorum.cli.options import common_options, connection_options, observer_options
+from kvorum.cli.output import print_result
+from kvorum.cli.parameters import SIZE_PER_S
+from kvorum.tools.backup import series
+from kvorum.tools.backup.export import BackupRun
+from kvorum.tools.backup.format import read_manifest, verify
+from kvorum.tools.backup.storage import open_storage
+from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.errors import ExitCode, UsageError
+
+_THROTTLE_DEFAULT: Final = "128MiB"
+
+
+@click.command("backup")
+@click.argument("location")
+@click.option(
+    "--verify",
+    "only_verify",
+    is_flag=True,
+    help="Check the existing backup at LOCATION instead. Needs no cluster.",
+)
+@click.option(
+    "--from-survivors",
+    is_flag=True,
+    help="Read the surviving replicas without a quorum, and report what may be lost.",
+)
+@click.option(
+    "--keep",
+    type=click.IntRange(1),
+    metavar="COUNT",
+    help="Write to a new subdirectory of LOCATION, then delete all but this many backups there.",
+)
+@click.option(
+    "--throttle",
+    "bytes_per_s",
+    type=SIZE_PER_S,
+    default=_THROTTLE_DEFAULT,
+    show_default=True,
+    metavar="SIZE",
+    help="Bytes per second; 0 for no limit.",
+)
+@connection_options
+@observer_options
+@common_options
+def command(  # noqa: PLR0913  # click gives each flag as an argument
+    *,
+    location: str,
+    only_verify: bool,
+    from_survivors: bool,
+    keep: int | None,
+    bytes_per_s: int,
+    connection: ConnectionOptions,
+    as_json: bool,
+) -> int:
+    """Back up tenants, namespaces, quotas and the strong tier while the cluster serves.
+
+    LOCATION is an empty directory, or a URL such as s3://bucket/prefix. Needs the admin token. The
+    eventual tier is a cache and is not included. Keep the cluster file too: a restore needs its
+    key_secret. Exits with 1 if an entry was unreadable.
+
+    \b
+      kvorum backup /backups/monday
+      kvorum backup /backups/monday --verify
+      kvorum backup s3://bucket/kvorum --keep 7
+      kvorum backup /backups/rescue --from-survivors    (two zones are lost for good)
+    """  # noqa: D301  # click needs a real backspace character
+    if only_verify and from_survivors:
+        raise UsageError("--verify and --from-survivors exclude each other", field="--verify")
+    if only_verify:
+        storage = open_storage(series.newest(location))
+        manifest = read_manifest(storage)
+        verify(storage, manifest)
+        summary = manifest.summary
+    else:
+        storage = open_storage(series.next_location(location) if keep else location)
+        summary = run_admin(
+            connection,
+            lambda admin: BackupRun(
+                admin,
+                storage,
+                zone=connection.zone,
+                bytes_per_s=bytes_per_s or float("inf"),
+                retry_s=connection.timeout_s,
+                from_survivors=from_survivors,
+            ).run(),
+        )
+        if keep and not summary.missing:  # older backups may have what this one lacks
+            series.prune(location, keep)
+    head = f"{'verified the backup of' if only_verify else 'backed up'} {summary.contents()}"
+    value = {**msgspec.to_builtins(summary), "losses": summary.losses()}
+    print_result(as_json, value, "\n".join([head, *summary.losses()]))
+    return ExitCode.FAILURE if summary.missing and not summary.from_survivors else ExitCode.OK

@@ -1,0 +1,317 @@
+"""`kvorum namespace`: list, show, change, invalidate and delete namespaces."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from typing import Any, Final
+
+import click
+
+from kvorum.cli.groups import Group
+from kvorum.cli.options import acting_options, common_options, connection_options, tenant_options
+from kvorum.cli.output import print_result
+from kvorum.cli.parameters import SIZE, duration
+from kvorum.client import AsyncAdmin, Consistency, Locality, NamespaceInfo, NamespacePolicy, Tier
+from kvorum.core.config.codec_policy import codec_policy_of
+from kvorum.core.config.setting_scopes import SCOPES
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.limits import (
+    HOST_LEASE_S_DEFAULT,
+    HOST_LEASE_S_MAX,
+    REPLICAS_DEFAULT,
+    REPLICAS_MAX,
+)
+from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.errors import NotFoundError, UsageError
+from kvorum.tools.text import Table, format_size
+
+_RELEASED: Final = {Locality.SPREAD, Locality.WRITER}
+
+
+@click.group("namespace", cls=Group)
+def command() -> None:
+    """List, show, change, invalidate and delete the tenant's namespaces."""
+
+
+@command.command("list")
+@connection_options
+@tenant_options
+@common_options
+def list_all(*, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
+    """List the tenant's namespaces.
+
+    Without a quorum it fails, after it has printed one member's list to standard error.
+    """
+
+    async def work(admin: AsyncAdmin) -> list[NamespaceInfo]:
+        try:
+            return await admin.namespaces(tenant=tenant)
+        except UnavailableError:
+            if not as_json:
+                with contextlib.suppress(KvorumError):
+                    known = await admin.namespaces(tenant=tenant, consistency=Consistency.REPLICA)
+                    click.echo(f"warning: this list may be outdated\n{_listing(known)}", err=True)
+            raise
+
+    found = run_admin(connection, work)
+    print_result(as_json, {"namespaces": [_value(one) for one in found]}, _listing(found))
+
+
+def _listing(found: list[NamespaceInfo]) -> str:
+    table = Table(
+        "Namespaces",
+        (
+            "namespace",
+            "tier",
+            "model",
+            "dtype",
+            "replicas",
+            "ttl",
+            "quota",
+            "codec",
+            "revision",
+            "locality",
+        ),
+        [_row(one) for one in found],
+        ("namespace", "tier", "model", "dtype", "codec", "locality"),
+    )
+    return table.plain() if found else "there are no namespaces"
+
+
+@command.command("show")
+@click.argument("name")
+@connection_options
+@tenant_options
+@common_options
+def show(*, name: str, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
+    """Show the fingerprint and policy of the namespace NAME."""
+    value = _value(run_admin(connection, lambda admin: admin.namespace(name, tenant=tenant)))
+    flat = {key: each for key, each in value.items() if not isinstance(each, dict)}
+    lines = [f"{key}: {each}" for key, each in flat.items()]
+    for part in ("policy", "fingerprint"):
+        lines += [f"{part}.{key}: {each}" for key, each in value[part].items()]
+    print_result(as_json, value, "\n".join(lines))
+
+
+@command.command("update")
+@click.argument("name")
+@click.option(
+    "--replicas",
+    type=click.IntRange(0, REPLICAS_MAX),
+    help="Zones that hold each block. Host nodes keep one copy; see --member-replicas.",
+)
+@click.option(
+    "--member-replicas",
+    type=click.IntRange(REPLICAS_DEFAULT, REPLICAS_MAX),
+    help="With host, zones whose members hold each pin and each store that was sent to members.",
+)
+@click.option("--ttl", "ttl_s", type=duration(), help="A block's lifetime after its store.")
+@click.option(
+    "--idle-ttl",
+    "idle_ttl_s",
+    type=duration(),
+    help="A block's lifetime after its last use.",
+)
+@click.option(
+    "--quota",
+    "quota_bytes",
+    type=SIZE,
+    metavar="SIZE",
+    help="Limit per node, such as 512MiB; 0 for none.",
+)
+@click.option("--codec", help="raw, lossless, auto, int8, mixed or fp8.")
+@click.option(
+    "--adaptive-ttl/--fixed-ttl",
+    "adaptive_ttl",
+    default=None,
+    help="Let nodes choose lifetimes between --idle-ttl and --ttl.",
+)
+@click.option(
+    "--locality",
+    type=click.Choice([one.value for one in Locality]),
+    help="Where blocks are kept. spread: in several zones. local: in each zone that uses them. "
+    "writer: in the writer's zone. host: on host nodes. auto: chosen from the cluster's host nodes "
+    "and prices.",
+)
+@click.option(
+    "--prefer-latency/--prefer-cost",
+    "prefer_latency",
+    default=None,
+    help="With local or host, fetch hits from other zones even if recomputing is cheaper.",
+)
+@click.option(
+    "--host-lease",
+    "host_lease_s",
+    type=duration(HOST_LEASE_S_DEFAULT, HOST_LEASE_S_MAX),
+    help="How long host nodes serve it without the members, and so may miss a delete; 10s to 24h.",
+)
+@connection_options
+@tenant_options
+@common_options
+def update(
+    *,
+    name: str,
+    tenant: str,
+    connection: ConnectionOptions,
+    as_json: bool,
+    **changes: Any,  # noqa: ANN401  # click's types
+) -> None:
+    """Change the given fields of the policy of the namespace NAME."""
+    given = {key: value for key, value in changes.items() if value is not None}
+    if not given:
+        raise UsageError("no policy flag was given", field="--ttl", limit="at least one change")
+
+    async def work(admin: AsyncAdmin) -> NamespaceInfo:
+        before = await admin.namespace(name, tenant=tenant, consistency=Consistency.LINEARIZABLE)
+        policy = _updated(before.policy, given)
+        return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
+
+    after = run_admin(connection, work)
+    if "host_lease_s" in given and not after.policy.host_lease_s:
+        raise UnavailableError(
+            "a member of release 0.5.0 or earlier ignored the host lease",
+            field="--host-lease",
+            hint="upgrade all members, and repeat the command",
+        )
+    if after.policy.locality == Locality.HOST and given.get("replicas", 0) > 1:
+        click.echo(
+            "warning: host nodes keep one copy of a block, so --replicas set only the members' "
+            "copies, such as those of pins: write --member-replicas for that, or add "
+            "--locality spread to replicate all blocks",
+            err=True,
+        )
+    is_strong_opaque = after.policy.tier == Tier.STRONG and after.fingerprint.layout == "opaque"
+    if "codec" in given and is_strong_opaque and _codec(after) != "raw":
+        click.echo("warning: the strong tier does not compress an engine's blocks", err=True)
+    print_result(as_json, _value(after), f"{name} is now at revision {after.revision}")
+
+
+def _updated(policy: NamespacePolicy, given: Mapping[str, Any]) -> NamespacePolicy:
+    """Apply the flags of `update`; raises `UsageError` for one that would have no effect."""
+    changes = dict(given)
+    locality = changes.get("locality", policy.locality)
+    _check_flags(changes, locality)
+    was_on_hosts = policy.locality == Locality.HOST
+    replicas = changes.get("replicas", 0)
+    if was_on_hosts and locality == Locality.AUTO and replicas > 1:
+        changes["locality"] = Locality.SPREAD  # no other locality has several copies
+    elif locality == Locality.HOST or (was_on_hosts and locality == Locality.AUTO):
+        if replicas <= 1:  # that is the hosts' one copy, and says nothing about the members'
+            changes["replicas"] = policy.replicas if locality == policy.locality else 0
+        member_replicas = changes.pop("member_replicas", changes["replicas"])
+        if replicas > 1 and replicas != member_replicas:
+            raise UsageError(
+                f"--replicas is {replicas}, but --member-replicas is {member_replicas}",
+                field="--replicas",
+                hint="with host nodes both set the members' copies, so give only --member-replicas",
+            )
+        changes["replicas"] = member_replicas
+    elif not {locality, policy.locality} <= _RELEASED:
+        # Between "writer" and "spread" the replicas stay, as they do in release 0.2.0.
+        changes.setdefault("replicas", int(locality == Locality.WRITER))
+    return replace(policy, **changes)
+
+
+def _check_flags(given: Mapping[str, Any], locality: str) -> None:
+    scopes = SCOPES["NamespacePolicy"]
+    for name, flag, allowed in (
+        ("prefer_latency", "--prefer-latency", (*scopes["prefer_latency"].localities, "auto")),
+        ("host_lease_s", "--host-lease", scopes["host_lease_s"].localities),
+        ("member_replicas", "--member-replicas", ("host",)),
+    ):
+        if given.get(name) and locality not in allowed:
+            raise UsageError(
+                f"{flag} needs {allowed[0]} placement, but the locality is {locality}",
+                field=flag,
+                hint=f"add --locality {allowed[0]}",
+            )
+
+
+@command.command("invalidate")
+@click.argument("name")
+@click.option(
+    "--if-generation",
+    type=click.IntRange(0, 2**32 - 1),
+    default=0,
+    metavar="NUMBER",
+    help="Only if this is the current generation; 0 for any.",
+)
+@connection_options
+@acting_options
+@common_options
+def invalidate(
+    *, name: str, if_generation: int, connection: ConnectionOptions, as_json: bool
+) -> None:
+    """Make everything stored in NAME so far unreadable, for example after a weight update."""
+    done = run_admin(connection, lambda admin: admin.invalidate(name, if_generation=if_generation))
+    text = f"{name} is now at generation {done.generation}"
+    if done.behind:
+        text += f"; not reached yet: {', '.join(done.behind)}"
+    value = {"name": name, "generation": done.generation, "behind": list(done.behind)}
+    print_result(as_json, value, text)
+
+
+@command.command("delete")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Skip the confirmation.")
+@connection_options
+@acting_options
+@common_options
+def delete(*, name: str, yes: bool, connection: ConnectionOptions, as_json: bool) -> None:
+    """Delete the namespace NAME with everything in it."""
+    if not yes and (as_json or not sys.stdin.isatty()):
+        raise UsageError(
+            f"deleting {name} needs confirmation, but there is no terminal to prompt on",
+            hint="pass --yes",
+            field="--yes",
+        )
+    if not yes:
+        click.confirm(f"Delete {name} with everything in it?", abort=True, err=True)
+    if not run_admin(connection, lambda admin: admin.delete(name)):
+        raise NotFoundError(f"namespace {name} not found")
+    print_result(as_json, {"name": name, "deleted": True}, f"deleted {name}")
+
+
+def _value(one: NamespaceInfo) -> dict[str, Any]:
+    policy = asdict(one.policy)
+    policy |= {"tier": str(one.policy.tier), "codec": _codec(one)}
+    return {
+        "name": one.name,
+        "tenant": one.tenant,
+        "revision": one.revision,
+        "created": one.created,
+        "copies": _copies(one.policy),
+        "member_replicas": one.policy.replicas,
+        "policy": policy,
+        "fingerprint": asdict(one.fingerprint),
+    }
+
+
+def _copies(policy: NamespacePolicy) -> int:
+    """Return the copies that a store makes. With host nodes, `replicas` counts the members'."""
+    return 1 if policy.locality == Locality.HOST else policy.replicas or REPLICAS_DEFAULT
+
+
+def _codec(one: NamespaceInfo) -> str:
+    return codec_policy_of(one.policy.codec, "policy.codec").name.lower()
+
+
+def _row(one: NamespaceInfo) -> tuple[str, ...]:
+    policy = one.policy
+    pins = f" (pins {policy.replicas})" if policy.locality == Locality.HOST else ""
+    lease = f", lease {policy.host_lease_s:g} s" if policy.host_lease_s else ""
+    return (
+        one.name,
+        str(policy.tier),
+        one.fingerprint.model,
+        one.fingerprint.kv_dtype,
+        f"{_copies(policy)}{pins}",
+        f"{policy.ttl_s:g} s" if policy.ttl_s else "never",
+        format_size(policy.quota_bytes) if policy.quota_bytes else "none",
+        _codec(one),
+        str(one.revision),
+        f"{policy.locality}{', prefers latency' * policy.prefer_latency}{lease}",
+    )

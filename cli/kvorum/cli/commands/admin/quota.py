@@ -1,0 +1,53 @@
+"""`kvorum quota`: shows and sets tenant quotas."""
+
+from __future__ import annotations
+
+import click
+
+from kvorum.cli.groups import Group
+from kvorum.cli.options import admin_options, common_options, connection_options
+from kvorum.cli.output import print_result
+from kvorum.cli.parameters import SIZE
+from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.text import format_size
+
+
+@click.group("quota", cls=Group)
+def command() -> None:
+    """Show and set each tenant's quota per node, which covers both tiers."""
+
+
+@command.command("list")
+@connection_options
+@admin_options
+@common_options
+def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
+    """List the tenants that have a quota."""
+    quotas = run_admin(connection, lambda admin: admin.quotas())
+    lines = [f"{tenant}: {format_size(size)}" for tenant, size in quotas.items()]
+    print_result(as_json, {"quotas": quotas}, "\n".join(lines) or "no tenant has a quota")
+
+
+@command.command("set")
+@click.argument("tenant")
+@click.argument("quota_bytes", metavar="SIZE", type=SIZE)
+@connection_options
+@admin_options
+@common_options
+def set_one(*, tenant: str, quota_bytes: int, connection: ConnectionOptions, as_json: bool) -> None:
+    """Limit all namespaces of TENANT to SIZE per node, such as 8GiB; 0 removes the limit.
+
+    Strong data counts first, and strong writes beyond the limit fail with QUOTA. The eventual tier
+    gets the rest, and evicts the tenant's own blocks. With a disk, the tenant gets the same share
+    of it as of the arena. To limit one namespace:
+
+    \b
+      kvorum namespace update NAME --tenant TENANT --quota SIZE
+    """  # noqa: D301  # click needs a real backspace character
+    behind = run_admin(connection, lambda admin: admin.set_quota(tenant, quota_bytes))
+    held = f"at most {format_size(quota_bytes)}" if quota_bytes else "any number of bytes"
+    text = f"{tenant} may hold {held} on each node"
+    if behind:
+        text += f"; not reached yet: {', '.join(behind)}"
+    value = {"tenant": tenant, "quota_bytes": quota_bytes, "behind": list(behind)}
+    print_result(as_json, value, text)

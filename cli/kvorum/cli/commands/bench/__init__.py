@@ -1,0 +1,1 @@
+"""`kvorum bench`, and its tables and plots."""

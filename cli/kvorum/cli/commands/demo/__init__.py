@@ -1,0 +1,1 @@
+"""`kvorum demo` and `kvorum demo autoscale`."""

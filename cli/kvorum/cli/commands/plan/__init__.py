@@ -1,0 +1,1 @@
+"""`kvorum plan`, and its tables and plot."""

@@ -1,0 +1,1 @@
+"""`kvorum status`, and the sections of its report."""

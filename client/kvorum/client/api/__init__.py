@@ -1,0 +1,1 @@
+"""The classes that programs call: `AsyncClient`, `Client` and their named values."""

@@ -1,0 +1,1 @@
+"""A client's settings, its namespace's policy, and their environment variables."""

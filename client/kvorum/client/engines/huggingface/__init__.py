@@ -1,1 +1,0 @@
-"""The implementation of the transformers connector, `kvorum.client.engines.transformers`."""

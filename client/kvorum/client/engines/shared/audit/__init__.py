@@ -1,0 +1,1 @@
+"""Audits: an engine computes a sample of its hits again and compares the KV."""

@@ -1,0 +1,1 @@
+"""A client's counters, and their Prometheus metrics."""

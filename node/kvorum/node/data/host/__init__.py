@@ -1,0 +1,1 @@
+"""The parts of a data process that concern host nodes' blocks."""

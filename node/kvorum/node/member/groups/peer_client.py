@@ -1,0 +1,194 @@
+"""The gRPC client for the consensus groups on other members."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import grpc.aio
+
+from kvorum.consensus.machines.command import Kind
+from kvorum.core import error_fields
+from kvorum.core.errors import (
+    DeadlineError,
+    ErrorCode,
+    KvorumError,
+    OutcomeUnknownError,
+    UnavailableError,
+)
+from kvorum.node.control.cluster.channels import PeerChannels, request_context
+from kvorum.node.control.cluster.group import CONTROL
+from kvorum.node.control.cluster.peer import rpc_errors
+from kvorum.node.control.cluster.slot_map import ClusterMapStore
+from kvorum.v1 import group_pb2, group_pb2_grpc, status
+
+_DEFINITE = frozenset(
+    {
+        ErrorCode.NOT_LEADER,
+        ErrorCode.REPLICA_STOPPED,
+        ErrorCode.OVERLOADED,
+        ErrorCode.ARENA_FULL,
+        ErrorCode.TOO_LARGE,
+        ErrorCode.INVALID_ARGUMENT,
+        ErrorCode.MAP_MISMATCH,
+        ErrorCode.UNAUTHENTICATED,
+        ErrorCode.PERMISSION_DENIED,
+        ErrorCode.PROTOCOL_VERSION,
+    }
+)
+"""Errors that guarantee that the command was not proposed."""
+
+
+class GroupClient:
+    """Client of `GroupService`. `map_digest` is the digest of the cluster file."""
+
+    def __init__(
+        self, map_store: ClusterMapStore, channels: PeerChannels, map_digest: bytes
+    ) -> None:
+        self._map_store = map_store
+        self._channels = channels
+        self._request_context = request_context(map_digest)
+        self._stubs: dict[str, group_pb2_grpc.GroupServiceAsyncStub] = {}
+
+    def knows(self, name: str) -> bool:
+        """Return whether `name` is a member of the cluster."""
+        return self._map_store.map.has_member(name)
+
+    async def propose(
+        self, name: str, group: str, command: bytes, timeout_s: float
+    ) -> tuple[int, bytes]:
+        """Propose a command on the leader `name`; return its log index and result.
+
+        Raises:
+            OutcomeUnknownError: no response arrived, or the leader does not know the outcome.
+            KvorumError: it was not proposed.
+        """
+        request = group_pb2.ProposeRequest(
+            context=self._request_context, group=group, command=command
+        )
+        try:
+            response = await self._stub(name).Propose(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        except grpc.aio.AioRpcError as error:
+            raise _proposal_error(error, name) from error
+        return response.index, response.result
+
+    async def barrier(self, name: str, group: str, timeout_s: float) -> int:
+        """Return a read index from the leader `name`.
+
+        Raises:
+            KvorumError: it is not the leader or did not respond.
+        """
+        request = group_pb2.BarrierRequest(context=self._request_context, group=group)
+        with rpc_errors(name):
+            response = await self._stub(name).Barrier(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        return response.index
+
+    async def submit(
+        self,
+        name: str,
+        group: str,
+        command: tuple[int, bytes],
+        timeout_s: float,
+        *,
+        only_if_listed: bool = False,
+    ) -> tuple[bytes, int]:
+        """Submit a (kind, body) command through the group member `name`; see `SubmitRequest`.
+
+        Returns:
+            The result, and the state machine's revision after it.
+
+        Raises:
+            OutcomeUnknownError: no response arrived, or the member does not know the outcome.
+            KvorumError: it was not applied.
+        """
+        kind, body = command
+        request = group_pb2.SubmitRequest(
+            context=self._request_context,
+            group=group,
+            kind=kind,
+            body=body,
+            only_if_listed=only_if_listed,
+        )
+        try:
+            response = await self._stub(name).Submit(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        except grpc.aio.AioRpcError as error:
+            raise _proposal_error(error, name) from error
+        return response.result, response.revision
+
+    async def wait_applied(self, name: str, revision: int, timeout_s: float) -> None:
+        """Wait until the node `name` has applied a control revision.
+
+        Raises:
+            KvorumError: it timed out or did not respond.
+        """
+        request = group_pb2.SettleRequest(context=self._request_context, revision=revision)
+        with rpc_errors(name):
+            await self._stub(name).Settle(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+
+    async def committed_revision(self, name: str, timeout_s: float) -> int:
+        """Return a control revision that includes all changes committed before the call.
+
+        Raises:
+            KvorumError: the control group's member `name` has no quorum or did not respond.
+        """
+        request = group_pb2.SettleRequest(context=self._request_context, barrier=True)
+        with rpc_errors(name):
+            response = await self._stub(name).Settle(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        if response.committed_revision:
+            return response.committed_revision
+        # Releases up to 0.6.0 ignore the field. An empty command orders a read as well.
+        _, revision = await self.submit(name, CONTROL, (Kind.TICK, b""), timeout_s)
+        return revision
+
+    async def follow(self, name: str, revision: int) -> AsyncIterator[group_pb2.FollowResponse]:
+        """Yield the control updates after `revision` as `name` applies them.
+
+        Raises:
+            KvorumError: `name` is unreachable or not in the control group.
+        """
+        request = group_pb2.FollowRequest(context=self._request_context, revision=revision)
+        call = self._stub(name).Follow(request, metadata=self._channels.metadata)
+        try:
+            async for step in call:
+                yield step
+        except grpc.aio.AioRpcError as error:
+            raise status.from_rpc_error(error, name) from error
+        finally:
+            call.cancel()
+
+    def _stub(self, name: str) -> group_pb2_grpc.GroupServiceAsyncStub:
+        if not self.knows(name):
+            raise UnavailableError(f"{name} is not a member of the cluster")
+        stub = self._stubs.get(name)
+        if stub is None:
+            member = self._map_store.map.member(name)
+            stub = group_pb2_grpc.GroupServiceStub(self._channels.batches(member).channel)
+            self._stubs[name] = stub
+        return stub
+
+
+def _proposal_error(error: grpc.aio.AioRpcError, name: str) -> KvorumError:
+    """Convert a failed proposal to an error. The outcome is unknown unless the member says so."""
+    found = status.from_rpc_error(error, name)
+    has_detail = any(key == status.DETAILS_KEY for key, _ in error.trailing_metadata() or ())
+    if isinstance(found, OutcomeUnknownError):
+        return found
+    if has_detail and (found.code in _DEFINITE or _was_not_proposed(found)):
+        return found
+    return OutcomeUnknownError(
+        f"no result from {name}, so the command may have been applied: {found}"
+    )
+
+
+def _was_not_proposed(error: KvorumError) -> bool:
+    """Whether the member proposed nothing, as it lacks the group or had no time left."""
+    return type(error) in (UnavailableError, DeadlineError) and error.field == error_fields.GROUP

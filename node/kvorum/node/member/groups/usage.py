@@ -1,0 +1,81 @@
+"""Prices the workers' usage reports, and proposes them to the control group in batches."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final, NoReturn
+
+from kvorum.consensus.machines.command import Kind, Outcome, Result
+from kvorum.consensus.machines.control.billing import Report, Totals, encode_body
+from kvorum.core.errors import InternalError
+from kvorum.core.pricing import EXACT, PriceList
+from kvorum.node.control.cluster.group import require_control
+from kvorum.node.member.cluster.membership import Membership
+from kvorum.node.member.groups.groups import Groups
+from kvorum.node.member.groups.reports import QueuedReport, ReleaseGate, ReportQueue
+from kvorum.node.runtime.clock import Clock
+from kvorum.v1 import usage_pb2
+
+_PROPOSAL_S: Final = 3.0
+_DAY_MS: Final = 86_400_000
+
+
+class UsageRecorder:
+    """Submits this node's billing commands."""
+
+    def __init__(self, groups: Groups, membership: Membership, clock: Clock) -> None:
+        self._groups = groups
+        self._clock = clock
+        self._gate = ReleaseGate("billing", membership, membership.is_upgraded)
+        self._queue = ReportQueue("usage", self._propose)
+
+    async def record(self, tenant: str, request: usage_pb2.ReportUsageRequest) -> None:
+        """Return once a valid report is committed. After a `KvorumError` it may be sent again."""
+        billing = require_control(self._groups.control).machine.billing
+        if not billing.is_recorded(tenant, request.reporter, request.sequence):
+            await self._queue.put(tenant, request)
+
+    async def run(self) -> NoReturn:
+        """Propose the waiting reports until cancelled."""
+        await self._queue.run()
+
+    async def _propose(self, batch: Sequence[QueuedReport[usage_pb2.ReportUsageRequest]]) -> None:
+        billing = (await self._groups.read_control(_PROPOSAL_S)).billing
+        day, reports = self._clock.unix_ms() // _DAY_MS, []
+        for tenant, request, _ in batch:
+            name = request.namespace
+            totals = _priced(request.spans, billing.prices_of(tenant, name))
+            reports.append(Report(tenant, name, day, request.reporter, request.sequence, totals))
+            await asyncio.sleep(0)  # a full report takes milliseconds
+        result = await self.submit(Kind.RECORD_USAGE, encode_body(reports), _PROPOSAL_S)
+        if result.outcome is not Outcome.OK:
+            raise InternalError(f"the control group rejected usage: {result.outcome.name}")
+
+    async def submit(self, kind: Kind, body: bytes, deadline_s: float) -> Result:
+        """Submit a command, unless it would halt a replica of release 0.1.0.
+
+        Raises:
+            UnavailableError: a member of the control group must be upgraded first.
+            KvorumError: see `Group.submit`.
+        """
+        control = require_control(self._groups.control)
+        billing = control.machine.billing
+        is_in_use = bool(billing.days or billing.prices or billing.hot)
+        await self._gate.check(self._groups.map_store.map, deadline_s, is_in_use=is_in_use)
+        return await control.submit(kind, body, deadline_s)
+
+
+def _priced(spans: Sequence[usage_pb2.UsageSpan], prices: PriceList) -> Totals:
+    totals = Totals()
+    for span in spans:
+        count, first = span.count or 1, span.first_token
+        cost = prices.cached_cost(first + span.tokens, first + span.free_tokens)
+        totals += Totals(
+            0 if span.continued else count,
+            count * span.tokens,
+            count * span.free_tokens,
+            prices.list_cost(count * span.tokens),
+            EXACT.multiply(cost, count),
+        )
+    return totals

@@ -1,0 +1,48 @@
+"""Dependencies shared by the migration components, and the cluster-wide migration rate limit."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from kvorum.consensus.machines.control.commands import set_policy
+from kvorum.consensus.machines.control.machine import ControlMachine
+from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
+from kvorum.node.config import NodeConfig
+from kvorum.node.control.cluster.channels import PeerChannels
+from kvorum.node.control.cluster.slot_map import ServedSlots
+from kvorum.node.control.lifecycle import Lifecycle
+from kvorum.node.member.cluster.membership import Membership
+from kvorum.node.member.groups.groups import Groups
+from kvorum.node.runtime.driver import EngineClient
+
+POLICY: Final = "moves.bytes_per_s"
+
+
+@dataclass(frozen=True, slots=True)
+class MigrationContext:
+    """The node components that migration uses. `standing` is the node's `ServedSlots`."""
+
+    config: NodeConfig
+    groups: Groups
+    standing: ServedSlots
+    driver: EngineClient
+    channels: PeerChannels
+    lifecycle: Lifecycle
+    membership: Membership
+
+
+def rate_limit_of(machine: ControlMachine) -> int:
+    """Return the rate limit in bytes per second, shared by all migrations."""
+    entry = machine.values.policies.get(POLICY.encode())
+    return decode_rate_limit(None if entry is None else entry.value)
+
+
+def decode_rate_limit(value: bytes | None) -> int:
+    """Return the rate limit for a value of `POLICY`, which is None if it was never set."""
+    return UNLIMITED_BYTES_PER_S if value is None else int.from_bytes(value, "little")
+
+
+def set_throttle(bytes_per_s: int) -> bytes:
+    """Return the body of a `SET_POLICY` command that sets the rate limit, which must be above 0."""
+    return set_policy(POLICY, bytes_per_s.to_bytes(8, "little"))

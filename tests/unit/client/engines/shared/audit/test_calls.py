@@ -1,0 +1,82 @@
+"""`AuditCalls` against members that are behind, old, down or rebuilt."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum.client.engines.shared.audit import calls
+from kvorum.core.audit.ledger import Ledger, Report
+from kvorum.core.errors import ProtocolVersionError, UnavailableError
+from kvorum.v1.audit_pb2 import WatchAuditResponse
+from tests.unit.consensus.machines.controlling import MEMBERS
+
+OLD, DOWN = ProtocolVersionError("unimplemented"), UnavailableError("refused")
+
+
+class FakeMetadata:
+    map, map_digest, namespace = SimpleNamespace(members=MEMBERS), b"", "n"
+
+    def is_same_cluster(self, other):
+        return self is other
+
+
+class FakeClient:
+    """Stands in for a client and its parts. Each call gets the next of `responses`."""
+
+    ReportAudit = WatchAudit = None
+
+    def __init__(self, *responses):
+        self.core = self.operations = self.rpc = self.audit = self
+        self.use = self.link = self.on_error = lambda *_: self
+        self.responses, self.called, self.meta = list(responses), [], FakeMetadata()
+        self.calls = calls.AuditCalls(self)
+
+    async def begin(self):
+        return self.meta, 0.0
+
+    async def unary_untracked(self, name, *_):
+        self.called.append(name)
+        if isinstance(response := self.responses.pop(0), Exception):
+            raise response
+        return response
+
+    def watch(self, version=None):
+        return asyncio.run(self.calls.watch(version))
+
+
+def at(version, **fields):
+    return WatchAuditResponse(version=version, ledger={"epoch": version}, **fields)
+
+
+def test_a_replica_that_is_behind_never_lowers_the_version():
+    client = FakeClient(at(3), at(4), at(5), at(2))
+    assert client.watch(4) == client.watch() == (5, Ledger(5))
+
+
+def test_without_a_leader_the_latest_of_all_control_replicas_counts():
+    client = FakeClient(at(1, may_be_stale=True), at(2, may_be_stale=True), DOWN)
+    assert client.watch() == (2, Ledger(2))
+    assert sorted(client.called) == ["k-a-0", "k-b-0", "k-c-0"]
+
+
+def test_the_member_that_responded_is_tried_first():
+    client = FakeClient(DOWN, at(1), at(1))
+    assert client.watch() == client.watch()
+    assert client.called[0] != client.called[1] == client.called[2]
+
+
+def test_a_rebuilt_cluster_replaces_the_ledger_with_a_later_version():
+    client = FakeClient(at(5), at(1))
+    version, _ = client.watch()
+    client.meta = FakeMetadata()
+    later, ledger = client.watch(version)
+    assert later > version
+    assert ledger == Ledger(1)
+
+
+def test_during_an_upgrade_reads_work_and_reports_can_be_retried():
+    client = FakeClient(*[OLD, DOWN, OLD] * 2)
+    assert client.watch() == (0, Ledger())
+    with pytest.raises(UnavailableError):
+        asyncio.run(client.calls.report(Report(1, "pod")))

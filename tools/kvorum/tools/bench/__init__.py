@@ -1,0 +1,1 @@
+"""Compares Kvorum's throughput and latency with other systems."""

@@ -1,0 +1,30 @@
+"""Writes figures, with matplotlib."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvorum.tools.errors import FileError
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+@contextlib.contextmanager
+def open_figure(path: Path, size_inches: tuple[float, float]) -> Iterator[Figure]:
+    """Yield an empty figure, and write it to `path` at the end of the block.
+
+    Raises:
+        FileError: the file cannot be written.
+    """
+    from matplotlib.figure import Figure  # noqa: PLC0415  # an extra
+
+    figure = Figure(figsize=size_inches, layout="constrained")
+    yield figure
+    try:
+        figure.savefig(path)
+    except OSError as error:
+        raise FileError(f"cannot write {path}: {error.strerror}", field="--plot") from error

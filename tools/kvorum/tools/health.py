@@ -1,0 +1,167 @@
+"""Judges the health of nodes and of a cluster, and waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from kvorum.client import (
+    AsyncAdmin,
+    GroupReplica,
+    NodeHealth,
+    NodeState,
+    NodeStatus,
+    Topology,
+)
+from kvorum.core import error_fields
+from kvorum.core.errors import (
+    DeadlineError,
+    InvalidArgumentError,
+    UnavailableError,
+)
+from kvorum.core.status.conditions import active_conditions
+from kvorum.core.status.disk_status import drive_faults
+
+if TYPE_CHECKING:
+    pass
+
+_POLL_S: Final = 0.25
+
+
+def reasons(node: NodeHealth) -> dict[str, tuple[str, ...]]:
+    """Return why each check fails, by its name in JSON."""
+    return {"live": node.not_live, "ready": node.not_ready, "safe_to_stop": node.not_safe_to_stop}
+
+
+def passes(nodes: Sequence[NodeHealth], checks: Collection[str]) -> bool:
+    """Return whether all nodes pass the named checks."""
+    return not any(reasons(node)[check] for node in nodes for check in checks)
+
+
+async def wait_for(
+    admin: AsyncAdmin, names: Sequence[str], checks: Collection[str], wait_s: float
+) -> list[NodeHealth]:
+    """Return the nodes' health once they pass `checks`, or as it is after `wait_s`."""
+    end_s = time.monotonic() + wait_s
+    while True:
+        is_last = time.monotonic() >= end_s
+        try:
+            nodes = await admin.health(*names)
+        except (UnavailableError, DeadlineError):  # the only endpoint may be restarting
+            if is_last:
+                raise
+        except InvalidArgumentError as error:  # the node may not have joined yet
+            if is_last or error.field != error_fields.NODE:
+                raise
+        else:
+            if is_last or passes(nodes, checks):
+                return nodes
+        await asyncio.sleep(_POLL_S)
+
+
+def describe(node: NodeHealth, checks: Collection[str]) -> str:
+    """Return a line with the results of `checks`, and one for each reason and cost."""
+    shown = {check: why for check, why in reasons(node).items() if check in checks}
+    results = [f"{'not ' if why else ''}{check.replace('_', ' ')}" for check, why in shown.items()]
+    lines = dict.fromkeys(f"  {line}" for why in shown.values() for line in why)
+    costs = [f"  note: {cost}" for cost in node.stop_costs] if "safe_to_stop" in shown else []
+    return "\n".join([f"{node.node}: {', '.join(results)}", *lines, *costs])
+
+
+class Health(enum.StrEnum):
+    """The overall health of the cluster."""
+
+    OK = "ok"
+    """Every node is ready, and every group has a leader and all its voters."""
+    DEGRADED = "degraded"
+    """All shards respond, but a node is down, not ready or at a limit, or a group lacks a voter."""
+    DOWN = "down"
+    """A shard has no node that is up, or a group has no leader."""
+
+
+def idle_shards(topology: Topology, nodes: Iterable[NodeStatus]) -> set[int]:
+    """Return the shards without slots, except shard 0, which hosts the control group."""
+    shards = {node.info.shard for node in nodes}
+    return {shard for shard in shards if shard and not topology.slots_by_shard.get(shard)}
+
+
+def health(nodes: Iterable[NodeStatus], idle: Collection[int] = ()) -> Health:
+    """Derive the cluster's health from the nodes' statuses, ignoring the `idle` shards."""
+    found = {severity for severity, _ in problems(nodes, idle)}
+    return next((one for one in (Health.DOWN, Health.DEGRADED) if one in found), Health.OK)
+
+
+def problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tuple[Health, str]]:
+    """Yield the severity and description of each problem, ignoring the `idle` shards."""
+    needed = [node for node in nodes if node.info.shard not in idle]
+    if not needed:
+        yield Health.DOWN, "the cluster has no nodes"
+    served = {node.info.shard for node in needed if state_of(node) == "up"}
+    for shard in sorted({node.info.shard for node in needed} - served):
+        yield Health.DOWN, f"shard {shard} has no node that is up"
+    for group in consensus_groups(needed):
+        yield from _group_problems(group)
+    incomplete = {node.info.shard for node in needed if state_of(node) != "up"}
+    for node in needed:
+        name = node.info.name
+        if state_of(node) != "up":
+            yield Health.DEGRADED, f"node {name} is {state_of(node)}"
+        elif node.counters.get("strong_disk_failed"):
+            yield Health.DEGRADED, f"the payload disk of {name} failed"
+        elif conditions := drive_faults(node.counters) + active_conditions(node.counters):
+            yield from ((Health.DEGRADED, f"node {name}: {text}") for text in conditions)
+        elif not node.counters.get("ready", 1):  # older releases do not report it
+            yield Health.DEGRADED, f"node {name} is not ready; `kvorum health` shows why"
+        elif node.counters.get("replication_stopped_peers") and node.info.shard not in incomplete:
+            yield Health.DEGRADED, f"replication from {name} has stopped; check its log and clock"
+
+
+def _group_problems(group: dict[str, Any]) -> Iterator[tuple[Health, str]]:
+    if group["leader"] is None:
+        yield Health.DOWN, f"group {group['group']} has no leader"
+    for replica in group["replicas"]:
+        if replica["halted"] or not replica["is_voter"]:
+            what = "has halted" if replica["halted"] else "does not vote"
+            yield Health.DEGRADED, f"node {replica['node']} {what} in group {group['group']}"
+
+
+def state_of(node: NodeStatus) -> str:
+    """Return "up" or "draining" as reported by the node, or "down" if it is unreachable."""
+    if not node.reachable:
+        return NodeState.DOWN.name.lower()
+    state = NodeState.DRAINING if node.info.state is NodeState.DRAINING else NodeState.UP
+    return state.name.lower()
+
+
+def consensus_groups(nodes: Iterable[NodeStatus]) -> list[dict[str, Any]]:
+    """Return every consensus group, with the leader known to the replica of the highest term."""
+    replicas: dict[str, list[tuple[str, GroupReplica]]] = {}
+    for node in nodes:
+        for replica in node.groups:
+            replicas.setdefault(replica.group, []).append((node.info.name, replica))
+    return [_group(name, found) for name, found in sorted(replicas.items())]
+
+
+def _group(name: str, replicas: Sequence[tuple[str, GroupReplica]]) -> dict[str, Any]:
+    latest = max((replica for _, replica in replicas), key=lambda one: (one.term, bool(one.leader)))
+    return {
+        "group": name,
+        "leader": latest.leader or None,
+        "term": latest.term,
+        "commit_index": max(replica.commit_index for _, replica in replicas),
+        "replicas": [
+            {
+                "node": node,
+                "role": replica.role,
+                "is_voter": replica.is_voter,
+                "applied_index": replica.applied_index,
+                "log_bytes": replica.log_bytes,
+                "halted": replica.halted or None,
+                "refused": dict(replica.refused),
+            }
+            for node, replica in replicas
+        ],
+    }

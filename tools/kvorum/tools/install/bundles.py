@@ -1,0 +1,188 @@
+"""Writes the bundles of a directory of `kvorum init`, from its other files.
+
+    bundles/NAME.bundle   a machine: its member, its host node and its engines
+    clients/NAME.bundle   a client; that of `admin` also has the admin token
+
+They are written again after every change of the certificates, and then also take the current
+tokens. Like `kvorum.tools.authority`, this module loads `cryptography`.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvorum.core import limits
+from kvorum.core.config.bundle import Bundle, ClientIdentity, NodeIdentity
+from kvorum.core.parsing.values import parse_token
+from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.credentials import initial_host_token
+from kvorum.tools.authority import CLIENTS, NODES, Authority, expiry_s, write_files
+from kvorum.tools.errors import UsageError
+from kvorum.tools.inputs import read_file
+from kvorum.tools.install import inventory
+from kvorum.tools.install.inventory import Inventory, Node
+
+ADMIN: Final = "admin"
+MACHINES: Final = "bundles"
+_METRICS_TOKEN: Final = "metrics.token"  # noqa: S105  # a file name
+
+
+class Bundles:
+    """The bundles of a directory that has a cluster file."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._cluster_text = self._read("cluster.toml")
+        self._cluster = ClusterFile.parse(self._cluster_text)
+        self._inventory = Inventory.read(directory)
+
+    def add_host(self, machine: str, name: str, zone: str, lifetime_s: float) -> Node:
+        """Add the host node of a machine, with certificates for it and for its engines.
+
+        Adding it again changes nothing. An empty `name` is derived from the machine's.
+        """
+        hosts = self._inventory.hosts
+        known = next((host for host in hosts if host.machine == machine), None)
+        if known and name and name != known.name:
+            raise UsageError(f"{machine} already has the host node {known.name}", field="--node")
+        if known:
+            node = replace(known, zone=zone or known.zone)
+        else:
+            taken = {ADMIN, *(node.name for node in self._nodes())}
+            taken |= {tenant.name for tenant in self._cluster.tenants}
+            name = name or inventory.host_name(machine, taken)
+            if name in taken:
+                raise UsageError(f"the name {name} is already in use", field="--node")
+            node = Node(name, inventory.address_of(machine, inventory.HOST_PORT), zone)
+        if machine in {member.name for member in self._members()}:
+            raise UsageError(
+                f"{machine} is also the name of a member, so its host node could pose as that",
+                field="--gpu-host",
+                hint="give the machine's full DNS name",
+            )
+        self._issue(node, lifetime_s)
+        if not (self._directory / CLIENTS / f"{node.name}.pem").exists():
+            Authority(self._directory).issue_client(node.name, lifetime_s)
+        hosts = tuple(node if host is known else host for host in hosts)
+        self._record(replace(self._inventory, hosts=hosts if known else (*hosts, node)))
+        return node
+
+    def add_member(self, node: Node, lifetime_s: float) -> None:
+        """Add a member that is not in the cluster file. Adding it again changes nothing."""
+        if node in self._inventory.members:
+            return
+        if node.name in {other.name for other in self._nodes()}:
+            raise UsageError(f"the name {node.name} is already in use", field="--member")
+        if node.zone not in (zones := self._cluster.map.zones):
+            raise UsageError(f"unknown zone {node.zone}", field="--member", limit=", ".join(zones))
+        self._issue(node, lifetime_s)
+        self._record(replace(self._inventory, members=(*self._inventory.members, node)))
+
+    def write(self) -> dict[Path, Bundle]:
+        """Write and return all bundles whose certificates and keys are in the directory."""
+        if not (self._directory / _METRICS_TOKEN).exists():
+            token = f"{secrets.token_hex(24)}\n".encode()
+            write_files({self._directory / _METRICS_TOKEN: token}, replace=False)
+        base = Bundle(
+            cluster=self._cluster.map.cluster,
+            endpoints=tuple(member.address for member in self._cluster.map.shard_members(0)),
+            ca=self._read("ca.pem"),
+        )
+        bundles = dict([*self._of_machines(base), *self._of_clients(base)])
+        write_files({path: one.render().encode() for path, one in bundles.items()}, replace=True)
+        for bundle in bundles.values():
+            if bundle.member and bundle.host:  # the member may have had a bundle of its own
+                self._machine_path(bundle.member.name).unlink(missing_ok=True)
+        return bundles
+
+    def _of_machines(self, base: Bundle) -> Iterator[tuple[Path, Bundle]]:
+        cluster, hosts = self._cluster, self._inventory.hosts
+        base = replace(base, has_hosts=bool(hosts), metrics_token=self._token(_METRICS_TOKEN))
+        host_token = self._token("host.token") or initial_host_token(cluster)
+        members = [node for node in self._members() if self._has_key(NODES, node.name)]
+        for host in hosts:
+            if not self._has_key(NODES, host.name):
+                continue
+            bundle = replace(base, host=self._node(host, token=host_token))
+            if self._has_key(CLIENTS, host.name) and len(cluster.tenants) <= 1:
+                bundle = replace(bundle, client=self._client(host.name, self._only_tenant_token()))
+            if member := next((one for one in members if one.machine == host.machine), None):
+                members.remove(member)
+                bundle = replace(bundle, member=self._member(member))
+            yield self._machine_path(host.name), bundle
+        for member in members:
+            yield self._machine_path(member.name), replace(base, member=self._member(member))
+
+    def _of_clients(self, base: Bundle) -> Iterator[tuple[Path, Bundle]]:
+        engines = {host.name for host in self._inventory.hosts}
+        for path in sorted((self._directory / CLIENTS).glob("*.pem")):
+            name = path.stem
+            if name in engines or not self._has_key(CLIENTS, name):
+                continue
+            client = self._client(name, self._token(f"tenants/{name}.token"))
+            if name == ADMIN:
+                client = replace(
+                    client,
+                    token=client.token or self._only_tenant_token(),
+                    admin_token=self._token("admin.token") or self._cluster.admin_token,
+                )
+            yield path.with_suffix(".bundle"), replace(base, client=client)
+
+    def _member(self, node: Node) -> NodeIdentity:
+        if node in self._inventory.members:
+            return self._node(node, token=self._token("peer.token") or self._cluster.peer_token)
+        return replace(self._node(node), cluster_file=self._cluster_text)
+
+    def _node(self, node: Node, token: str = "") -> NodeIdentity:
+        return NodeIdentity(
+            name=node.name,
+            address=node.address,
+            zone=node.zone,
+            shard=node.shard,
+            cert=self._read(f"{NODES}/{node.name}.pem"),
+            key=self._read(f"{NODES}/{node.name}.key"),
+            token=token,
+        )
+
+    def _client(self, name: str, token: str) -> ClientIdentity:
+        cert, key = (self._read(f"{CLIENTS}/{name}.{suffix}") for suffix in ("pem", "key"))
+        expires_s = expiry_s(self._directory / CLIENTS / f"{name}.pem")
+        return ClientIdentity(cert=cert, key=key, token=token, expires_s=expires_s)
+
+    def _only_tenant_token(self) -> str:
+        tenants = self._cluster.tenants
+        return self._token(f"tenants/{tenants[0].name}.token") if len(tenants) == 1 else ""
+
+    def _issue(self, node: Node, lifetime_s: float) -> None:
+        """Issue a node's certificate, unless it has one for its machine."""
+        authority = Authority(self._directory)
+        if not authority.covers(node.name, node.machine):
+            authority.issue_node(node.name, [node.machine], lifetime_s)
+
+    def _record(self, changed: Inventory) -> None:
+        write_files({self._directory / inventory.FILE: changed.render().encode()}, replace=True)
+        self._inventory = changed
+
+    def _members(self) -> list[Node]:
+        return [*map(Node.of, self._cluster.map.members), *self._inventory.members]
+
+    def _nodes(self) -> list[Node]:
+        return [*self._members(), *self._inventory.hosts]
+
+    def _machine_path(self, name: str) -> Path:
+        return self._directory / MACHINES / f"{name}.bundle"
+
+    def _has_key(self, folder: str, name: str) -> bool:
+        return all((self._directory / folder / f"{name}.{end}").exists() for end in ("pem", "key"))
+
+    def _token(self, name: str) -> str:
+        exists = (self._directory / name).exists()
+        return parse_token(self._read(name), name) if exists else ""
+
+    def _read(self, name: str) -> str:
+        return read_file(self._directory / name, "DIRECTORY", limits.PEM_FILE_BYTES_MAX)

@@ -1,0 +1,298 @@
+"""Runs the member and the host node of one GPU host, for `kvorum up --state-dir`.
+
+The directory has the cluster file, and for each node its settings, state and log:
+
+    cluster.toml  host.token  node.toml  node/  node.log  host.toml  host/  host.log
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from kvorum.client.admin.api import AsyncAdmin
+from kvorum.client.config.environment import LOCAL_PORT
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.parsing.values import split_address
+from kvorum.core.validation import check_range
+from kvorum.node.config import environment_of
+from kvorum.node.http.listener import PORT_OFFSET
+from kvorum.placement.credentials import initial_host_token
+from kvorum.tools.errors import FileError
+from kvorum.tools.inputs import read_cluster_file
+from kvorum.tools.install import drives
+from kvorum.tools.install.inventory import HOST_PORT
+from kvorum.tools.install.node_settings import (
+    CLUSTER_FILE,
+    HOST,
+    HOST_TOKEN_FILE,
+    MEMBER,
+    SOCKET_DIRECTORY,
+    VLLM_FLAG,
+    MachineSettings,
+    Resources,
+    add_single_host,
+)
+from kvorum.tools.local import watchdog
+from kvorum.tools.local.cluster import LOG_BYTES_MAX, write_private
+from kvorum.tools.local.node_process import CancelledError, NodeProcess
+from kvorum.tools.local.ports import LOOPBACK, free_ports, taken_ports
+
+_POLL_S: Final = 0.2
+_START_S: Final = 1_800.0
+"""A node may wait ten minutes for memory, and then reads the index of its drives."""
+_LISTED_S: Final = 30.0
+_EXIT_S: Final = 30.0
+"""Time for a node to exit, in addition to its drain."""
+_RESTART_S_MIN: Final = 1.0
+_RESTART_S_MAX: Final = 30.0
+
+
+class SingleHost:
+    """The two nodes of one GPU host. A `port` of None or 0 keeps the stored one, if any."""
+
+    def __init__(
+        self, directory: Path, wanted: Resources, *, port: int | None, drain_s: float | None
+    ) -> None:
+        if port:
+            check_range(port, 1024, 65_535 - (HOST_PORT - LOCAL_PORT), "port")
+        self._directory = directory.absolute()
+        self._wanted = wanted
+        self._port = port
+        self._drain_s = drain_s
+        self._settings = MachineSettings(self._directory, {})
+        self._processes: dict[str, NodeProcess] = {}
+        self._lock: int | None = None
+
+    def start(self, cancelled: Callable[[], bool]) -> None:
+        """Check everything, write the files, and wait until both nodes serve.
+
+        Raises:
+            CommandError, KvorumError: the directory, a drive, a port or a size cannot be used.
+            CancelledError: `cancelled` returned True.
+        """
+        try:
+            self._prepare(cancelled)
+        except OSError as error:
+            message = f"cannot use {error.filename}: {error.strerror}"
+            raise FileError(message, field="--state-dir") from error
+        for warning in self._settings.warnings:
+            _report(f"warning: {warning}")
+        for role in (MEMBER, HOST):
+            name, log = self._settings.config(role).name, self._directory / f"{role}.log"
+            process = self._processes[role] = NodeProcess(name, self._command(role), log)
+            _start(process)
+            process.wait_ready(time.monotonic() + _START_S, cancelled)
+            if role == MEMBER:
+                self._wait_listed(cancelled)
+
+    def supervise(self, stopped: Callable[[], bool]) -> None:
+        """Restart each node that exits, until a stop is requested."""
+        started_s = dict.fromkeys(self._processes, time.monotonic())
+        delay_s = dict.fromkeys(self._processes, 0.0)
+        due_s: dict[str, float] = {}
+        while not stopped():
+            now_s = time.monotonic()
+            for role, process in self._processes.items():
+                if process.running:
+                    continue
+                if role not in due_s:
+                    if now_s - started_s[role] > _RESTART_S_MAX:
+                        delay_s[role] = 0.0
+                    delay_s[role] = min(max(2 * delay_s[role], _RESTART_S_MIN), _RESTART_S_MAX)
+                    due_s[role] = now_s + delay_s[role]
+                    _report(
+                        f"{process.name} exited with status {process.returncode}, restarting it "
+                        f"in {delay_s[role]:g} s{process.tail_text()}"
+                    )
+                elif now_s >= due_s[role]:
+                    del due_s[role]
+                    started_s[role] = now_s
+                    try:
+                        _start(process)
+                    except (OSError, UnavailableError) as error:
+                        _report(f"cannot restart {process.name}: {error}")
+            time.sleep(_POLL_S)
+
+    def stop(self, hurried: Callable[[], bool]) -> None:
+        """Stop the host node, which writes its drives while it has a member, and then that."""
+        for role, process in reversed(self._processes.items()):
+            process.terminate()
+            process.wait(time.monotonic() + self._settings.config(role).drain_s + _EXIT_S, hurried)
+            process.kill()
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+
+    def announcement(self) -> tuple[dict[str, Any], str]:
+        """Describe the running nodes and how to use them, as JSON and as text."""
+        member, host = (self._settings.config(role) for role in (MEMBER, HOST))
+        member_pid, host_pid = (self._processes[role].pid for role in (MEMBER, HOST))
+        port = split_address(member.address)[1]
+        http = member.http_listen or f"{LOOPBACK}:{port + PORT_OFFSET}"
+        url = None if http == "off" else f"http://{http}"
+        cluster_file = str(self._directory / CLUSTER_FILE)
+        seat = {"name": member.name, "zone": "a", "shard": 0, "address": member.address}
+        value = {
+            "ready": True,
+            "endpoints": [member.address],
+            "cluster_file": cluster_file,
+            "hosts": [{"name": host.name, "address": host.address, "pid": host_pid}],
+            "members": [seat | {"http_url": url, "pid": member_pid}],
+        }
+        lines = [
+            f"ready: one host with {self._settings.describe()}",
+            f"  {member.name}  member  {member.address}  pid {member_pid}",
+            f"  {host.name}  host node  {host.address}  pid {host_pid}",
+            f"settings and logs: {self._directory}",
+        ]
+        if url:
+            lines.append(f"status page: {url}")
+        if not host.cold_dirs:
+            lines.append("KV and pins do not survive a restart: add --drive or --disk")
+        if port != LOCAL_PORT:
+            lines += ["engines and commands need:", f"  export KVORUM_ENDPOINTS={member.address}"]
+        lines += [
+            "admin commands need:",
+            f"  export KVORUM_CLUSTER={shlex.quote(cluster_file)}",
+            "start vLLM with:",
+            f"  {VLLM_FLAG}",
+        ]
+        return value, "\n".join(lines)
+
+    def _prepare(self, cancelled: Callable[[], bool]) -> None:
+        directory = self._directory
+        cluster_path = directory / CLUSTER_FILE
+        if directory.exists():
+            self._take_lock()
+            self._check_directory()
+        is_new = not cluster_path.exists()
+        settings = self._settings = MachineSettings.read(directory)
+        ports = self._ports()
+        cluster = add_single_host(settings, directory, *ports)
+        if not is_new:
+            cluster = read_cluster_file(cluster_path)
+        if self._drain_s is not None:
+            settings.values[HOST]["drain_s"] = self._drain_s
+        settings.size(self._wanted, has_hosts=True)
+        self._check_drives()
+        # The nodes of a `kvorum up` that was killed stop by themselves, but may need some time.
+        _wait_for_ports(ports, 0.0 if is_new else watchdog.LAST_S + 5, cancelled)
+        if self._lock is None:
+            directory.mkdir(mode=0o700, parents=True)
+            self._take_lock()
+        if is_new:
+            write_private(cluster_path, cluster.render())
+        if not (directory / HOST_TOKEN_FILE).exists():
+            write_private(directory / HOST_TOKEN_FILE, f"{initial_host_token(cluster)}\n")
+        for path, text in settings.changed_files().items():
+            write_private(path, text)
+
+    def _wait_listed(self, cancelled: Callable[[], bool]) -> None:
+        """Wait until the cluster map has the member's address, which the host node reads."""
+        address = self._settings.config(MEMBER).address
+        token = read_cluster_file(self._directory / CLUSTER_FILE).admin_token
+
+        async def is_listed() -> bool:
+            try:
+                async with AsyncAdmin(address, token=token) as admin:
+                    return (await admin.cluster_map()).members[0].address == address
+            except KvorumError as error:
+                return not error.retryable  # the host node does not depend on this token
+
+        deadline_s = time.monotonic() + _LISTED_S
+        while time.monotonic() < deadline_s and not cancelled() and not asyncio.run(is_listed()):
+            time.sleep(_POLL_S)
+
+    def _take_lock(self) -> None:
+        self._lock = os.open(self._directory, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            message = f"another `kvorum up` is using {self._directory}"
+            raise UnavailableError(message, field="--state-dir") from None
+
+    def _check_directory(self) -> None:
+        """Refuse to create secrets beside other files, or to run another cluster's member."""
+        names = {path.name for path in self._directory.iterdir()}
+        if CLUSTER_FILE in names:
+            cluster = read_cluster_file(self._directory / CLUSTER_FILE)
+            if cluster.map.cluster != "local" or len(cluster.map.members) > 1:
+                raise FileError(
+                    f"{self._directory} has the file of another cluster",
+                    field="--state-dir",
+                    hint="choose a new directory",
+                )
+        elif others := names - {"lost+found", f"{MEMBER}.toml", f"{HOST}.toml"}:
+            raise FileError(
+                f"{self._directory} has other files, such as {min(others)}, but no {CLUSTER_FILE}",
+                field="--state-dir",
+                hint=f"choose a new directory, or restore its {CLUSTER_FILE}",
+            )
+
+    def _check_drives(self) -> None:
+        for directory in self._wanted.directories:
+            nearest = directory if directory.exists() else directory.parent
+            if not drives.defect(directory) and not os.access(nearest, os.W_OK | os.X_OK):
+                raise FileError(
+                    f"this user cannot write to {nearest}",
+                    field="--drive",
+                    hint=f"run `sudo install -d -o $USER {shlex.quote(str(directory))}`",
+                )
+
+    def _ports(self) -> list[int]:
+        """Return the ports of the member and of the host node."""
+        stored = [self._settings.stored.get(role, {}).get("address") for role in (MEMBER, HOST)]
+        if not self._port and all(stored):
+            return [split_address(address, "address")[1] for address in stored]
+        if self._port == 0:
+            return free_ports(2)
+        port = self._port or LOCAL_PORT
+        return [port, port + HOST_PORT - LOCAL_PORT]
+
+    def _command(self, role: str) -> list[str]:
+        command = [sys.executable, "-m", "kvorum.cli.main", role]
+        command += [f"--settings={self._settings.path(role)}", f"--parent-pid={os.getpid()}"]
+        command.append(f"--log-bytes-max={LOG_BYTES_MAX}")
+        if role == MEMBER:
+            return [*command, f"--cluster={self._directory / CLUSTER_FILE}"]
+        is_chosen = self._settings.config(HOST).unix_dir or environment_of("unix_dir") in os.environ
+        # Engines of other users and in containers find the socket only there.
+        nearest = SOCKET_DIRECTORY if SOCKET_DIRECTORY.exists() else SOCKET_DIRECTORY.parent
+        if not is_chosen and os.access(nearest, os.W_OK):
+            command.append(f"--unix-dir={SOCKET_DIRECTORY}")
+        return command
+
+
+def _start(process: NodeProcess) -> None:
+    """Start a node with a new log, and keep the last one."""
+    with contextlib.suppress(FileNotFoundError):
+        process.log.replace(process.log.with_suffix(".previous.log"))
+    process.start()
+
+
+def _wait_for_ports(ports: list[int], wait_s: float, cancelled: Callable[[], bool]) -> None:
+    deadline_s = time.monotonic() + wait_s
+    while taken := taken_ports(ports):
+        if cancelled():
+            raise CancelledError
+        if time.monotonic() >= deadline_s:
+            raise UnavailableError(
+                "already in use: " + ", ".join(f"{LOOPBACK}:{port}" for port in taken),
+                field="port",
+                hint="stop the other cluster, or choose another --port",
+            )
+        time.sleep(_POLL_S)
+
+
+def _report(text: str) -> None:
+    with contextlib.suppress(OSError):  # the terminal may be gone
+        print(f"kvorum: {text}", file=sys.stderr, flush=True)

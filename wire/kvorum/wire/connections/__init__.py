@@ -1,0 +1,1 @@
+"""The calling end of the bulk protocol: authenticated connections and their pools."""

@@ -1,0 +1,1 @@
+"""Serialization of the frames of the bulk protocol. Does no I/O."""
