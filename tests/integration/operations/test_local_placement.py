@@ -175,7 +175,7 @@ def test_a_late_response_does_not_send_a_fetch_to_another_zone(cluster, is_copie
 @pytest.mark.parametrize("size", [1 << 20, 20 << 20])
 def test_keyed_values_are_copied_on_read(cluster, size):
     options = {"endpoints": cluster.endpoints, "namespace": f"keyed-{size}", "transport": "tcp"}
-    options |= {"prefer_latency": "yes", "ttl": "1h"}
+    options |= {"prefer_latency": "yes", "ttl_s": "1h"}
     a, b = (
         KeyedStore(ConnectorSettings.parse(options | {"zone": zone}), keyed_fingerprint("m", ""), 1)
         for zone in "ab"

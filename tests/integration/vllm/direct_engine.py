@@ -108,7 +108,7 @@ class SchedulerConnector(Connector):
         """Stand for the handshake, and return the scheduler side."""
         auditor = Auditor(self._options.audit, 16, is_enabled=True)
         self._scheduler = Scheduler(
-            self._options.settings,
+            self._options,
             session,
             checks=Checks(RequestKeys(self._config), self._monitor.provenance, auditor),
             pool=self._cache.block_pool,
@@ -179,7 +179,7 @@ class Rank(Connector):
 
     def _open_worker(self, session):
         return Worker(
-            self._options.settings,
+            self._options,
             self.kv,
             session,
             PAGE_TOKENS,

@@ -138,8 +138,7 @@ class TierEngine:
         self.offloading = FakeOffloading(windows, slots, len(self.workers))
         self.host_cache = self.offloading.manager.primary
 
-        config, parsed = _configured({"endpoints": endpoints, "host": host, **options})
-        settings = parsed.settings
+        config, settings = _configured({"endpoints": endpoints, "host": host, **options})
         store = KeyedStore(settings, keyed_fingerprint(model, "vllm rows"), PAGE_TOKENS)
         groups = {at: RowGroup(PAGE_TOKENS, bool(rows), 0) for at, rows in enumerate(windows)}
         part_bytes = [PART_BYTES] * len(self.workers)
@@ -168,7 +167,7 @@ class TierEngine:
         )
         self.scheduler.break_even.is_slower = lambda *_: False  # stamps take no time to compute
         self._closing.callback(self.scheduler.close)
-        self.scheduler.start_actions(parsed.pin_limits, accepts_params=parsed.request_params)
+        self.scheduler.start_actions(settings.pin_limits, accepts_params=settings.request_params)
         self.hooks = SchedulerHooks(
             self.scheduler, self.offloading, self.host_cache, workers=len(self.workers)
         )

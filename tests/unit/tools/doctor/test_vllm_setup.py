@@ -33,7 +33,7 @@ def read(monkeypatch):
 
 
 def test_the_connectors_cluster_gets_no_credentials_of_another(read):
-    config = kvorum_config(endpoint="127.0.0.1:2", route="tier")
+    config = kvorum_config(endpoints="127.0.0.1:2", route="tier")
     setup = read(kv_transfer_config=config)
     assert (setup.connection.endpoints, setup.connection.token) == (("127.0.0.1:2",), None)
     assert setup.options == {"route": "tier"}

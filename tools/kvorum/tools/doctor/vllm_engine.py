@@ -61,11 +61,8 @@ class Ranks(Server):
             own.pop("audit", None)
         else:
             own["audit"] = sampler.AuditMode.DOCTOR  # other audits would shorten the hits
-        if setup.earlier:
-            release = setup.earlier.description.release
-            own.setdefault("compatible_release", release)
-            if is_writer and own["compatible_release"] == release:
-                del own["compatible_release"]  # its Kvorum may lack the option
+            if setup.earlier:
+                own.setdefault("compatible_release", setup.earlier.description.release)
         super().__init__(
             setup.installation(is_writer=is_writer).python,
             setup.arguments,

@@ -28,7 +28,6 @@ _CLUSTER_OPTIONS: Final[Sequence[str]] = (
     "tls_key",
 )
 _PLUGIN: Final = "kvorum"
-_ALIASES: Final = {"endpoint": "endpoints", "ttl": "ttl_s"}
 _REMOTE_ENGINES: Final = ("data_parallel_address", "data_parallel_rank")
 _HOSTS_HINT: Final = (
     "run the doctor on every host with --nnodes, --node-rank and --master-addr, "
@@ -106,7 +105,7 @@ class Setup:
         given = current.description.given
         connectors = dict(_connectors(given.get("kv_transfer_config") or {}))
         options = {
-            _ALIASES.get(name, name.replace("-", "_")): value
+            name.replace("-", "_"): value
             for name, value in _options(connectors.pop(CONNECTOR, {})).items()
         }
         cluster = {name: options.pop(name) for name in _CLUSTER_OPTIONS if name in options}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Self
@@ -41,7 +41,6 @@ from kvorum.core.validation import check_name
 
 _LOG: Final = logging.getLogger(__name__)
 
-_ALIASES: Final = {"endpoint": "endpoints", "placement": "locality", "ttl": "ttl_s"}
 # Only an option's text is checked here. The client checks the values when it uses them.
 _ADDRESSES: Final = Kind("addresses", object, parse_addresses)
 _HOST: Final = Kind("host", object, parse_host)
@@ -175,10 +174,8 @@ class ConnectorSettings:
         )
 
     @classmethod
-    def parse(cls, options: Mapping[str, object] | None, *, others: Sequence[str] = ()) -> Self:
+    def parse(cls, options: Mapping[str, object] | None) -> Self:
         """Build settings from an engine's JSON or YAML options. Null or "" selects the default.
-
-        The error for an unknown option may suggest one of `others`, the connector's own options.
 
         Raises:
             InvalidArgumentError: an option is unknown or invalid.
@@ -186,10 +183,9 @@ class ConnectorSettings:
         known = dotted_fields(cls)
         given = {}
         for key, value in (options or {}).items():
-            name = _ALIASES.get(key, str(key).replace("-", "_"))
+            name = str(key).replace("-", "_")
             if name not in known:
-                what = f"Kvorum option {shown(key)}"
-                raise unknown_setting(name, [*known, *others], what, "options")
+                raise unknown_setting(name, known, f"Kvorum option {shown(key)}", "options")
             if text := _text(value):
                 given[name] = text
         return load(cls, given)

@@ -28,7 +28,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from kvorum.client.engines.shared.audit.kv_distance import Span
-from kvorum.client.engines.shared.settings import ConnectorSettings, data_path
+from kvorum.client.engines.shared.settings import data_path
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
@@ -97,13 +97,11 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         """A lost save is only a later miss."""
         return False
 
-    def _process_settings(self, offset: int) -> ConnectorSettings:
+    def _process_settings(self, offset: int) -> routes.Options:
         """Give each process its own metrics port: an engine's scheduler, then its workers."""
         config, parallel = self._vllm_config, self._vllm_config.parallel_config
         dtype = config.cache_config.cache_dtype
-        settings = self._options.settings.with_dtype(
-            config.model_config.dtype if dtype == "auto" else dtype
-        )
+        settings = self._options.with_dtype(config.model_config.dtype if dtype == "auto" else dtype)
         if settings.metrics_port is None:
             return settings
         engine = parallel.data_parallel_index * (parallel.world_size + 1)
@@ -129,9 +127,9 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         if is_off and vllm.envs.VLLM_BATCH_INVARIANT:
             reason = "vLLM turns prefix caching off for batch invariance"
         keys = identity.request_keys(self._vllm_config, reason)
-        release, settings = self._options.compatible_release, self._options.settings
+        release = self._options.compatible_release
         earlier = release and identity.stored_fingerprints(
-            self._vllm_config, settings, self._monitor.revision, release
+            self._vllm_config, self._options, self._monitor.revision, release
         )
         coverage = total_coverage(metadata)
         is_auditable = coverage.audit > 0
@@ -235,7 +233,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         variant = weights.variant
         is_other = weights.revision != side.client.fingerprint.weights_revision
         try:
-            if is_other and self._options.settings.namespace:  # which holds one fingerprint
+            if is_other and self._options.namespace:  # which holds one fingerprint
                 variant = digest(weights.revision, variant)
             elif is_other:
                 self._change_namespace(side, weights.revision)
@@ -275,7 +273,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     # The workers' methods.
 
-    def _worker_settings(self) -> ConnectorSettings:
+    def _worker_settings(self) -> routes.Options:
         return self._process_settings(1 + self._vllm_config.parallel_config.rank)
 
     def _describe(

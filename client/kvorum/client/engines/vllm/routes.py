@@ -12,7 +12,7 @@ import logging
 import re
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
 from kvorum.client import Fingerprint
@@ -21,8 +21,8 @@ from kvorum.client.engines.shared.request_pins import PinLimits
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import identity, ranks, releases
 from kvorum.core import limits
+from kvorum.core.config.settings import DURATION, SIZE, Kind, choice, require, setting
 from kvorum.core.errors import InvalidArgumentError, shown
-from kvorum.core.parsing.values import parse_boolean, parse_duration, parse_size
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 
@@ -41,79 +41,55 @@ _TIER_KINDS: Final = FULL_KINDS | {
 }
 _SHARED_MEMORY_BYTES_MIN: Final = 1 << 30
 _FALLBACK_MARK: Final = " fallback"
-_PIN_TTL_S: Final = 3600.0
-_PIN_BYTES: Final = 4 << 30
 
 
-@dataclass(frozen=True, slots=True)
-class Options:
+def _parse_audit(text: str, field: str) -> AuditMode:
+    try:
+        return AuditMode(text.lower())
+    except ValueError:
+        raise InvalidArgumentError(
+            f"unknown Kvorum audit mode {shown(text)}", field=field, limit="stop or report"
+        ) from None
+
+
+_AUDIT_MODE: Final = Kind("audit mode", AuditMode, _parse_audit)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options(ConnectorSettings):
     """The contents of `kv_connector_extra_config`; docs/guides/vllm.md describes them."""
 
-    settings: ConnectorSettings
-    route: str
-    weights_revision: str | None
-    compatible_release: str | None
-    cpu_bytes_to_use: int | None
-    canonical_layout: bool
-    request_params: bool
-    shared_contexts: bool
-    pin_ttl_max_s: float
-    pin_bytes_max: int
-    audit: AuditMode
+    route: str = choice(AUTO, (AUTO, DIRECT, TIER))
+    weights_revision: str | None = None
+    compatible_release: str | None = None
+    cpu_bytes_to_use: int | None = setting(None, SIZE)
+    canonical_layout: bool = False
+    request_params: bool = False
+    shared_contexts: bool = False
+    pin_ttl_max_s: float = setting(3600.0, DURATION, 0)
+    pin_bytes_max: int = setting(4 << 30, SIZE)
+    audit: AuditMode = setting(AuditMode.STOP, _AUDIT_MODE)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.canonical_layout:
+            require(self, "route", self.route != DIRECT, "auto or tier with canonical_layout")
+            object.__setattr__(self, "route", TIER)
 
     @classmethod
     def of(cls, vllm_config: Any) -> Self:
         """Parse the options; raises `InvalidArgumentError`."""
-        given: Mapping[str, Any] = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
-        options = {str(name).replace("-", "_"): value for name, value in given.items()}
-        route = str(options.pop("route", None) or AUTO).strip().lower()
-        if route not in (AUTO, DIRECT, TIER):
-            raise InvalidArgumentError(
-                f"unknown Kvorum route {shown(route)}", field="route", limit="auto, direct or tier"
-            )
-        revision = str(options.pop("weights_revision", None) or "") or None
-        release = _parse_release(options.pop("compatible_release", None))
-        size = options.pop("cpu_bytes_to_use", None)
-        canonical = str(options.pop("canonical_layout", None) or False)
-        if is_canonical := parse_boolean(canonical, "canonical_layout"):
-            if route == DIRECT:
-                raise InvalidArgumentError(
-                    "Kvorum's canonical_layout needs the tier route", field="route"
-                )
-            route = TIER
-        enabled = str(options.pop("request_params", None) or False)
-        has_contexts = str(options.pop("shared_contexts", None) or False)
-        ttl, pinned = options.pop("pin_ttl_max_s", None), options.pop("pin_bytes_max", None)
-        audit = _parse_audit(options.pop("audit", None))
-        return cls(
-            ConnectorSettings.parse(options, others=[field.name for field in fields(cls)[1:]]),
-            route,
-            revision,
-            release,
-            parse_size(str(size), "cpu_bytes_to_use") if size else None,
-            is_canonical,
-            parse_boolean(enabled, "request_params"),
-            parse_boolean(has_contexts, "shared_contexts"),
-            _PIN_TTL_S if ttl in (None, "") else parse_duration(str(ttl), "pin_ttl_max_s"),
-            _PIN_BYTES if pinned in (None, "") else parse_size(str(pinned), "pin_bytes_max"),
-            audit,
-        )
+        extra: Mapping[str, Any] = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
+        given = {str(name).replace("-", "_"): value for name, value in extra.items()}
+        # These two are part of the fingerprint, so `parse` must not strip or convert them.
+        revision = str(given.pop("weights_revision", None) or "") or None
+        release = _parse_release(given.pop("compatible_release", None))
+        return replace(cls.parse(given), weights_revision=revision, compatible_release=release)
 
     @property
     def pin_limits(self) -> PinLimits:
         """What requests and shared contexts may pin."""
         return PinLimits(self.pin_ttl_max_s, self.pin_bytes_max, self.shared_contexts)
-
-
-def _parse_audit(given: object) -> AuditMode:
-    if given in (None, ""):
-        return AuditMode.STOP
-    try:
-        return AuditMode(str(given).strip().lower())
-    except ValueError:
-        raise InvalidArgumentError(
-            f"unknown Kvorum audit mode {shown(given)}", field="audit", limit="stop or report"
-        ) from None
 
 
 def _parse_release(given: object) -> str | None:
@@ -147,7 +123,7 @@ def prepare(vllm_config: Any) -> bool:
         scheduler.disable_hybrid_kv_cache_manager = True
         return False
     obstacle = _tier_obstacle(vllm_config, options)
-    # Earlier releases of Kvorum took the direct route for these engines.
+    # The cluster may have KV of these engines from the direct route, which was their default.
     was_direct = model.get_sliding_window() or divides_host_cache(vllm_config)
     may_widen = _may_widen_windows(vllm_config)
     if not obstacle and was_direct and may_widen:
@@ -188,14 +164,14 @@ def _stored_obstacle(vllm_config: Any, options: Options) -> str | None:
 
     KV from a fallback does not count, or one start with a small /dev/shm would decide for good.
     """
-    settings, release = options.settings, options.compatible_release
-    stored = identity.stored_namespaces(vllm_config, settings, options.weights_revision, release)
+    release = options.compatible_release
+    stored = identity.stored_namespaces(vllm_config, options, options.weights_revision, release)
     chosen = {name: kept for name, kept in stored.items() if not _is_fallback(kept)}
     if not any(map(identity.is_direct, chosen.values())):
         return None
-    if settings.namespace:  # it holds one fingerprint, even if it is empty
+    if options.namespace:  # it holds one fingerprint, even if it is empty
         return "its namespace is from that route; for the tier route, name another or delete it"
-    used = [chosen[name] for name in identity.may_have_blocks(settings, chosen)]
+    used = [chosen[name] for name in identity.may_have_blocks(options, chosen)]
     if used and all(map(identity.is_direct, used)):
         return (
             "the cluster has this model's KV only from that route; "
@@ -216,11 +192,11 @@ def direct_fingerprint(vllm_config: Any, plain: Fingerprint, revision: str | Non
     """
     options = Options.of(vllm_config)
     has_draft_on_hosts = vllm_config.speculative_config and divides_host_cache(vllm_config)
-    if options.settings.namespace or not (_has_windows(vllm_config) or has_draft_on_hosts):
+    if options.namespace or not (_has_windows(vllm_config) or has_draft_on_hosts):
         return plain  # `prepare` does not ask how it was created
     marked = replace(plain, rope=plain.rope + _FALLBACK_MARK)
     release = options.compatible_release
-    stored = identity.stored_fingerprints(vllm_config, options.settings, revision, release)
+    stored = identity.stored_fingerprints(vllm_config, options, revision, release)
     if plain in stored:
         return plain
     is_widened = vllm_config.scheduler_config.disable_hybrid_kv_cache_manager
@@ -280,7 +256,7 @@ def _tier_obstacle(vllm_config: Any, options: Options) -> str | None:
             options.canonical_layout and divides_host_cache(vllm_config) and parallel.world_size > 1
         ),
         f"{SHARED_MEMORY} has {shared_bytes >> 20} MiB; raise it or set cpu_bytes_to_use": (
-            options.cpu_bytes_to_use is None and shared_bytes < _SHARED_MEMORY_BYTES_MIN
+            not options.cpu_bytes_to_use and shared_bytes < _SHARED_MEMORY_BYTES_MIN
         ),
     }
     reasons = (reason for reason, applies in obstacles.items() if applies)

@@ -24,7 +24,6 @@ GUIDE = Path(__file__).parents[5] / "docs/guides/connector-options.md"
         ({"zone": "", "namespace": None, "endpoints": []}, {}),
         ({"endpoints": " a:1, b:2 "}, {"endpoints": ("a:1", "b:2")}),
         ({"endpoints": ["a:1", "[::1]:2"]}, {"endpoints": ("a:1", "[::1]:2")}),
-        ({"endpoint": "a:1"}, {"endpoints": ("a:1",)}),
         ({"memory-bytes": "1Gi"}, {"memory_bytes": 1 << 30}),
         ({"memory_bytes": 2e9}, {"memory_bytes": 2 * 10**9}),
         (
@@ -35,7 +34,7 @@ GUIDE = Path(__file__).parents[5] / "docs/guides/connector-options.md"
         ({"token_file": "~/token"}, {"token_file": Path.home() / "token"}),
         ({"tier": "Strong", "codec": "RAW"}, {"tier": "strong", "codec": "raw"}),
         (
-            {"ttl": "1h", "idle-ttl-s": "5m", "adaptive_ttl": "true"},
+            {"ttl_s": "1h", "idle-ttl-s": "5m", "adaptive_ttl": "true"},
             {"ttl_s": 3600, "idle_ttl_s": 300, "adaptive_ttl": True},
         ),
     ],

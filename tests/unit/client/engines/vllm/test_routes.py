@@ -9,7 +9,7 @@ import pytest
 from kvorum.client.engines.shared.keyed import keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import releases, routes
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 
 TIER = replace(keyed_fingerprint("Gemma", "vllm rows"), weights_revision="w", rope="vllm 1.0 t")
 DIRECT = replace(TIER, adapter="none", rope="vllm 1.0 d")
@@ -164,3 +164,40 @@ def test_the_warning_names_the_remedy(start, cluster, caplog, cause, remedy):
     start(**cause)
     (warning,) = caplog.messages
     assert remedy in warning
+
+
+def options_of(**given):
+    transfer = SimpleNamespace(kv_connector_extra_config=given)
+    return routes.Options.of(SimpleNamespace(kv_transfer_config=transfer))
+
+
+@pytest.mark.parametrize(
+    ("given", "name", "expected"),
+    [
+        ({"route": " Tier"}, "route", "tier"),
+        ({"canonical-layout": True}, "route", "tier"),
+        ({"weights_revision": "V1\n"}, "weights_revision", "V1\n"),
+        ({"weights_revision": 12}, "weights_revision", "12"),
+        ({"compatible_release": "v0.31"}, "compatible_release", "0.31.0"),
+        ({"cpu_bytes_to_use": "16GiB"}, "cpu_bytes_to_use", 16 << 30),
+        ({"pin_ttl_max_s": "2h"}, "pin_ttl_max_s", 7200),
+        ({"audit": "Report"}, "audit", "report"),
+    ],
+)
+def test_options_are_parsed(given, name, expected):
+    assert getattr(options_of(**given), name) == expected
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"route": "fast"}, "one of auto, direct, tier"),
+        ({"route": "direct", "canonical_layout": True}, "with canonical_layout"),
+        ({"compatible_release": 0.40}, "invalid vLLM release"),
+        ({"rout": "tier"}, "did you mean route"),
+        ({"endpoint": "a:1"}, "did you mean endpoints"),
+    ],
+)
+def test_an_invalid_option_is_explained(given, message):
+    with pytest.raises(InvalidArgumentError, match=message):
+        options_of(**given)
