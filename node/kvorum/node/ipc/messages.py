@@ -295,6 +295,7 @@ def _of_engine() -> list[type[Event[Any]]]:
         if isinstance(member, type)
         and issubclass(member, Event)
         and member.__module__ == module.__name__
+        and member is not blocks.LocateParts  # its NumPy arrays stay in the data process
     ]
 
 
