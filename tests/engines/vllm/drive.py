@@ -29,7 +29,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm import releases
-from kvorum.client.prompts.chains import ChainOps
+from kvorum.client.lowlevel.chains import ChainOps
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.router import Router, events_config

@@ -12,7 +12,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.vllm.events import host_index
-from kvorum.client.prompts.chains import ChainOps
+from kvorum.client.lowlevel.chains import ChainOps
 from tests.engines.vllm.engine import metric, start
 from tests.engines.vllm.models import save_adapter, save_family, tokens
 from tests.engines.vllm.router import Router, events_config

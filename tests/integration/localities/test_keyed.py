@@ -15,8 +15,8 @@ from kvorum.client import Client, ClientSettings
 from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared import settings as connector_settings
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.shared.opaque import OpaqueBlock, OpaqueOps
 from kvorum.client.engines.shared.settings import ConnectorSettings
+from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
 from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from kvorum.tools.local.ports import free_ports

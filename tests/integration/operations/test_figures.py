@@ -25,7 +25,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.commands.status.command import report
 from kvorum.client import AsyncAdmin, AsyncClient, Client, NamespacePolicy, Tls
 from kvorum.client.cluster.usage_meter import unmetered
-from kvorum.client.engines.shared.opaque import OpaqueBlock, OpaqueOps
+from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
 from kvorum.client.transport.rpc import namespace_ref
 from kvorum.core import limits
 from kvorum.core.errors import QuotaError

@@ -21,8 +21,8 @@ from kvorum.client.engines.shared.audit import link
 from kvorum.client.engines.vllm import planner, scheduler, shared_windows, worker
 from kvorum.client.engines.vllm.messages import Load, part_of
 from kvorum.client.engines.vllm.waiting import idle
+from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.ops.remote_hits import RemoteHits
-from kvorum.client.prompts.chains import ChainOps
 from kvorum.client.transport.bulk.get import BulkGet
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.status.supply import Source

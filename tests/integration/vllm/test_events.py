@@ -8,7 +8,7 @@ import pytest
 from kvorum.client import KeyExtras
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events import host_index
-from kvorum.client.prompts.chains import ChainOps
+from kvorum.client.lowlevel.chains import ChainOps
 from tests.integration.vllm.fake_events import BlockStored
 from tests.integration.vllm.fakes import lora
 from tests.integration.vllm.tier_engine import engines, tokens

@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from kvorum.client.api.sync import Client
-from kvorum.client.prompts.chains import ChainOps
+from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.prompts.records import Id, decode_record, hashed_name
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix

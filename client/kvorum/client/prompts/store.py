@@ -21,6 +21,7 @@ from kvorum.client.api.named import AsyncNamedValues
 from kvorum.client.api.sync import Client
 from kvorum.client.config.policy import Consistency, NamespacePolicy, Tier
 from kvorum.client.config.settings import Tls, call_metadata
+from kvorum.client.lowlevel import access
 from kvorum.client.types.results import NamedEntry, NamedValue, NamedWrite
 from kvorum.core import limits
 from kvorum.core.errors import (
@@ -305,11 +306,7 @@ class Table:
         client = self.client
         keys = tuple(named_block_key(client.namespace, name) for name in names)
         blocks = KnownKeys(keys, limits.SEGMENT_TOKENS)  # each has its own slot
-
-        async def delete() -> int:
-            return await client.core.use().delete(blocks, None, 0, unconfirmed)
-
-        return client.run(delete())
+        return client.run(access.delete(client, blocks, 0, unconfirmed))
 
     def list(self, prefix: str = "", *, limit: int | None = None) -> list[NamedEntry]:
         """Return the first `limit` entries whose names start with `prefix`."""

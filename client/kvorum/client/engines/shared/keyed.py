@@ -22,14 +22,14 @@ from itertools import accumulate, islice, pairwise
 from typing import Final, NamedTuple
 
 from kvorum.client.buffers.tensors import slice_runs
-from kvorum.client.engines.shared.opaque import OpaqueBlock, OpaqueOps
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.shared.sources import sources_of
+from kvorum.client.lowlevel import access
+from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import KEYED_ADAPTER, Fingerprint, opaque_fingerprint
-from kvorum.core.keys import OpaqueKeys
 from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger(__name__)
@@ -117,7 +117,7 @@ class KeyedStore:
                 if source := self._sources.get(key):
                     tokens[source] += count
         if tokens:
-            self.client.core.operations.tallies.record_supply(tokens, None)
+            access.record_supply(self.client, tokens, None)
 
     def sizes(self, keys: Sequence[bytes]) -> list[int]:
         """Return each value's bytes, or 0 if it is missing, without a lease or counting tokens."""
@@ -228,10 +228,7 @@ class KeyedStore:
 
     def block_keys(self, keys: Sequence[bytes], value_bytes: int) -> list[bytes]:
         """Return the keys of the blocks of values that have this size; raises `KvorumError`."""
-        pieces = OpaqueKeys(_piece_names(keys, value_bytes), 0)
-        if meta := self.client.core.operations.meta:  # the client's own loop may then call this
-            return list(meta.chain(pieces).keys)
-        return self.client.run(self.client.core.operations.keys(pieces, None))
+        return self._ops.keys(_piece_names(keys, value_bytes))
 
     def clear(self) -> None:
         """Invalidate every value of the namespace.

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from kvorum.client import Client
+from kvorum.client.lowlevel import access
 from kvorum.client.types.results import ColdBlock, LocatedBlock
 from kvorum.core.status.supply import Source
-
-if TYPE_CHECKING:
-    from kvorum.client import Client
 
 
 class SourceRun(NamedTuple):
@@ -23,10 +22,9 @@ class SourceRun(NamedTuple):
 
 def sources_of(client: Client, blocks: Iterable[LocatedBlock]) -> list[Source]:
     """Return where a lookup of this client has found each block."""
-    operations = client.core.operations
-    meta = operations.meta
+    meta = access.metadata(client)
     home = None if meta is None else meta.home
-    local = operations.bulk.local_nodes() if home is None else {home.name}
+    local = access.local_nodes(client) if home is None else {home.name}
 
     def source_of(block: LocatedBlock) -> Source:
         is_local = block.nodes[0] in local

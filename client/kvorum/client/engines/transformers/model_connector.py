@@ -29,6 +29,7 @@ from kvorum.client.engines.transformers.kv_cache import (
 )
 from kvorum.client.engines.transformers.prefix import Prefix, PrefixReader
 from kvorum.client.engines.transformers.store_queue import StoreJob, StoreQueue
+from kvorum.client.lowlevel import access
 from kvorum.core.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ class ModelConnector:
     @property
     def metrics(self) -> ClientMetrics | None:
         """The collector that tracks the client, if any."""
-        return self.client.core.operations.metrics
+        return access.metrics(self.client)
 
     @property
     def bypassed(self) -> Counter[str]:
@@ -155,16 +156,15 @@ class ModelConnector:
 
     def restore(self, cache: DynamicCache, prefix: Prefix, prompt_tokens: int) -> int:
         """Load the prefix into the empty `cache`; count and return the tokens restored."""
-        operations = self.client.core.operations
         if prefix.kv is None:
-            operations.tallies.record_supply({}, prompt_tokens)
+            access.record_supply(self.client, {}, prompt_tokens)
             return 0
         # The model needs at least one input token to produce logits.
         known = min(prefix.tokens, prompt_tokens - 1)
         fill(cache, prefix.kv[:, :, :, :known], self._shape.devices)
-        operations.usage.record(prefix.blocks, 0, known)
+        access.record_usage(self.client, prefix.blocks, 0, known)
         supplied = count_by_source(prompt_runs(self.client, prefix.blocks), 0, known)
-        operations.tallies.record_supply(supplied, prompt_tokens)
+        access.record_supply(self.client, supplied, prompt_tokens)
         return known
 
     def storable_tokens(self, tokens: int) -> int:

@@ -51,6 +51,7 @@ from kvorum.client.engines.vllm.request_state import (
 from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions, Spans
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.waiting.prefetch import DELAYED_REQUESTS_MAX, Prefetch, Prefetcher
+from kvorum.client.lowlevel import access
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
@@ -791,11 +792,10 @@ class Planner(ABC, Generic[Found]):
         timing.earlier_tokens = self._computed_tokens
         self._prefilling[request.request_id] = request
         # Only now are the tokens used: every rank has loaded them, and the request runs.
-        start, usage = timing.cached_start, self.client.core.operations.usage
-        usage.record(timing.cached_blocks, start, start + timing.cached_tokens)
+        start = timing.cached_start
+        access.record_usage(self.client, timing.cached_blocks, start, start + timing.cached_tokens)
         if state.load is not LoadPhase.REMOTE:  # its prefill engine has counted the prompt
-            tallies = self.client.core.operations.tallies
-            tallies.record_supply(timing.cached_sources, request.num_prompt_tokens)
+            access.record_supply(self.client, timing.cached_sources, request.num_prompt_tokens)
         if timing.cached_tokens:
             self.auditor.policy.observe_hit(timing.cached_tokens)
 

@@ -54,8 +54,9 @@ from kvorum.client.engines.vllm.request_state import (
 )
 from kvorum.client.engines.vllm.requests import BlockKeys, Spans
 from kvorum.client.engines.vllm.worker import finish_saves, start_saves
+from kvorum.client.lowlevel import access
+from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.monitoring.metrics import Unloaded
-from kvorum.client.prompts.chains import ChainOps
 from kvorum.client.types.results import LocatedBlock
 
 _SAVE_BASE_S: Final = 10.0
@@ -106,7 +107,7 @@ class Scheduler(Planner[Hit]):
         super().__init__(settings, settings.open_client(session.fingerprint), checks)
         self.shares_pages = True
         self.drops_last_page = False
-        self.client.core.operations.locates_parts = True
+        access.locate_parts(self.client)
         self._session = session._replace(wake_address=self.idle.address)
         self._pool = pool
         self._page_tokens = page_tokens
@@ -258,7 +259,7 @@ class Scheduler(Planner[Hit]):
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace the client. The workers replace theirs in the next step."""
         self.client = self._settings.open_client(fingerprint)
-        self.client.core.operations.locates_parts = True
+        access.locate_parts(self.client)
         self._session = self._session._replace(fingerprint=fingerprint)
 
     def release_pages(self, call_workers: Callable[..., list[int]]) -> None:
@@ -309,7 +310,7 @@ class Scheduler(Planner[Hit]):
         return end, end
 
     def _at_home(self, found: Hit) -> int:
-        meta = self.client.core.operations.meta
+        meta = access.metadata(self.client)
         if meta is None or meta.home is None:
             return found.tokens
         remote = (block.index for block in found.blocks if meta.is_remote(block.nodes))
@@ -321,7 +322,7 @@ class Scheduler(Planner[Hit]):
 
     def _with_copies(self, state: RequestState[Hit], found: Hit) -> Hit:
         """Return a hit in which the home has the blocks that it has copied since the lookup."""
-        meta = self.client.core.operations.meta
+        meta = access.metadata(self.client)
         if meta is None or meta.home is None or not state.prefetch.copied:
             return found
         return replace(found, blocks=state.prefetch.as_copied(found.blocks, meta.home.name))

@@ -16,6 +16,7 @@ from typing import Final
 from kvorum.client.api.sync import Client
 from kvorum.client.engines.shared.audit.calls import SHARE_S, AuditCalls
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
+from kvorum.client.lowlevel import access
 from kvorum.core.audit.ledger import HEARTBEAT_S, OPINIONS_MAX, Ledger, Opinion, Report
 from kvorum.core.audit.rules import DISPUTES_MAX, awaits_report
 from kvorum.core.errors import KvorumError, UnavailableError
@@ -184,7 +185,7 @@ class AuditLink:
         )
         self._deleting[last_key] = asyncio.Event()
         try:
-            await self._client.core.operations.delete(keys, None, len(kept))
+            await access.delete(self._client, keys, len(kept))
         except KvorumError as error:
             _LOG.warning("Kvorum could not delete blocks that an audit removed: %s", error)
         else:

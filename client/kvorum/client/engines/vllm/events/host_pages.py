@@ -34,7 +34,8 @@ from kvorum.client.engines.vllm.provenance.origins import UNKNOWN, Origin
 from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.engines.vllm.requests import Spans
 from kvorum.client.engines.vllm.weight_updates import intercept
-from kvorum.client.prompts.chains import ChainOps
+from kvorum.client.lowlevel import access
+from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.core.errors import KvorumError
 from kvorum.core.lookups.miss_reason import MissReason
 
@@ -114,7 +115,7 @@ class HostPages:
 
     def take_events(self) -> list[Any]:
         """Return the events since the last call."""
-        now_s, meta = time.monotonic(), self._planner.client.core.operations.meta
+        now_s, meta = time.monotonic(), access.metadata(self._planner.client)
         has_home = meta is not None and meta.home is not None
         adapter_of = self._planner.provenance.origins.adapter_of
         for owner in self._index.owners():

@@ -37,6 +37,7 @@ from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.audit.hit_blocks import Placed
 from kvorum.client.engines.shared.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
 from kvorum.client.engines.shared.request_contexts import StoredPrefix
+from kvorum.client.lowlevel import access
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.keys import chain_of
@@ -530,7 +531,7 @@ class RowStore:
 
     def hidden_keys(self, names: Names, token: int) -> list[bytes]:
         """Return the keys of the single rows that a lookup would find without a position's pack."""
-        if self.store.client.core.operations.meta is None:  # the client's loop must not wait for it
+        if access.metadata(self.store.client) is None:  # the client's loop must not wait for it
             return []
         runs = []
         for index, packed in names.packed.items():

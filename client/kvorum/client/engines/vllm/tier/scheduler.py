@@ -49,6 +49,7 @@ from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
 from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
 from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
+from kvorum.client.lowlevel import access
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core.status.supply import Source
@@ -137,7 +138,8 @@ class TierScheduler(Planner[StoredRows]):
         self._movers = movers
         self._moves_here = movers.watch(self.idle.wake)
         self.idle.must_poll = not self._moves_here
-        self.client.core.operations.locates_parts = self._moves_here
+        if self._moves_here:
+            access.locate_parts(self.client)
         self._move_ids = itertools.count()
         self._moves: dict[int, _Job] = {}
         self._jobs: list[_Job] = []
@@ -441,7 +443,8 @@ class TierScheduler(Planner[StoredRows]):
         """Replace the client."""
         self._rows.store = KeyedStore(self._settings, fingerprint, self._rows.store.tokens_per_key)
         self.client = self._rows.store.client
-        self.client.core.operations.locates_parts = self._moves_here
+        if self._moves_here:
+            access.locate_parts(self.client)
         self._movers.use(self._rows)
 
     def close(self) -> None:
@@ -489,7 +492,7 @@ class TierScheduler(Planner[StoredRows]):
         return bool(self._moves)
 
     def _at_home(self, found: StoredRows) -> int:
-        meta = self.client.core.operations.meta
+        meta = access.metadata(self.client)
         return found.tokens_before(lambda block: meta is not None and meta.is_remote(block.nodes))
 
     def _list_blocks(self, found: StoredRows, epoch: int) -> HitBlocks:

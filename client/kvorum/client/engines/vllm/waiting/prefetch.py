@@ -24,9 +24,9 @@ from typing import Final
 
 from kvorum.client import Client
 from kvorum.client.engines.shared.load_queue import LoadQueue
+from kvorum.client.lowlevel import access
 from kvorum.client.ops.remote_hits import copy_window
 from kvorum.client.types.results import LocatedBlock
-from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
@@ -103,12 +103,12 @@ class Prefetcher:
 
     def connect(self, client: Client) -> None:
         """Have a client's lookups request a share of the arena."""
-        client.core.operations.remote_hits.engine = self._engine
+        access.request_prefetch_share(client, self._engine)
 
     def start(self, prefetch: Prefetch, client: Client, blocks: Sequence[LocatedBlock]) -> None:
         """Queue the copy of those of a hit's blocks that are on other nodes, at most once."""
-        meta = client.core.operations.meta
-        if meta is None or not client.core.operations.remote_hits.prefetch_bytes:
+        meta = access.metadata(client)
+        if meta is None or not access.prefetch_share_bytes(client):
             return
         remote = [block for block in blocks if meta.is_remote(block.nodes)]
         with self._lock:
@@ -184,7 +184,7 @@ class Prefetcher:
             if prefetch.has_ended:
                 heapq.heappop(self._queued)
                 continue
-            share_bytes = client.core.operations.remote_hits.prefetch_bytes
+            share_bytes = access.prefetch_share_bytes(client)
             fitting = self._fitting(prefetch.blocks, share_bytes)
             # A hit that exceeds the share gets all of it. Its load copies the rest.
             if len(fitting) < len(prefetch.blocks) and self._held:
@@ -227,13 +227,11 @@ class Prefetcher:
 
 async def _copy(client: Client, blocks: Sequence[LocatedBlock], copied: set[bytes]) -> None:
     """Copy blocks in order, until one is missing. The load reports why."""
-    operations = client.core.operations
-    while blocks and (meta := operations.meta):
+    while blocks and (meta := access.metadata(client)):
         window = blocks[: copy_window(blocks)]
         deadline = time.monotonic() + _WINDOW_S
         try:
-            copy = operations.remote_hits.copy(meta, window, limits.LEASE_S_DEFAULT, deadline)
-            misses = await copy
+            misses = await access.copy_to_home(client, meta, window, deadline)
         except KvorumError:
             return
         arrived = [block.key for block, miss in zip(window, misses, strict=False) if not miss]

@@ -118,6 +118,13 @@ class OpaqueOps:
         results = self._client.run_store(call).blocks
         return {block.index - first for block in results if block.error is None}
 
+    def keys(self, names: Sequence[bytes]) -> list[bytes]:
+        """Return the blocks' keys; raises `KvorumError`."""
+        opaque = OpaqueKeys(names, 0)
+        if meta := self._driver.meta:  # the client's own loop may then call this
+            return list(meta.chain(opaque).keys)
+        return self._client.run(self._driver.keys(opaque, None))
+
     def delete(self, names: Sequence[bytes]) -> int:
         """Delete blocks and return their number; raises `KvorumError` if some may remain."""
         return self._client.run(self._driver.delete(OpaqueKeys(names, 0), None))

@@ -1,0 +1,68 @@
+"""What connectors and the prompt layer need of a client's state, beyond its public API."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from kvorum.client.api.sync import Client
+from kvorum.client.monitoring.metrics import ClientMetrics
+from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.client.types.results import LocatedBlock
+from kvorum.core import limits
+from kvorum.core.keys import KnownKeys
+from kvorum.core.status.supply import Source
+
+
+def metadata(client: Client) -> ClusterMetadata | None:
+    """Return what the client knows of the cluster; None while it has no connection."""
+    return client.core.operations.meta
+
+
+def metrics(client: Client) -> ClientMetrics | None:
+    """Return the collector that tracks the client, if any."""
+    return client.core.operations.metrics
+
+
+def local_nodes(client: Client) -> Collection[str]:
+    """Return the nodes that run on this machine."""
+    return client.core.operations.bulk.local_nodes()
+
+
+def locate_parts(client: Client) -> None:
+    """Make lookups return offsets in shared memory, for a caller that fetches hits in windows."""
+    client.core.operations.locates_parts = True
+
+
+def record_usage(client: Client, blocks: Sequence[LocatedBlock], start: int, end: int) -> None:
+    """Bill a request that has used these positions of an unmetered hit."""
+    client.core.operations.usage.record(blocks, start, end)
+
+
+def record_supply(client: Client, tokens: Mapping[Source, int], prompt_tokens: int | None) -> None:
+    """Count the tokens that an engine has loaded for a prompt, whose length may be unknown."""
+    client.core.operations.tallies.record_supply(tokens, prompt_tokens)
+
+
+def request_prefetch_share(client: Client, engine: int) -> None:
+    """Make lookups request a share of the home's arena, for the engine with this random number."""
+    client.core.operations.remote_hits.engine = engine
+
+
+def prefetch_share_bytes(client: Client) -> int:
+    """Return that share; 0 until the home has granted one."""
+    return client.core.operations.remote_hits.prefetch_bytes
+
+
+async def copy_to_home(
+    client: Client, meta: ClusterMetadata, blocks: Sequence[LocatedBlock], deadline: float
+) -> Sequence[int]:
+    """Have the home copy and lease a `copy_window`; see `RemoteHits.copy`. On the client's loop."""
+    remote_hits = client.core.operations.remote_hits
+    return await remote_hits.copy(meta, blocks, limits.LEASE_S_DEFAULT, deadline)
+
+
+async def delete(
+    client: Client, keys: KnownKeys, first_block: int = 0, unconfirmed: set[str] | None = None
+) -> int:
+    """Delete the blocks from `first_block` on; see `BlockOps.delete`. On the client's loop."""
+    return await client.core.operations.delete(keys, None, first_block, unconfirmed)
