@@ -28,8 +28,10 @@ from bench.codecs import model_samples, samples_of
 from bench.host.cluster import HOME, Hosts, HostSettings, running
 from kvorum.client import Fingerprint, Hit, KeyExtras
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm import messages, worker
+from kvorum.client.engines.vllm.direct import messages, worker
+from kvorum.client.engines.vllm.messages import Session
 from kvorum.client.engines.vllm.ranks import Position
+from kvorum.client.lowlevel import access
 from kvorum.core import limits
 from kvorum.tools.text import Table
 from tests import machine_lock
@@ -84,10 +86,8 @@ class Engine:
         options = hosts.connector_options(HOME) | {"codec": codec}
         settings = ConnectorSettings.parse(options).with_dtype("bfloat16")
         self._client = settings.open_client(fingerprint)
-        self._client.core.operations.locates_parts = True
-        session = messages.Session(
-            fingerprint, secrets.token_hex(8), 1, {(0, 0): socket.gethostname()}
-        )
+        access.locate_parts(self._client)
+        session = Session(fingerprint, secrets.token_hex(8), 1, {(0, 0): socket.gethostname()})
         kv: Any = NumpyKv(self._array)
         self._worker = worker.Worker(
             settings, kv, session, _PAGE_TOKENS, Position(0, 0), formats={}

@@ -22,10 +22,13 @@ from bench.host.shapes import Shape
 from kvorum.client import ClientSettings, Fingerprint, Hit, KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm import messages, pages, worker
+from kvorum.client.engines.vllm import pages
+from kvorum.client.engines.vllm.direct import messages, worker
+from kvorum.client.engines.vllm.messages import Session
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.tier.mover import Assignment, Move, MoveKind, Mover
 from kvorum.client.engines.vllm.tier.rows import Names, Row, RowGroup, RowStore
+from kvorum.client.lowlevel import access
 from kvorum.core import limits
 from kvorum.tools.plan.rates import Route
 
@@ -106,9 +109,9 @@ class _DirectEngine:
         # Further ranks with the same KV never call the node, and only work on payload.
         ranks = shape.ranks if has_payload else parts
         hosts = {(0, rank): "here" if rank < ranks else "absent" for rank in range(shape.ranks)}
-        session = messages.Session(fingerprint, secrets.token_hex(8), shape.replicas, hosts)
+        session = Session(fingerprint, secrets.token_hex(8), shape.replicas, hosts)
         self._client = settings.open_client(fingerprint)
-        self._client.core.operations.locates_parts = True
+        access.locate_parts(self._client)
         self._save_ids = itertools.count()
         self._workers = []
         for rank in range(ranks):

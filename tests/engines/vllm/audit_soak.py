@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import vllm
 
 from kvorum.client.engines.shared.audit.sampler import AuditPolicy
-from kvorum.client.engines.vllm import planner
+from kvorum.client.engines.vllm.planning import planner
 from kvorum.core import limits
 from tests.engines.vllm.engine import metric, start
 from tests.engines.vllm.models import tokens

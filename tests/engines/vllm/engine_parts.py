@@ -10,7 +10,7 @@ from vllm.v1.core import kv_cache_utils
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.engine import core
 
-from kvorum.client.engines.vllm import planner
+from kvorum.client.engines.vllm.planning import planner
 from kvorum.core import limits
 from tests.engines.vllm.server import kvorum_config
 

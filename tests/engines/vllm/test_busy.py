@@ -7,7 +7,7 @@ import vllm
 
 from kvorum.client import Client
 from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.engines.vllm import planner
+from kvorum.client.engines.vllm.planning import planner
 from kvorum.client.engines.vllm.request_state import Phase
 from kvorum.client.engines.vllm.tier import host_cache
 from tests.engines.vllm.engine import intercept, metric, start, unloaded

@@ -13,13 +13,13 @@ import torch
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.lora.request import LoRARequest
 
+from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.vllm import messages
 from kvorum.client.engines.vllm.finite import FiniteCheck
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.pages import PagedKv
 from kvorum.client.engines.vllm.provenance.origins import salt_hashes
 from kvorum.client.engines.vllm.releases import skips_loads
-from kvorum.client.engines.vllm.worker import BufferTooSmallError
 from tests.engines.vllm.contract import Fakes, Originals
 from tests.engines.vllm.models import save_model, tokens
 from tests.integration.vllm import fakes

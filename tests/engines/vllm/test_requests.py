@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-from kvorum.client.engines.vllm import planner, scheduler
-from kvorum.client.engines.vllm.messages import Save
+from kvorum.client.engines.vllm.direct import scheduler
+from kvorum.client.engines.vllm.direct.messages import Save
 from kvorum.client.engines.vllm.pages import StagingBuffer
+from kvorum.client.engines.vllm.planning import planner
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.errors import OverloadedError
 from kvorum.wire.connections.connection import Connection

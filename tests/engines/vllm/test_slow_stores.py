@@ -35,7 +35,7 @@ class Link:
 
 @pytest.mark.parametrize("route", ["direct", "tier"])
 def test_the_link_is_spent_on_whole_prompts(cluster, tmp_path, monkeypatch, route):
-    for module in ("scheduler", "tier.scheduler"):
+    for module in ("direct.scheduler", "tier.scheduler"):
         monkeypatch.setattr(f"kvorum.client.engines.vllm.{module}._HELD_SHARE_MAX", 0.25)
     link, prompts = Link(), [tokens(BLOCKS * 128 + 1, f"{route} {at}") for at in range(PROMPTS)]
     model = save_model(tmp_path, seed=40)

@@ -12,7 +12,7 @@ from vllm.v1.engine.core import EngineCore
 from kvorum.client import Client, prompts
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import loaded_weights, weight_updates
-from kvorum.client.engines.vllm.worker import Worker
+from kvorum.client.engines.vllm.direct.worker import Worker
 from kvorum.core.errors import QuotaError
 from tests.engines.vllm.engine import intercept, sampling, start
 from tests.engines.vllm.families import TinyServer

@@ -20,15 +20,15 @@ from kvorum.client import Fingerprint
 from kvorum.client.engines.shared.floats import FORMATS
 from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.auditor import Auditor
+from kvorum.client.engines.vllm.direct.scheduler import Scheduler
+from kvorum.client.engines.vllm.direct.step_calls import StepCalls
+from kvorum.client.engines.vllm.direct.worker import Worker
 from kvorum.client.engines.vllm.identity import RequestKeys, block_tokens_of
 from kvorum.client.engines.vllm.messages import Session
-from kvorum.client.engines.vllm.planner import Checks
+from kvorum.client.engines.vllm.planning.planner import Checks
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.ranks import Position
-from kvorum.client.engines.vllm.scheduler import Scheduler
-from kvorum.client.engines.vllm.step_calls import StepCalls
 from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor
-from kvorum.client.engines.vllm.worker import Worker
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.fake_scheduler import FakeScheduler, StepOutput
 from tests.integration.vllm.fakes import PAGE_TOKENS, FakeRequest, Status, fake_config

@@ -8,8 +8,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from kvorum.client.buffers.deferred import DeferredBlocks
-from kvorum.client.engines.vllm.worker import BufferTooSmallError
+from kvorum.client.buffers.deferred import BufferTooSmallError, DeferredBlocks
 
 
 class NumpyKv:

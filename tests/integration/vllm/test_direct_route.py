@@ -18,8 +18,9 @@ import pytest
 
 from kvorum.client import Client, Hit, KeyExtras
 from kvorum.client.engines.shared.audit import link
-from kvorum.client.engines.vllm import planner, scheduler, shared_windows, worker
-from kvorum.client.engines.vllm.messages import Load, part_of
+from kvorum.client.engines.vllm.direct import scheduler, shared_windows, worker
+from kvorum.client.engines.vllm.direct.messages import Load, part_of
+from kvorum.client.engines.vllm.planning import planner
 from kvorum.client.engines.vllm.waiting import idle
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.ops.remote_hits import RemoteHits

@@ -14,7 +14,7 @@ from kvorum.client import Client
 from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.shared.settings import process_metrics
-from kvorum.client.engines.vllm import planner
+from kvorum.client.engines.vllm.planning import planner
 from kvorum.client.engines.vllm.tier import audit, mover
 from kvorum.client.engines.vllm.tier.rows import Row
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler

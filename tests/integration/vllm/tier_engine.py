@@ -22,7 +22,7 @@ from kvorum.client.engines.shared.shared_files import SharedFiles
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
 from kvorum.client.engines.vllm.identity import RequestKeys
-from kvorum.client.engines.vllm.planner import Checks
+from kvorum.client.engines.vllm.planning.planner import Checks
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages

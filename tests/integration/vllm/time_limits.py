@@ -8,7 +8,7 @@ import pytest
 @pytest.fixture(scope="module", autouse=True)
 def long_load_limit():
     """Like `long_time_limits`, for the limit that an engine reads at its start."""
-    with mock.patch("kvorum.client.engines.vllm.planner._LOAD_BASE_S", 60.0):
+    with mock.patch("kvorum.client.engines.vllm.planning.planner._LOAD_BASE_S", 60.0):
         yield
 
 
@@ -19,9 +19,9 @@ def long_time_limits(monkeypatch):
     monkeypatch.setattr("kvorum.client.ops.planner.requests.default_budget_s", lambda *_: 30.0)
     for limit in (
         "connector.admission.BACKLOG_S_MAX",
-        "vllm.planner._LOOKUP_WAIT_S_MAX",
-        "vllm.scheduler._SAVE_BASE_S",
-        "vllm.scheduler._HELD_SHARE_MAX",
+        "vllm.planning.planner._LOOKUP_WAIT_S_MAX",
+        "vllm.direct.scheduler._SAVE_BASE_S",
+        "vllm.direct.scheduler._HELD_SHARE_MAX",
         "vllm.tier.scheduler._HELD_SHARE_MAX",
         "vllm.tier.scheduler._LONGER_HIT_WAIT_S",
     ):

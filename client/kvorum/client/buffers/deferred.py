@@ -14,6 +14,10 @@ if TYPE_CHECKING:
     from kvorum.wire.connections.shared_memory import StagingArea
 
 
+class BufferTooSmallError(Exception):
+    """The blocks to gather do not fit in their owner's memory."""
+
+
 class DeferredBlocks(Sequence[memoryview]):
     """A `Source` of `count` opaque blocks. Reading one as an item gathers them all.
 

@@ -22,7 +22,6 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
     KVConnectorHandshakeMetadata,
-    KVConnectorMetadata,
     KVConnectorWorkerMetadata,
     SupportsHMA,
 )
@@ -40,12 +39,10 @@ from kvorum.client.engines.vllm.messages import (
     Formats,
     Handshake,
     PageFormat,
-    Results,
-    Transfers,
     total_coverage,
 )
 from kvorum.client.engines.vllm.page_formats import page_format
-from kvorum.client.engines.vllm.planner import Checks, Planner
+from kvorum.client.engines.vllm.planning.planner import Checks, Planner
 from kvorum.client.engines.vllm.precision import arithmetic_bits
 from kvorum.client.engines.vllm.provenance.held_adapters import held_adapters
 from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor, WeightsId
@@ -82,9 +79,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # vLLM may check the types of these messages, whose module does not import it.
         KVConnectorHandshakeMetadata.register(PageFormat)
-        KVConnectorMetadata.register(Transfers)
         KVConnectorWorkerMetadata.register(Handshake)
-        KVConnectorWorkerMetadata.register(Results)
         _log_like_vllm()
         super().__init__(*args, **kwargs)
 

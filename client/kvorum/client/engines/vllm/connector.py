@@ -1,6 +1,6 @@
 """`KvorumConnector`: selects the route, and adapts vLLM's interface to the direct one.
 
-`base` has the calls at the start, and `step_calls` those of each step.
+`base` has the calls at the start, and `direct.step_calls` those of each step.
 """
 
 from __future__ import annotations
@@ -8,18 +8,23 @@ from __future__ import annotations
 from typing import Any
 
 from vllm.distributed.kv_transfer import get_kv_transfer_group
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.base import (
+    KVConnectorMetadata,
+    KVConnectorRole,
+    KVConnectorWorkerMetadata,
+)
 
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
+from kvorum.client.engines.vllm.direct.messages import Results, Transfers
+from kvorum.client.engines.vllm.direct.scheduler import Scheduler
+from kvorum.client.engines.vllm.direct.step_calls import StepCalls
+from kvorum.client.engines.vllm.direct.worker import Worker
 from kvorum.client.engines.vllm.finite import FiniteCheck, float_views
 from kvorum.client.engines.vllm.messages import Formats, Session
 from kvorum.client.engines.vllm.pages import PagedKv
-from kvorum.client.engines.vllm.planner import Checks
+from kvorum.client.engines.vllm.planning.planner import Checks
 from kvorum.client.engines.vllm.precision import audited_layers
-from kvorum.client.engines.vllm.scheduler import Scheduler
-from kvorum.client.engines.vllm.step_calls import StepCalls
-from kvorum.client.engines.vllm.worker import Worker
 from kvorum.core.errors import InvalidArgumentError
 
 
@@ -47,6 +52,8 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
         return connector.TierConnector(vllm_config, role, kv_cache_config)
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
+        KVConnectorMetadata.register(Transfers)  # like the handshake in `RouteConnector`
+        KVConnectorWorkerMetadata.register(Results)
         super().__init__(vllm_config, role, kv_cache_config)
         self._options = routes.Options.of(vllm_config)
         self._page_tokens = releases.groups_of(vllm_config, kv_cache_config)[0].page_tokens

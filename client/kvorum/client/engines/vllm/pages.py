@@ -18,10 +18,9 @@ from typing import Any
 
 import torch
 
-from kvorum.client.buffers.deferred import DeferredBlocks
+from kvorum.client.buffers.deferred import BufferTooSmallError, DeferredBlocks
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.pinning import PinnedAreas
-from kvorum.client.engines.vllm.worker import BufferTooSmallError
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.wire.connections.shared_memory import StagingArea
 

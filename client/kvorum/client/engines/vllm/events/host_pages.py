@@ -29,10 +29,10 @@ from kvorum.client.engines.vllm.events.host_index import Chain, HostIndex, Updat
 from kvorum.client.engines.vllm.events.page_tree import Owner, Page, Run, Span, pack
 from kvorum.client.engines.vllm.events.vllm_events import VllmEvents
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.planner import Planner
+from kvorum.client.engines.vllm.planning.actions import Spans
+from kvorum.client.engines.vllm.planning.planner import Planner
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN, Origin
 from kvorum.client.engines.vllm.request_state import RequestState
-from kvorum.client.engines.vllm.requests import Spans
 from kvorum.client.engines.vllm.weight_updates import intercept
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps

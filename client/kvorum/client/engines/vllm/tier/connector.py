@@ -39,7 +39,7 @@ from kvorum.client.engines.vllm import identity, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import Formats
-from kvorum.client.engines.vllm.planner import Checks
+from kvorum.client.engines.vllm.planning.planner import Checks
 from kvorum.client.engines.vllm.tier import cpu, specs
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups, merge_spans
 from kvorum.client.engines.vllm.tier.hooks import Hit, SchedulerHooks

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.planner import RETRY_STEPS
+from kvorum.client.engines.vllm.planning.planner import RETRY_STEPS
 from kvorum.client.engines.vllm.tier.checked_copies import PendingCopies
 from kvorum.client.engines.vllm.tier.host_keys import PrimaryTier
 from kvorum.client.engines.vllm.tier.scheduler import Match, TierScheduler

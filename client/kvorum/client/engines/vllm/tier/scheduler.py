@@ -32,7 +32,13 @@ from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.shared.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.planner import RETRY_STEPS, SAVE_QUEUE_S_MAX, Checks, Planner
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
+from kvorum.client.engines.vllm.planning.planner import (
+    RETRY_STEPS,
+    SAVE_QUEUE_S_MAX,
+    Checks,
+    Planner,
+)
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
@@ -42,7 +48,6 @@ from kvorum.client.engines.vllm.request_state import (
     RequestState,
     SavePhase,
 )
-from kvorum.client.engines.vllm.requests import BlockKeys, Spans
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups, TierAudit
 from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier

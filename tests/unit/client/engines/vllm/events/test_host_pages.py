@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.client.engines.vllm.events import host_index, host_pages
+from kvorum.client.engines.vllm.planning.actions import Spans
 from kvorum.client.engines.vllm.provenance.origins import Origins, salt_hashes
-from kvorum.client.engines.vllm.requests import Spans
 from kvorum.core.lookups.miss_reason import MissReason
 from tests.integration.vllm import fake_events
 from tests.integration.vllm.fake_events import MEDIUM_CPU, BlockStored, FakeDynamo, FakeRouter

@@ -36,6 +36,7 @@ from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, RequestActions, Spans
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.provenance.transfer_params import unknown_param
@@ -48,7 +49,6 @@ from kvorum.client.engines.vllm.request_state import (
     RequestState,
     Timing,
 )
-from kvorum.client.engines.vllm.requests import BlockKeys, RequestActions, Spans
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.waiting.prefetch import DELAYED_REQUESTS_MAX, Prefetch, Prefetcher
 from kvorum.client.lowlevel import access

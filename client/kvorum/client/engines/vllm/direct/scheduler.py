@@ -31,18 +31,20 @@ from kvorum.client.engines.shared.load_queue import BYTES_PER_S_MIN
 from kvorum.client.engines.shared.request_contexts import ContextBlocks, StoredPrefix
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.shared.sources import prompt_runs
-from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.messages import (
+from kvorum.client.engines.vllm.direct.messages import (
     Load,
     LoadResult,
     Results,
     Save,
     SaveResult,
-    Session,
     Transfers,
     part_of,
 )
-from kvorum.client.engines.vllm.planner import Checks, Planner
+from kvorum.client.engines.vllm.direct.worker import finish_saves, start_saves
+from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.messages import Session
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
+from kvorum.client.engines.vllm.planning.planner import Checks, Planner
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
@@ -52,8 +54,6 @@ from kvorum.client.engines.vllm.request_state import (
     RequestState,
     SavePhase,
 )
-from kvorum.client.engines.vllm.requests import BlockKeys, Spans
-from kvorum.client.engines.vllm.worker import finish_saves, start_saves
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.monitoring.metrics import Unloaded

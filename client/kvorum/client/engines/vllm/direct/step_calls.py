@@ -18,11 +18,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
 
+from kvorum.client.engines.vllm.direct.messages import Results, Transfers
+from kvorum.client.engines.vllm.direct.scheduler import Scheduler
+from kvorum.client.engines.vllm.direct.worker import Worker
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.messages import Results, Session, Transfers
-from kvorum.client.engines.vllm.scheduler import Scheduler
+from kvorum.client.engines.vllm.messages import Session
 from kvorum.client.engines.vllm.weight_updates import WeightMonitor
-from kvorum.client.engines.vllm.worker import Worker
 
 
 class StepCalls(ABC):

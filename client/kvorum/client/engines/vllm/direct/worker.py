@@ -26,22 +26,23 @@ from queue import LifoQueue
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client import Client, Fingerprint, Hit
+from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.shared.audit.kv_distance import Sample, Span
 from kvorum.client.engines.shared.floats import FloatFormat
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm.messages import (
+from kvorum.client.engines.vllm.direct.messages import (
     Load,
     LoadResult,
     Results,
     Save,
     SaveResult,
-    Session,
     part_of,
 )
-from kvorum.client.engines.vllm.planner import SAVE_QUEUE_S_MAX
+from kvorum.client.engines.vllm.direct.shared_windows import SharedWindows
+from kvorum.client.engines.vllm.messages import Session
+from kvorum.client.engines.vllm.planning.planner import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.routes import SHARED_MEMORY
-from kvorum.client.engines.vllm.shared_windows import SharedWindows
 from kvorum.client.engines.vllm.waiting.idle import Waker
 from kvorum.client.ops.calls import writing_as
 from kvorum.core import limits
@@ -62,10 +63,6 @@ _REFUSED_SAVES_MAX: Final = 4096
 """A refusal is needed only until the scheduler has it, and stops the request's saves."""
 _WORKERS: Final[weakref.WeakValueDictionary[str, Worker]] = weakref.WeakValueDictionary()
 """The workers of this process, by their session's writer."""
-
-
-class BufferTooSmallError(Exception):
-    """More blocks were gathered than a `StagingBuffer` holds."""
 
 
 @dataclass(slots=True)
