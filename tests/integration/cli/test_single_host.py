@@ -5,11 +5,15 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
 
 import pytest
 
 from kvorum.client import Client
+from kvorum.node.http.listener import PORT_OFFSET
 from kvorum.tools.local.ports import free_ports
 from tests.integration.cli.commands import call, command, environment, gone
 from tests.integration.support.prompts import Prompt, load, same_kv, store
@@ -86,6 +90,19 @@ def test_kv_pins_and_sizes_survive_a_restart_on_another_port(tmp_path):
 
 
 @pytest.mark.slow
+def test_the_status_page_is_the_members_although_its_default_port_is_taken():
+    port = free_ports(11)[0]  # the host node's is 10 above
+    with (
+        socket.create_server(("127.0.0.1", port + PORT_OFFSET)),
+        up("--memory", "64MiB", "--port", str(port)) as running,
+    ):
+        url = urlsplit(running["members"][0]["http_url"])
+        assert url.port != port + PORT_OFFSET
+        with contextlib.closing(HTTPConnection(url.netloc, timeout=30)) as connection:
+            connection.request("GET", "/metrics")
+            assert b"kvorum_" in connection.getresponse().read()
+
+
 def test_nodes_that_die_are_restarted_and_a_running_client_continues():
     with up(*FIRST) as running, connect(running) as client:
         fill(running)

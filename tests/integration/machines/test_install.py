@@ -293,6 +293,8 @@ def test_a_host_that_was_set_up_by_hand_is_taken_over(site):
 def test_a_single_host_starts_at_boot_with_its_kv(site):
     machine = site["gpu-4"]
     ((command,),) = guide_commands("single-host.md", "Start it at boot")
+    with machine.running("python3 -um http.server --bind 127.0.0.1 9411", "Serving"):
+        assert "the port 9411" in machine.call(command).stderr
     machine.run(command)
     assert engine(machine, "store", 6, variables="")
     assert machine.run(command).startswith("nothing to change")

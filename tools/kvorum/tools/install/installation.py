@@ -12,7 +12,6 @@ from typing import Final
 from kvorum.core.errors import DeadlineError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
-from kvorum.node.http.listener import PORT_OFFSET
 from kvorum.tools.errors import CommandError
 from kvorum.tools.install import checks, drives, layout, systemd
 from kvorum.tools.install.layout import CONFIG, TMPFILES, Layout
@@ -158,7 +157,7 @@ class Installation:
 
     def _wait_ready(self, role: str, deadline_s: float) -> bool:
         config = self.configs[role]
-        while not _is_ready(config) and config.http_listen != "off":
+        while not _is_ready(config) and config.http_listen not in ("", "off"):
             if systemd.unit_state(role) != "running":
                 raise CommandError(
                     f"{config.name} has exited: {systemd.last_log_line(role)}",
@@ -175,11 +174,10 @@ def _belongs_to_service(path: Path) -> bool:
 
 
 def _is_ready(config: NodeConfig) -> bool:
-    if config.http_listen == "off":
+    if config.http_listen in ("", "off"):
         return False
-    host, port = split_address(config.http_listen or config.listen or config.address)
+    host, port = split_address(config.http_listen)
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104  # not bound here
-    port += 0 if config.http_listen else PORT_OFFSET
     with contextlib.closing(http.client.HTTPConnection(host, port, timeout=_PROBE_S)) as connection:
         try:
             connection.request("GET", "/readyz")

@@ -81,6 +81,9 @@ def of_single_host() -> Layout:
     stored = [settings.stored.get(role, {}).get("address") for role in (MEMBER, HOST)]
     ports = [split_address(one)[1] for one in stored] if all(stored) else [LOCAL_PORT, HOST_PORT]
     cluster = add_single_host(settings, STATE, *ports)
+    for role, port in zip((MEMBER, HOST), ports, strict=True):
+        # Without this setting a node avoids a taken port, and its readiness could not be probed.
+        settings.values[role].setdefault("http_listen", f"127.0.0.1:{port + PORT_OFFSET}")
     settings.values[HOST].setdefault("unix_dir", str(SOCKET_DIRECTORY))
     layout = Layout(settings, has_hosts=True, has_cluster_file=True)
     if (path := CONFIG / CLUSTER_FILE).exists():

@@ -46,6 +46,7 @@ from kvorum.tools.local.cluster import LOG_BYTES_MAX, write_private
 from kvorum.tools.local.node_process import CancelledError, NodeProcess
 from kvorum.tools.local.ports import LOOPBACK, free_ports, taken_ports
 
+_PORT_MAX: Final = 65_535
 _POLL_S: Final = 0.2
 _START_S: Final = 1_800.0
 """A node may wait ten minutes for memory, and then reads the index of its drives."""
@@ -63,13 +64,14 @@ class SingleHost:
         self, directory: Path, wanted: Resources, *, port: int | None, drain_s: float | None
     ) -> None:
         if port:
-            check_range(port, 1024, 65_535 - (HOST_PORT - LOCAL_PORT), "port")
+            check_range(port, 1024, _PORT_MAX - (HOST_PORT - LOCAL_PORT), "port")
         self._directory = directory.absolute()
         self._wanted = wanted
         self._port = port
         self._drain_s = drain_s
         self._settings = MachineSettings(self._directory, {})
         self._processes: dict[str, NodeProcess] = {}
+        self._http_listen = ""
         self._lock: int | None = None
 
     def start(self, cancelled: Callable[[], bool]) -> None:
@@ -137,8 +139,7 @@ class SingleHost:
         member, host = (self._settings.config(role) for role in (MEMBER, HOST))
         member_pid, host_pid = (self._processes[role].pid for role in (MEMBER, HOST))
         port = split_address(member.address)[1]
-        http = member.http_listen or f"{LOOPBACK}:{port + PORT_OFFSET}"
-        url = None if http == "off" else f"http://{http}"
+        url = None if self._http_listen == "off" else f"http://{self._http_listen}"
         cluster_file = str(self._directory / CLUSTER_FILE)
         seat = {"name": member.name, "zone": "a", "shard": 0, "address": member.address}
         value = {
@@ -186,6 +187,7 @@ class SingleHost:
         self._check_drives()
         # The nodes of a `kvorum up` that was killed stop by themselves, but may need some time.
         _wait_for_ports(ports, 0.0 if is_new else watchdog.LAST_S + 5, cancelled)
+        self._http_listen = self._choose_http_listen(ports[0])
         if self._lock is None:
             directory.mkdir(mode=0o700, parents=True)
             self._take_lock()
@@ -258,11 +260,22 @@ class SingleHost:
         port = self._port or LOCAL_PORT
         return [port, port + HOST_PORT - LOCAL_PORT]
 
+    def _choose_http_listen(self, member_port: int) -> str:
+        """Choose the member's HTTP address here, because `announcement` must know it."""
+        from_environment = os.environ.get(environment_of("http_listen"))
+        if chosen := from_environment or self._settings.config(MEMBER).http_listen:
+            return chosen
+        port = member_port + PORT_OFFSET
+        if port > _PORT_MAX or taken_ports([port]):
+            (port,) = free_ports(1)
+        return f"{LOOPBACK}:{port}"
+
     def _command(self, role: str) -> list[str]:
         command = [sys.executable, "-m", "kvorum.cli.main", role]
         command += [f"--settings={self._settings.path(role)}", f"--parent-pid={os.getpid()}"]
         command.append(f"--log-bytes-max={LOG_BYTES_MAX}")
         if role == MEMBER:
+            command.append(f"--http-listen={self._http_listen}")
             return [*command, f"--cluster={self._directory / CLUSTER_FILE}"]
         is_chosen = self._settings.config(HOST).unix_dir or environment_of("unix_dir") in os.environ
         # Engines of other users and in containers find the socket only there.
