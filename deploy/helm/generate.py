@@ -81,6 +81,8 @@ _ORDERS: Final = {
 _NUMBER: Final = r"([0-9]+(\.[0-9]+)?|\.[0-9]+)"
 _TIME_UNIT: Final = "(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?)"
 _SIZE: Final = f"[0-9]+ ?[bB]?|{_NUMBER} ?[kKmMgGtTpP][iI]?[bB]?"
+_BYTE_SIZE: Final = f"[0-9]+ ?[bB]?|{_NUMBER} ?([KMGTP][iI]?B?|[kmgtp][iI]?[bB]?)"
+"""A size that cannot be taken for bits, as "10Gb" can."""
 _KINDS: Final[Mapping[str, tuple[str, str]]] = {
     "bool": ("boolean", "true|false|on|off|yes|no|1|0"),
     "int": ("integer", "[0-9]+"),
@@ -89,7 +91,7 @@ _KINDS: Final[Mapping[str, tuple[str, str]]] = {
     "rate": ("number", f"{_NUMBER} ?([kKMGTP]i?)?(B|bps|bits?)?(/s)?"),
     "price": ("number", _NUMBER),
     "size": ("integer", _SIZE),
-    "size_per_s": ("integer", f"{_SIZE}|([0-9]+ ?|{_NUMBER} ?[kKMGTP]i?)B/s"),
+    "size_per_s": ("integer", f"{_BYTE_SIZE}|([0-9]+ ?|{_NUMBER} ?[kKMGTP]i?)B/s"),
     "time": ("string", "([01]?[0-9]|2[0-3]):[0-5][0-9]"),
     "str": ("string", ".*"),
 }

@@ -74,6 +74,7 @@ def test_the_schema_names_every_field():
         "node.settings.drain_s": "soon",
         "node.settings.window": "32Xi",
         "node.settings.bulk": "maybe",
+        "node.settings.repair_max": "10Gb",
         "autoscaler.settings.control.shards_min": 1.5,
         "autoscaler.settings.signals.rated_bytes_per_s": "10Gb",
     }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final
 
 import click
@@ -69,13 +69,6 @@ def quoting_inputs(context: click.Context) -> Iterator[None]:
         raise
 
 
-def _parse_gib_price(text: str, field: str) -> float:
-    with suppress(ValueError):  # released with every spelling of a float, such as "1e+0"
-        if (price := float(text)) >= 0:
-            return price
-    return parse_unit_price(text, field, "GiB")
-
-
 SIZE: Final = Parsed("size", parse_size)
 """Bytes, from text such as 512MiB."""
 ADDRESSES: Final = Parsed("host:port,...", lambda text, _: split_list(text))
@@ -89,7 +82,7 @@ RATE: Final = Parsed("rate", parse_rate)
 SIZE_PER_S: Final = Parsed("rate", parse_size_per_s)
 """Whole bytes per second, from a rate or a size."""
 GB_PRICE: Final = Parsed("price", parse_unit_price)
-GIB_PRICE: Final = Parsed("price", _parse_gib_price)
+GIB_PRICE: Final = Parsed("price", lambda text, field: parse_unit_price(text, field, "GiB"))
 HOUR_PRICE: Final = Parsed("price", lambda text, field: parse_unit_price(text, field, "hour|hr|h"))
 
 

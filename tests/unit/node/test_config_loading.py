@@ -100,7 +100,7 @@ def test_sizes_and_durations_are_parsed_with_units() -> None:
 @pytest.mark.parametrize("name", ["repair_max", "scrub_max", "spread_max"])
 @pytest.mark.parametrize(
     ("text", "rate"),
-    [("64MiB/s", 64 * MIB), ("64MiB", 64 * MIB), ("8Gbit", 10**9), ("1Gb", 10**9), ("1bit", 1)],
+    [("64MiB/s", 64 * MIB), ("64MiB", 64 * MIB), ("8Gbit", 10**9), ("1GB", 10**9), ("1bit", 1)],
 )
 def test_a_rate_is_written_as_a_rate_or_as_a_size(name: str, text: str, rate: int) -> None:
     assert getattr(load_config({"name": "n", name: text}), name) == rate

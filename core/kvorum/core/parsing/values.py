@@ -149,13 +149,7 @@ def parse_rate(text: str, field: str) -> float:
 
 
 def parse_size_per_s(text: str, field: str) -> int:
-    """Parse a rate into whole bytes per second. A size, even "1Gb", is that many bytes per second.
-
-    Raises:
-        InvalidArgumentError: the text is neither a size nor a rate.
-    """
-    with contextlib.suppress(InvalidArgumentError):
-        return parse_size(text, field)
+    """Like `parse_rate`, in whole bytes per second."""
     return math.ceil(parse_rate(text, field))  # not down to 0, which may mean "off"
 
 

@@ -85,6 +85,7 @@ def test_a_value_is_read_by_its_kind(name, given, expected):
         ("share", math.nan, "above 0, below 1"),
         ("wait_s", [1], "a number"),
         ("link", "1Gb", "bits as 8Gbit"),
+        ("repair", "10Gb", "bits as 8Gbit"),
         ("repair", "1Gb/s", "bits as 8Gbit"),
         ("pool.threads_max", "2.5", "a whole number"),
         ("pool.threads_max", 0, "1 to 64"),
