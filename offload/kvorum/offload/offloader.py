@@ -182,7 +182,7 @@ class Offloader:
 
 
 class ZstdStep(Offloader):
-    """The compressor of 0.1.0, with that version's counters."""
+    """A codec `Compressor` that compresses on every engine, `software` included."""
 
     def __call__(self, plane: memoryview) -> bytes:
         """Return a plane as one zstd frame, also with `software`; b"" if the engine is rejected."""

@@ -98,7 +98,6 @@ class Action(enum.Enum):
     """Delete the entries from the source's group."""
     WITHDRAW = enum.auto()
     """Delete the imported entries from the target's group."""
-    SETTLE, CARRY, REST = AWAIT_MEMBERS, COPY_BLOCKS, AWAIT_REQUESTS  # names released in 0.1.0
 
 
 ACTIONS: Final[Mapping[MoveStep, tuple[Action, ...]]] = {

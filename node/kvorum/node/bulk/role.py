@@ -94,8 +94,6 @@ class Role:
             return error
         return not_synced(error)
 
-    told = client_error  # name released in 0.1.0
-
     def drained(self) -> DrainingError:
         """Return the error for a write while the node is draining."""
         return DrainingError(

@@ -250,8 +250,6 @@ class RemoteDriver(asyncio.Protocol):
             raise
         return replies
 
-    tell, tell_all = apply, apply_all  # names released in 0.1.0
-
     def post(self, event: Event[Any]) -> None:
         """Send an event without waiting; a rejection is logged as a bug."""
         if self._transport is not None:

@@ -16,7 +16,6 @@ import asyncio
 import importlib
 import logging
 import math
-import sys
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -68,7 +67,6 @@ _SCAN_REST: Final = 10
 """Choosing a round's blocks takes at most one such share of the event loop's time."""
 _RETRY_S: Final = 0.05
 _IDLE_S_MAX: Final = 5.0
-_FALLBACKS: Final = ("software", "moved", "refused")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -234,12 +232,9 @@ class WarmTier:
 
     def status(self) -> dict[str, int]:
         """Return the counters and the current savings by name."""
-        counts, offloader = counts_by_name(self.counters), self._driver.offloader
+        counts = counts_by_name(self.counters)
         counts["arena_saved_bytes"] = self._driver.engine.saved_bytes
         counts["disk_saved_bytes"] = self._driver.engine.saved_disk_bytes
-        if _CODING in sys.modules:  # the names that 0.1.0 had for the fallback counters
-            found = {} if offloader is None else offloader.counts()
-            counts |= {f"offload_{name}": found.get(name, 0) for name in _FALLBACKS}
         return counts
 
     async def run_once(self) -> int:

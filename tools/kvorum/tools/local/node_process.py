@@ -183,8 +183,6 @@ class NodeProcess:
         if self._paused:
             self.resume()
 
-    ask_to_stop = terminate  # the name in 0.1.0
-
     def wait(self, deadline: float, cancelled: Callable[[], bool] = never) -> bool:
         """Wait until the process exits, `deadline` passes or the wait is cancelled.
 

@@ -27,9 +27,8 @@ def command(
 ) -> None:
     """Readmit NODE to a consensus group after it lost its disk.
 
-    Needed only for a node that runs with --auto-readmit false, or while the group's leader runs an
-    older release. First make sure that the old disk can never return, and start the node on the
-    empty one. Repeat for each of its groups.
+    Needed only for a node that runs with --auto-readmit false. First make sure that the old disk
+    can never return, and start the node on the empty one. Repeat for each of its groups.
     """
     run_admin(connection, lambda admin: admin.readmit(node, group, incarnation))
     value = {"node": node, "group": group, "incarnation": incarnation}

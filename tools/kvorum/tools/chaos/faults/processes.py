@@ -12,7 +12,7 @@ from typing import Final
 from kvorum.tools.errors import UnsupportedError
 
 _LISTEN: Final = "0A"
-_ARENA_FILES: Final = frozenset({"/memfd:kvorum-arena", "/dev/zero"})  # 0.1.0 may have no memfd
+_ARENA_FILE: Final = "/memfd:kvorum-arena"
 _SCAN_BYTES: Final = 16 << 20
 
 
@@ -101,7 +101,7 @@ def _arena_ranges(pid: int) -> list[tuple[int, int]]:
     ranges = []
     for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
         span, mode, *rest = line.split()
-        if mode == "rw-s" and not _ARENA_FILES.isdisjoint(rest):
+        if mode == "rw-s" and _ARENA_FILE in rest:
             start, end = span.split("-")
             ranges.append((int(start, 16), int(end, 16)))
     return ranges
