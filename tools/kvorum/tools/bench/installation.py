@@ -12,11 +12,11 @@ from kvorum.tools.errors import UsageError
 
 _WITH_THIS_PACKAGE: Final = """
 import runpy, sys, types
-package = sys.modules["kvorum.tools.bench"] = types.ModuleType("kvorum.tools.bench")
+package = sys.modules["kvorum.tools"] = types.ModuleType("kvorum.tools")
 package.__path__ = [sys.argv.pop(1)]
 runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """
-"""Runs a script with this copy of `kvorum.tools.bench`, so that one code times both clients."""
+"""Runs a script with this copy of `kvorum.tools`, so that the same code times both clients."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class Installation:
 
     def script(self, path: Path) -> list[str]:
         """Return the command that runs a worker's script."""
-        package = str(Path(__file__).parent)
+        package = str(Path(__file__).parents[1])
         return [*self.interpreter(), "-c", _WITH_THIS_PACKAGE, package, str(path)]
 
     def interpreter(self) -> list[str]:

@@ -1,6 +1,6 @@
 """Benchmark client for Kvorum, with one chain of blocks per call.
 
-It also runs with the client library of a baseline, so it uses only what version 0.1.0 exports.
+It also runs with the client library of a baseline, so it uses only the public API.
 """
 
 from __future__ import annotations
