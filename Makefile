@@ -122,7 +122,7 @@ chaos: $(VENV)/dev.stamp ## Kill, pause, cut off and starve real nodes for an ho
 	@$(BIN)/python -m tests.chaos $(ARGS)
 
 fuzz: $(VENV)/dev.stamp ## Fuzz the C module under ASan and UBSan, 10 million frames and 2,000 connections; ARGS="--frames 100000"
-	@$(BIN)/python -m tests.fuzz.sanitized -m pytest -q -m "not slow" tests/native tests/unit/v1 tests/unit/node/bulk
+	@$(BIN)/python -m tests.fuzz.sanitized -m pytest -q -m "not slow" tests/native tests/unit/v1 tests/unit/wire tests/unit/node/bulk
 	@$(BIN)/python -m tests.fuzz.sanitized -m tests.fuzz $(ARGS)
 
 docs: $(VENV)/dev.stamp ## Regenerate the reference pages, the Grafana dashboards, and the chart's schema and versions
@@ -145,7 +145,7 @@ check: $(VENV)/dev.stamp proto-check ## Everything that CI checks besides the te
 	$(BIN)/lint-imports
 	$(BIN)/deptry .
 	cd proto && ../$(BIN)/buf lint
-	for release in tests/compat/v*/; do $(BIN)/buf breaking proto --against $${release}proto.binpb || exit 1; done
+	$(BIN)/buf breaking proto --against tests/compat/v*/proto.binpb
 
 check-workflows: export PATH := $(TOOLS)/actionlint/bin:$(PATH)
 check-workflows: | $(BIN)/python ## Lint the GitHub workflows and their shell commands
