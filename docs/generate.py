@@ -74,7 +74,7 @@ SUPPORTED: Final[dict[str, tuple[str, ...]]] = {
 }
 """The modules that users may import, with their supported names. An empty tuple means all."""
 
-_ADMIN_PARTS: Final = ("Backups", "Billing", "Credentials", "Edges", "Shards")
+ADMIN_PARTS: Final = ("Backups", "Billing", "Credentials", "Edges", "Shards")
 """Classes that users reach as attributes of `AsyncAdmin` and never import."""
 
 _WIDTH: Final = 120
@@ -402,7 +402,7 @@ def api_reference() -> str:
         rows.append((link(module), ", ".join(map(link, names))))
         for name, source in names.items():
             stubs = {name: stub(*resolve(source, name))}
-            for part in _ADMIN_PARTS if name == "AsyncAdmin" else ():
+            for part in ADMIN_PARTS if name == "AsyncAdmin" else ():
                 stubs[f"{name}.{part.lower()}"] = stub(*resolve("kvorum.client.admin.api", part))
             sections += (f"### `{key}`\n\n```python\n{text}\n```\n" for key, text in stubs.items())
     return "\n".join([table("Module, Names", rows), *sections])

@@ -1,4 +1,4 @@
-"""The guides and examples use the supported API, and no new internals are exported."""
+"""The guides and examples use the supported API, and internal packages export nothing."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_unsupported_imports_are_found() -> None:
             forks,
         )
     """
-    assert unsupported_imports(text) == ["kvorum.node", "kvorum.system.forks"]
+    assert unsupported_imports(text) == ["kvorum.node", "kvorum.client.forks"]
 
 
 @pytest.mark.slow
@@ -61,21 +61,15 @@ def test_the_reference_has_every_supported_name() -> None:
         assert headings == set(generate.supported_names(module))
 
 
-def test_packages_export_only_supported_or_released_names() -> None:
-    released = {
-        line.split()[0]
-        for path in ROOT.glob("tests/compat/v*/api.txt")
-        for line in path.read_text(encoding="utf-8").splitlines()
-    }
+def test_only_supported_packages_export_names() -> None:
     packages = {
         ".".join(path.relative_to(ROOT).parts[1:-1])
         for path in ROOT.glob("*/kvorum/**/__init__.py")
         if re.search(r"(?m)^__all__", path.read_text(encoding="utf-8"))
     }
-    exported = {f"{package}:{name}" for package in packages for name in generate.exports(package)}
-    internal = {name for name in exported if name.replace(":", ".") not in SUPPORTED}
-    assert internal
-    assert sorted(internal - released) == [], "import internals from the module that defines them"
+    assert packages
+    internal = sorted(packages - generate.SUPPORTED.keys())
+    assert internal == [], "import internals from the module that defines them"
 
 
 def test_lazy_client_exports_are_those_that_a_type_checker_sees():

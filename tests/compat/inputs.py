@@ -16,10 +16,8 @@ from kvorum.node.config import load_config
 from kvorum.node.control.memory_budget import limits_of
 from tests.compat import stored_state as state
 from tests.helm.support import HelmError, environment, render
-from tests.integration.support.release import RELEASES, REPOSITORY
+from tests.integration.support.release import REPOSITORY
 
-SINCE_0_2 = list(RELEASES)[1:]
-WITH_HOSTS = list(RELEASES)[4:]
 HOST = "host-0"
 MODELS = "examples/models"
 
@@ -69,11 +67,8 @@ def site(directory, release):
     variables = {"KVORUM_ENDPOINTS": ",".join(cluster.endpoints), "KVORUM_CLUSTER": "cluster.toml"}
     with contextlib.ExitStack() as stack:
         stack.enter_context(cluster.running())
-        locality = "spread"
-        if release in WITH_HOSTS:
-            stack.enter_context(cluster.running_host(HOST))
-            locality = "host"
-        options = {"fingerprint": state.FINGERPRINT, "policy": NamespacePolicy(locality=locality)}
+        stack.enter_context(cluster.running_host(HOST))
+        options = {"fingerprint": state.FINGERPRINT, "policy": NamespacePolicy(locality="host")}
         with Client(cluster.endpoints, namespace="chat", **options) as client:
             client.connect(state.TIMEOUT_S)
             assert client.store(*state.prompt(state.KEPT)).stored == 2

@@ -4,37 +4,42 @@ Add the release's commit to `RELEASES` in `tests/integration/support/release.py`
 
     .venv/bin/python -m tests.compat.pin VERSION
 
-It needs `etcd`, `helm`, and the packages that `make test-all` installs. The generators in this
-directory follow the current API, so pin a release before the code moves on.
+It installs the release into an environment of its own, and pins its stored formats and the surface
+that its user docs show. It needs `etcd`, `helm`, and the packages that `make test-all` installs.
+The generators follow the current code and read the checkout's chart and API reference, so pin a
+release before the code moves on.
 """
 
 import asyncio
 import contextlib
 import dataclasses
-import importlib
 import json
-import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 import tempfile
 import time
+import venv
 from pathlib import Path
 from unittest import mock
 
 import aetcd
 import numpy as np
 
-from kvorum.cli.local.ports import free_ports
+import kvorum.client
 from kvorum.client import Client, NamedValues
+from kvorum.tools.local.ports import free_ports
 from tests.compat import (
+    documented,
     pin_inputs,
     stored_0_2,
     stored_0_3,
     stored_0_4,
     stored_0_5,
     stored_0_6,
+    stored_0_7,
     surface,
 )
 from tests.compat import stored_state as state
@@ -96,7 +101,10 @@ COMMANDS = [
     "autoscale simulate --trace trace.csv",
     "autoscale reset --cluster cluster.toml",
     "up --port 0 --zones 1 --memory 64MiB --resp 0",
+    "up --state-dir single --port 0 --memory 64MiB",
     "init prod --tenant alpha",
+    "init fleet --gpu-host gpu-1.example.com,gpu-2.example.com,gpu-3.example.com",
+    "certs issue fleet --gpu-host gpu-4.example.com",
     "certs issue prod --client new",
     "certs list prod",
     "certs add-ca prod",
@@ -111,7 +119,7 @@ COMMANDS = [
     "prices --reset --cluster cluster.toml",
     "drain c --cluster cluster.toml",
 ]
-"""Run in this order. Keep every entry: the tests compare all releases with one run."""
+"""Run in this order."""
 HOST_COMMANDS = [
     *(f"GET {path}" for path in ("/livez", "/readyz", "/metrics")),
     "status",
@@ -200,16 +208,18 @@ def _anonymous(info):
     return info.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
 
 
-def _write_shapes(path, cluster, commands):
-    lines = [f"{json.dumps(c)}: {json.dumps(cluster.output_shape(c))}" for c in commands]
+def _write_shapes(path, cluster, commands, docs):
+    shapes = {command: docs.select_keys(cluster.output_shape(command)) for command in commands}
+    lines = [f"{json.dumps(command)}: {json.dumps(shape)}" for command, shape in shapes.items()]
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-def _write_state(target, release, root):
+def _write_state(target, release, root, docs):
     clusters = {name: state.Cluster(root / name, release, name) for name in state.VARIANTS}
     for cluster in clusters.values():
         cluster.directory.mkdir()
-        cluster.write_cluster_file()
+        if cluster.variant not in {"single", "bundles"}:
+            cluster.write_cluster_file()
     cli = clusters["embedded"]
     requests = [{"prompt": f"Time: {second}\n" + "Returns are free. " * 50} for second in (1, 2, 2)]
     (cli.directory / "requests.jsonl").write_text("\n".join(map(json.dumps, requests)))
@@ -221,33 +231,50 @@ def _write_state(target, release, root):
     stored_0_5.write(clusters["hosts"])
     stored_0_6.write(clusters["fleet"], _EARLY_SNAPSHOTS)
     stored_0_6.write(clusters["fleet-log"], "")
+    stored_0_7.write_single_host(clusters["single"])
+    stored_0_7.write_bundles(clusters["bundles"])
     with tarfile.open(target / "state.tar.xz", "w:xz") as archive:
         for name in clusters:
             archive.add(root / name, name, filter=_anonymous)
     with cli.running():
-        _write_shapes(target / "json_output.json", cli, COMMANDS)
+        _write_shapes(target / "json_output.json", cli, COMMANDS, docs)
     with clusters["hosts"].running() as members, members.running_host(stored_0_5.HOST) as cluster:
-        _write_shapes(target / "json_output_hosts.json", cluster, HOST_COMMANDS)
+        _write_shapes(target / "json_output_hosts.json", cluster, HOST_COMMANDS, docs)
     fleet = clusters["fleet"]
     with fleet.running(), fleet.running_host(stored_0_6.HOST, stored_0_6.HOST_TOKEN_FILE):
-        _write_shapes(target / "json_output_fleet.json", fleet, FLEET_COMMANDS)
+        _write_shapes(target / "json_output_fleet.json", fleet, FLEET_COMMANDS, docs)
 
 
 def write(release, source):
-    for name in surface.PACKAGES:
-        file = Path(importlib.import_module(f"kvorum.{name}").__file__)
-        assert file.is_relative_to(source), f"{file} is not part of the release in {source}"
+    """Run in the environment of the release, whose files are in `source`."""
+    installed = Path(kvorum.client.__file__)
+    assert installed.is_relative_to(sys.prefix), f"{installed} is not in {sys.prefix}"
     target = Path(__file__).with_name(f"v{release}")
     target.mkdir(exist_ok=True)
-    api = {name: surface.describe_name(name) for name in surface.public_names()}
+    docs = documented.UserDocs(source)
+    api = {name: surface.describe_name(name) for name in documented.python_names(source)}
     surface.write_snapshot(target / "api.txt", api)
     for file, describe in surface.SNAPSHOTS.items():
-        surface.write_snapshot(target / file, describe())
-    buf = [Path(sys.executable).with_name("buf"), "build", "--exclude-source-info"]
-    subprocess.run([*buf, "--output", target / "proto.binpb", source / "proto"], check=True)
+        shown = {name: line for name, line in describe().items() if docs.shows(name)}
+        surface.write_snapshot(target / file, shown)
+    pin_inputs.write(target / "inputs", release, source)
     anonymous = mock.patch("socket.gethostname", return_value="host")  # histories contain it
     with tempfile.TemporaryDirectory() as directory, anonymous:
-        _write_state(target, release, Path(directory))
+        _write_state(target, release, Path(directory), docs)
+
+
+def _install(source, directory):
+    """Install the release into a new environment, which borrows all other packages from this one.
+
+    Python reads no `.pth` file in a borrowed directory, so it does not find this checkout's code.
+    """
+    venv.create(directory)
+    python = directory / "bin/python"
+    pip = [sys.executable, "-m", "pip", "--python", python]
+    subprocess.run([*pip, "install", "--quiet", "--no-deps", source], check=True)
+    (packages,) = directory.glob("lib/*/site-packages")
+    (packages / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
+    return python
 
 
 def main(release, source=None):
@@ -256,10 +283,13 @@ def main(release, source=None):
         return
     assert release in RELEASES, f"unknown release {release}: add it to RELEASES"
     with tempfile.TemporaryDirectory() as directory:
-        environment = os.environ | {"PYTHONPATH": extract_release(Path(directory), release)}
-        command = [sys.executable, "-m", __spec__.name, release, Path(directory, "release")]
-        subprocess.run(command, cwd=REPOSITORY, env=environment, check=True)
-    pin_inputs.main(release)
+        extract_release(Path(directory), release)
+        source = Path(directory, "release")
+        python = _install(source, Path(directory, "venv"))
+        subprocess.run([python, "-m", __spec__.name, release, source], cwd=REPOSITORY, check=True)
+        buf = [Path(sys.executable).with_name("buf"), "build", "--exclude-source-info"]
+        output = Path(__file__).with_name(f"v{release}") / "proto.binpb"
+        subprocess.run([*buf, "--output", output, source / "proto"], check=True)
 
 
 if __name__ == "__main__":

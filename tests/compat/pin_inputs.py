@@ -1,15 +1,11 @@
 """Writes the command lines, settings files and Helm values that a release accepts.
 
-They are the examples of its guides, and the edge cases below. `pin.py` calls this module, and
-
-    .venv/bin/python -m tests.compat.pin_inputs VERSION
-
-runs it alone. It needs `helm`.
+They are the examples of its guides, and the edge cases below. `pin.py` calls this module, in the
+environment of the release.
 """
 
 import contextlib
 import json
-import os
 import re
 import shlex
 import shutil
@@ -17,14 +13,12 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from unittest import mock
 
 import yaml
 
 from tests.compat import inputs
 from tests.compat.stored_state import ADMIN_TOKEN
 from tests.helm.support import HelmError
-from tests.integration.support.release import extract_release
 
 _FIRST_COMMANDS = [
     "tenant add alpha",
@@ -38,16 +32,15 @@ _LAST_COMMANDS = [
     *(
         f"namespace update chat --json {flags}"
         for flags in (
-            "--replicas 1 --idle-ttl 30m",
-            "--replicas 3",
-            "--replicas 2 --ttl 1h",
+            "--idle-ttl 30m",
+            "--ttl 1h",
             "--member-replicas 3 --host-lease 1h",
-            "--locality host --replicas 3 --prefer-latency",
-            "--locality auto --replicas 2 --prefer-cost",
+            "--locality host --prefer-latency",
+            "--locality auto --prefer-cost",
             "--locality spread --replicas 3",
             "--locality local",
             "--locality writer",
-            "--locality host --replicas 2",
+            "--locality host --member-replicas 2",
         )
     ),
     "namespace show chat --json",
@@ -143,16 +136,11 @@ def _commands(release, source, directory):
 
 def _settings(source):
     guides = _guides(source)
-    files = re.findall(
-        r"(?ms)^cat >/etc/kvorum/(node|host)\.toml <<EOF\n(.*?)^EOF$", guides.get("systemd.md", "")
-    )
+    files = []
     for name, program in (("disks.md", "node"), ("autoscaling.md", "autoscale")):
-        files += [
-            (program, text)
-            for text in re.findall(r"(?ms)^```toml\n(.*?)^```", guides.get(name, ""))
-        ]
+        files += [(program, text) for text in re.findall(r"(?ms)^```toml\n(.*?)^```", guides[name])]
     for program, text in [*files, *_SETTINGS]:
-        yield {"program": program, "text": text.replace("$NAME", "example")}
+        yield {"program": program, "text": text}
 
 
 def _documented_values(source, chart):
@@ -189,14 +177,12 @@ def _values(source, chart, planned):
     examples = _VALUES | dict(_documented_values(source, chart)) | planned
     for name in _PRESETS:
         preset = name and chart / name
-        if preset and not preset.exists():
-            continue
         limits = [one for kind in ("node", "host") for one in _at_the_limit(chart, preset, kind)]
         for title, values in (examples | dict(limits)).items():
             names_hosts = any(key.partition(".")[0] == "host" for key in values)
             if names_hosts != ("host-nodes" in name) or ("dev" in name and values):
                 continue
-            with contextlib.suppress(HelmError):  # the case is for another release or preset
+            with contextlib.suppress(HelmError):  # the case is for another preset
                 nodes = inputs.rendered_nodes(chart, preset, values)
                 yield {"name": title, "preset": name, "values": values, "nodes": nodes}
 
@@ -205,28 +191,14 @@ def _write(path, cases):
     path.write_text("".join(f"{json.dumps(case)}\n" for case in cases))
 
 
-def main(release):
-    target = Path(__file__).with_name(f"v{release}") / "inputs"
+def write(target, release, source):
     target.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        source, chart = directory / "release", directory / "release/deploy/helm/kvorum"
-        path = extract_release(directory, release)
-        with mock.patch.dict(os.environ, PYTHONPATH=path, PYTHONDONTWRITEBYTECODE=""):
-            (directory / "site").mkdir()
-            commands, planned = _commands(release, source, directory / "site")
-        _write(target / "commands.jsonl", commands)
-        _write(target / "documented.jsonl", dict.fromkeys(_documented_commands(source)))
-        settings = [
-            one
-            for one in _settings(source)
-            if one["program"] != "host" or release in inputs.WITH_HOSTS
-        ]
-        _write(target / "settings.jsonl", settings)
-        _write(target / "values.jsonl", _values(source, chart, planned))
-        for path in chart.glob("values*.yaml"):
-            shutil.copy(path, target)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+    chart = source / "deploy/helm/kvorum"
+    with tempfile.TemporaryDirectory() as directory:
+        commands, planned = _commands(release, source, Path(directory))
+    _write(target / "commands.jsonl", commands)
+    _write(target / "documented.jsonl", dict.fromkeys(_documented_commands(source)))
+    _write(target / "settings.jsonl", _settings(source))
+    _write(target / "values.jsonl", _values(source, chart, planned))
+    for path in chart.glob("values*.yaml"):
+        shutil.copy(path, target)

@@ -16,12 +16,12 @@ import pytest
 import redis
 
 from kvorum.autoscaler.actuators.dry_run import DryRunActuator
-from kvorum.autoscaler.forecast import Forecaster
+from kvorum.autoscaler.forecast.forecaster import Forecaster
 from kvorum.autoscaler.loop import HISTORY_POLICY, ControlLoop
 from kvorum.autoscaler.settings import AutoscalerSettings
 from kvorum.client import AsyncAdmin, Client, NamespacePolicy, prompts
-from kvorum.client.engines.connector.keyed import KeyedStore, Value, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.prompts.pins import Pin
 from kvorum.client.prompts.semantic.embedder import Embedder
 from kvorum.client.tuning import Tuning

@@ -7,10 +7,10 @@ import contextlib
 import time
 
 from kvorum.client import Client, KeyExtras, NamespacePolicy, prompts
-from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
-from kvorum.client.engines.connector.request_params import RequestParams
-from kvorum.client.engines.connector.request_pins import PinLimits, RequestPins
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
+from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.engines.shared.request_pins import PinLimits, RequestPins
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
 from kvorum.client.prompts.chat.marks import team_salt
 from kvorum.client.prompts.chat.responses import CachedCall

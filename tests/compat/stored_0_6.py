@@ -11,8 +11,8 @@ import time
 import numpy as np
 
 from kvorum.client import Client, ClientSettings, KeyExtras, NamespacePolicy
-from kvorum.client.engines.connector.keyed import KeyedStore, keyed_fingerprint
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
+from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.audit.ledger import EngineState, FindingState

@@ -8,6 +8,7 @@ import dataclasses
 import hashlib
 import io
 import json
+import os
 import subprocess
 import sys
 import urllib.request
@@ -16,13 +17,14 @@ from pathlib import Path
 import numpy as np
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvorum.cli.local.ports import free_ports
 from kvorum.cli.main import run
 from kvorum.client import Client, ClientSettings, Fingerprint, NamespacePolicy
+from kvorum.tools.local.ports import free_ports
 from tests.integration.support.release import RELEASES
 
 VARIANTS = (
     "embedded", "etcd", "remote", "log", "restored", "drives", "hosts", "fleet", "fleet-log",
+    "single", "bundles",
 )  # fmt: skip
 """How the state is stored. "embedded" and "fleet" have snapshots, and "restored" is a backup."""
 # Member addresses are part of the stored state, so they are fixed. The ports are below the
@@ -76,12 +78,12 @@ class Cluster:
     def endpoints(self):
         return [f"{self.host}:{port}" for port in PORTS.values()]
 
-    def write_cluster_file(self):
+    def write_cluster_file(self, key_secret="0" * 64):
         text = 'format = 1\n[cluster]\nname = "compat"\nepoch = 1\n'
         if self.variant == "restored":  # the others keep the default placement
             text += f"cross_zone_price = {FILE_PRICE}\n"
         text += "[secrets]\n"
-        text += f'key_secret = "{"0" * 64}"\npeer_token = "{"p" * 16}"\n'
+        text += f'key_secret = "{key_secret}"\npeer_token = "{"p" * 16}"\n'
         text += f'admin_token = "{ADMIN_TOKEN}"\n'
         for name, address in zip(PORTS, self.endpoints, strict=True):
             text += f'[[members]]\nname = "{name}"\nzone = "{name}"\nshard = 0\n'
@@ -89,13 +91,14 @@ class Cluster:
         (self.directory / "cluster.toml").write_text(text)
 
     @contextlib.contextmanager
-    def running(self, etcd=None, prelude="", drives=("cold",)):
-        """Run the nodes, and drain them at the end."""
+    def running(self, etcd=None, prelude="", drives=("cold",), node_flags=""):
+        """Run the nodes, and drain them at the end. `node_flags` may contain `{name}`."""
         self.http_port, self.resp_port = free_ports(2)
         with contextlib.ExitStack() as stack:
             nodes = []
             for name in PORTS:
-                flags = f"node --cluster cluster.toml --name {name} --drain-s 2"
+                flags = f"node --cluster cluster.toml --name {name} --drain-s 2 "
+                flags += node_flags.format(name=name)
                 cold_dir = ",".join(f"{name}/{drive}" for drive in drives)
                 flags += f" --state-dir {name}/state --cold-dir {cold_dir}"
                 flags += f" --cold-max {64 * len(drives)}MiB"
@@ -162,7 +165,9 @@ class Cluster:
         """Return what `kvorum COMMAND --json` prints."""
         flags = [*command.split(), "--json"]
         if not command.startswith(_OFFLINE):
-            flags += ["--endpoint", ",".join(self.endpoints), "--timeout", str(TIMEOUT_S)]
+            flags += ["--timeout", str(TIMEOUT_S)]
+            if "--endpoint" not in flags:
+                flags += ["--endpoint", ",".join(self.endpoints)]
         if command.startswith("drain "):  # the nodes' own limit is short, for a quick shutdown
             flags += ["--for", str(TIMEOUT_S)]
         output = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True)
@@ -175,7 +180,10 @@ class Cluster:
         """Return the shape of a command's output, or of the response to "GET /PATH"."""
         if command.startswith("up "):  # runs until it is stopped
             flags = [sys.executable, "-c", _MAIN, *command.split(), "--json"]
-            with subprocess.Popen(flags, stdout=subprocess.PIPE) as process:
+            environment = os.environ | {"KVORUM_NODE_UNIX_DIR": ""}  # not the machine's /run/kvorum
+            with subprocess.Popen(
+                flags, cwd=self.directory, env=environment, stdout=subprocess.PIPE
+            ) as process:
                 line = process.stdout.readline()
                 process.terminate()
             return shape(json.loads(line))

@@ -10,7 +10,6 @@ import enum
 import importlib
 import inspect
 import json
-import pkgutil
 import re
 import subprocess
 import sys
@@ -20,86 +19,43 @@ import click
 import msgspec
 import yaml
 
-import kvorum.cli
+import kvorum
 from kvorum.autoscaler import settings as autoscaler_settings
 from kvorum.cli.main import group
-from kvorum.client import metrics as client_metrics
-from kvorum.client.engines.connector.request_params import RequestParams
-from kvorum.client.engines.connector.settings import ConnectorSettings
+from kvorum.client import AsyncAdmin
+from kvorum.client.engines.shared.request_params import RequestParams
+from kvorum.client.engines.vllm import routes
+from kvorum.client.monitoring import metrics as client_metrics
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
-from kvorum.node.member.reporting import autoscaler_metrics
+from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics
 from kvorum.placement.cluster_file_schema import ClusterDocument
+from tests.integration.support.release import REPOSITORY
 
-SOURCE = Path(kvorum.cli.__file__).parents[3]
-"""The checkout that `kvorum` is imported from."""
-
-# Public in addition to every `__all__` of a package.
-DOCUMENTED_MODULES = (
-    "kvorum.client.engines.transformers",
-    "kvorum.client.engines.calibrate",
-    "kvorum.client.engines.identity",
-    "kvorum.client.tuning",
-    "kvorum.cli.local_cluster",
-    "kvorum.core.errors",
-    "kvorum.core.pricing",
-    "kvorum.node.engine.eviction.policy",
-    "kvorum.node.engine.eviction.registry",
-    "kvorum.offload.conformance",
-    "kvorum.v1.frames",
+NEEDS_ENGINE = (
+    "kvorum.client.engines.lmcache",
+    "kvorum.client.engines.sglang",
+    "kvorum.client.engines.vllm",
+    "kvorum.client.prompts.chat.litellm",
 )
-PACKAGES = (
-    "autoscaler", "cli", "client", "consensus", "core", "native", "node", "offload", "placement",
-    "system", "v1",
-)  # fmt: skip
-SPECIAL_METHODS = {
-    "__aenter__", "__aexit__", "__aiter__", "__bool__", "__call__", "__contains__", "__enter__",
-    "__exit__", "__getitem__", "__iter__", "__len__",
-}  # fmt: skip
-NEEDS_ENGINE = ("kvorum.client.engines.vllm",)
-
-
-def public_names():
-    """Yield `module:name` for each export and `module:name.member` for each public member."""
-    packages = [importlib.import_module(f"kvorum.{name}") for name in PACKAGES]
-    for package in packages:
-        children = pkgutil.iter_modules(package.__path__, f"{package.__name__}.")
-        names = [child.name for child in children if child.ispkg and child.name not in NEEDS_ENGINE]
-        packages.extend(map(importlib.import_module, names))
-    for module in [*packages, *map(importlib.import_module, DOCUMENTED_MODULES)]:
-        defined = [
-            name
-            for name, value in vars(module).items()
-            if getattr(value, "__module__", None) == module.__name__ and name[0] != "_"
-        ]
-        for name in getattr(module, "__all__", defined):
-            yield f"{module.__name__}:{name}"
-            for member in members(getattr(module, name)):
-                yield f"{module.__name__}:{name}.{member}"
-
-
-def members(value):
-    names = set(getattr(value, "__members__", ()))
-    for base in getattr(value, "__mro__", ()):
-        if base.__module__.startswith("kvorum"):
-            names.update(vars(base), inspect.get_annotations(base))
-    return {name for name in names if name[0] != "_" or name in SPECIAL_METHODS}
+"""`describe_connectors` has the names of these modules."""
 
 
 def describe_name(path):
-    """Return the properties of a name from `public_names`, or None if it no longer exists."""
-    module_name, _, qualified = path.partition(":")
-    name, _, member = qualified.partition(".")
-    module = importlib.import_module(module_name)
-    if not hasattr(module, name):
-        return None
-    value = getattr(module, name)
-    if member:
-        if member not in members(value):
+    """Return the properties of `module` or `module:name.member`, or None if it does not exist."""
+    module, _, qualified = path.partition(":")
+    value = importlib.import_module(module)
+    for name in filter(None, qualified.split(".")):
+        if value is AsyncAdmin and not hasattr(value, name):  # its parts are set by `__init__`
+            value = type(getattr(AsyncAdmin("127.0.0.1:7411"), name, None))
+        elif hasattr(value, name):
+            value = getattr(value, name)
+        elif any(name in inspect.get_annotations(base) for base in getattr(value, "__mro__", ())):
+            value = None  # a field without a default
+        else:
             return None
-        value = getattr(value, member, None)
     return list(_properties(value))
 
 
@@ -114,7 +70,8 @@ def _properties(value):
         return
     yield "async" if inspect.iscoroutinefunction(value) else "def"
     for index, parameter in enumerate(p for p in parameters.values() if p.name != "self"):
-        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        if is_variadic or parameter.name.startswith("_"):
             continue
         if parameter.kind is not parameter.KEYWORD_ONLY:
             yield f"{index}={parameter.name}"
@@ -155,12 +112,8 @@ def describe_settings():
             if field.name not in sections:
                 name = f"{section}.{field.name}".lstrip(".")
                 lines[f"autoscaler/{name}"] = [f"env={autoscaler_settings.environment_of(name)}"]
-    for name in ["endpoint", *(field.name for field in dataclasses.fields(ConnectorSettings))]:
-        ConnectorSettings.parse({name: None})  # raises for an unknown option
-        lines[f"connector/{name}"] = []
-    vllm = (SOURCE / "client/kvorum/client/engines/vllm/routes.py").read_text()
-    lines |= {f"connector/{name}": [] for name in re.findall(r'options\.pop\("(\w+)"', vllm)}
-    for path in SOURCE.glob("*/kvorum/**/*.py"):
+    lines |= {f"connector/{field.name}": [] for field in dataclasses.fields(routes.Options)}
+    for path in (path for root in kvorum.__path__ for path in Path(root).rglob("*.py")):
         if '"KVORUM_' in (text := path.read_text()):
             strings = (n.value for n in ast.walk(ast.parse(text)) if isinstance(n, ast.Constant))
             lines |= {f"env/{s}": [] for s in strings if re.fullmatch(r"KVORUM_\w+", str(s))}
@@ -176,6 +129,7 @@ def describe_metrics():
         "node": catalog.METRICS,
         "host": (*HOST_METRICS, *catalog.SHARED_METRICS),
         "edge": EDGE_METRICS,
+        "audit": audit_metrics.METRICS,
         "autoscaler": autoscaler_metrics.METRICS,
         "client": client_metrics.METRICS,
     }
@@ -188,7 +142,7 @@ def describe_metrics():
 
 def describe_helm():
     """Return the chart's values and the fields of its custom resource."""
-    chart = SOURCE / "deploy/helm/kvorum"
+    chart = REPOSITORY / "deploy/helm/kvorum"
     schema = json.loads((chart / "values.schema.json").read_text())
     lines = dict(_describe_schema(schema, "values", schema))
     resource = yaml.safe_load((chart / "crds/kvorumclusters.yaml").read_text())["spec"]

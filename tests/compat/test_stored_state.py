@@ -1,4 +1,4 @@
-"""Today's nodes start on files written by each release, and their JSON keys still exist."""
+"""Today's nodes start on files written by each release, and the last one's JSON keys exist."""
 
 import asyncio
 import json
@@ -9,10 +9,10 @@ import aetcd
 import pytest
 
 from kvorum.client import NamedValues
-from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5, stored_0_6
+from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5, stored_0_6, stored_0_7
 from tests.compat import stored_state as state
 from tests.integration.consensus.etcd_server import EtcdServer
-from tests.integration.support.release import RELEASES
+from tests.integration.support.release import NEWEST, RELEASES
 from tests.integration.support.settling import eventually
 
 HERE = Path(__file__).parent
@@ -20,23 +20,18 @@ SINCE_0_2 = list(RELEASES)[1:]
 SINCE_0_4 = list(RELEASES)[3:]
 SINCE_0_5 = list(RELEASES)[4:]
 SINCE_0_6 = list(RELEASES)[5:]
-FORMATS = {
-    "0.1.0": (),
-    "0.2.0": (stored_0_2,),
-    "0.3.0": (stored_0_2, stored_0_3),
-    "0.4.0": (stored_0_2, stored_0_3),
-    "0.5.0": (stored_0_2, stored_0_3),
-    "0.6.0": (stored_0_2, stored_0_3),
-}
+SINCE_0_7 = list(RELEASES)[6:]
+FORMATS = dict.fromkeys(RELEASES, (stored_0_2, stored_0_3)) | {"0.1.0": (), "0.2.0": (stored_0_2,)}
 """The modules whose writers ran with each release."""
 
 pytestmark = pytest.mark.slow
 
 
 def cases(releases, *arguments):
-    """The oldest and the newest release are smoke tests, and the others are release tests."""
-    between = list(releases)[1:-1]
-    marks = {r: pytest.mark.release if r in between else pytest.mark.smoke for r in releases}
+    """The newest release is a smoke test, the oldest a slow one, and the others release tests."""
+    marks = dict.fromkeys(releases, pytest.mark.release)
+    marks[next(iter(releases))] = pytest.mark.slow
+    marks[NEWEST] = pytest.mark.smoke
     return [pytest.param(release, *arguments, marks=mark) for release, mark in marks.items()]
 
 
@@ -81,6 +76,15 @@ def missing_keys(before, after, path):
     return [] if before == after else [path]
 
 
+def assert_json_keys(cluster, subtests, file):
+    """Run the commands of a pinned file. Only the last release has those."""
+    if cluster.release != NEWEST:
+        return
+    for command, before in json.loads((HERE / f"v{NEWEST}" / file).read_text()).items():
+        with subtests.test(command):
+            assert missing_keys(before, cluster.output_shape(command), command) == []
+
+
 @pytest.mark.parametrize(
     ("release", "variant"),
     [
@@ -115,11 +119,8 @@ def test_several_drives_blocks_in_use_and_incarnation(tmp_path, subtests, releas
 def test_host_nodes_pins_and_logs_of_changes(tmp_path, subtests, release):
     members = extract(tmp_path, release, "hosts")
     stored_0_5.check_files(members.directory, release)
-    shapes = json.loads((HERE / f"v{release}/json_output_hosts.json").read_text())
     with members.running(), members.running_host(stored_0_5.HOST) as cluster:
-        for command, before in shapes.items():
-            with subtests.test(command):
-                assert missing_keys(before, cluster.output_shape(command), command) == []
+        assert_json_keys(cluster, subtests, "json_output_hosts.json")
         for check in stored_0_5.CHECKS:
             with subtests.test(check.__name__):
                 check(cluster)
@@ -131,14 +132,33 @@ def test_host_nodes_pins_and_logs_of_changes(tmp_path, subtests, release):
 def test_log_of_the_hosts_ledger_pins_on_members_and_packs(tmp_path, subtests, release, variant):
     cluster = extract(tmp_path, release, variant)
     assert any(cluster.directory.glob("a/state/**/*.snap")) == (variant == "fleet")
-    shapes = json.loads((HERE / f"v{release}/json_output_fleet.json").read_text())
     with cluster.running(), cluster.running_host(stored_0_6.HOST, stored_0_6.HOST_TOKEN_FILE):
         for check in stored_0_6.CHECKS:
             with subtests.test(check.__name__):
                 check(cluster)
-        for command, before in shapes.items():  # the last one drains the host
-            with subtests.test(command):
-                assert missing_keys(before, cluster.output_shape(command), command) == []
+        assert_json_keys(cluster, subtests, "json_output_fleet.json")  # this drains the host
+
+
+@pytest.mark.parametrize("release", cases(SINCE_0_7))
+def test_state_directory_of_a_single_host_and_compressed_blocks(tmp_path, subtests, release):
+    cluster = extract(tmp_path, release, "single")
+    stored_0_7.relocate(cluster.directory)
+    with stored_0_7.single_host(cluster.directory) as single:
+        for check in stored_0_7.SINGLE_HOST_CHECKS:
+            with subtests.test(check.__name__):
+                check(cluster, single)
+
+
+@pytest.mark.parametrize("release", SINCE_0_7)
+def test_backup_names_the_host_nodes(tmp_path, release):
+    stored_0_7.check_hosts_of_the_backup(extract(tmp_path, release, "single"))
+
+
+@pytest.mark.parametrize("release", cases(SINCE_0_7))
+def test_bundles_and_the_list_of_machines(tmp_path, release):
+    cluster = extract(tmp_path, release, "bundles")
+    stored_0_7.check_bundles(cluster)
+    stored_0_7.check_machines(cluster)
 
 
 @pytest.mark.parametrize("release", cases(SINCE_0_2))
@@ -191,18 +211,9 @@ def test_histories(tmp_path, release):
 
 
 @pytest.mark.smoke
-def test_json_keys_of_the_commands_and_http_routes(tmp_path):
-    """The newest release has the commands of all earlier ones, so each command runs once."""
-    shapes = {r: json.loads((HERE / f"v{r}/json_output.json").read_text()) for r in RELEASES}
-    newest = list(RELEASES)[-1]
-    with extract(tmp_path, newest, "embedded").running() as cluster:
-        current = {command: cluster.output_shape(command) for command in shapes[newest]}
-    assert [
-        problem
-        for release, released in shapes.items()
-        for command, before in released.items()
-        for problem in missing_keys(before, current[command], f"{release}: {command}")
-    ] == []
+def test_json_keys_of_the_commands_and_http_routes(tmp_path, subtests):
+    with extract(tmp_path, NEWEST, "embedded").running() as cluster:
+        assert_json_keys(cluster, subtests, "json_output.json")
 
 
 @pytest.mark.smoke

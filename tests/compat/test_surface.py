@@ -1,49 +1,41 @@
-"""Names, signatures, flags, settings, metrics and Helm values of every release keep working."""
+"""The names, flags, settings, metrics and Helm values in the last release's docs keep working."""
 
-import functools
 from pathlib import Path
 
 import pytest
 
 from tests.compat.surface import SNAPSHOTS, breaking_changes, describe_name, read_snapshot
-from tests.integration.support.release import RELEASES
+from tests.integration.support.release import NEWEST
 
-HERE = Path(__file__).parent
-API = {release: read_snapshot(HERE / f"v{release}/api.txt") for release in RELEASES}
+PINNED = Path(__file__).with_name(f"v{NEWEST}")
+API = read_snapshot(PINNED / "api.txt")
 NEEDS_TORCH = {
     f"kvorum.client.engines.{name}" for name in ("transformers", "calibrate", "identity")
 }
 
 
-@functools.cache
-def current_snapshot(file):
-    return SNAPSHOTS[file]()
+def module_of(name):
+    return name.partition(":")[0]
 
 
 @pytest.mark.parametrize(
-    ("release", "module"),
+    "module",
     [
-        pytest.param(
-            release, module, marks=[pytest.mark.slow, pytest.mark.smoke] * (module in NEEDS_TORCH)
-        )
-        for release, names in API.items()
-        for module in sorted({name.partition(":")[0] for name in names})
+        pytest.param(module, marks=[pytest.mark.slow, pytest.mark.smoke] * (module in NEEDS_TORCH))
+        for module in sorted(set(map(module_of, API)))
     ],
 )
-def test_python_api(release, module):
+def test_python_api(module):
     if module in NEEDS_TORCH:
         pytest.importorskip("transformers")
-    released = {name: line for name, line in API[release].items() if name.startswith(f"{module}:")}
+    released = {name: line for name, line in API.items() if module_of(name) == module}
     changes = breaking_changes(released, {name: describe_name(name) for name in released})
     assert not changes, "\n".join(changes)
 
 
-@pytest.mark.parametrize(
-    ("release", "file"),
-    [(r, file) for r in RELEASES for file in SNAPSHOTS if r != "0.1.0" or file == "cli.txt"],
-)
-def test_snapshot(release, file):
-    changes = breaking_changes(read_snapshot(HERE / f"v{release}" / file), current_snapshot(file))
+@pytest.mark.parametrize("file", SNAPSHOTS)
+def test_snapshot(file):
+    changes = breaking_changes(read_snapshot(PINNED / file), SNAPSHOTS[file]())
     assert not changes, "\n".join(changes)
 
 

@@ -1,8 +1,7 @@
-"""The source of each release, for tests that run it beside this version."""
+"""The releases, and the source of the last one for tests that run it beside this version."""
 
 import os
 import shutil
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -16,22 +15,14 @@ RELEASES = {
     "0.4.0": "c27c7a93",
     "0.5.0": "5d787db6",
     "0.6.0": "8e6b515d",
+    "0.7.0": "2a2bacb7",
 }
 """The commit of each release, oldest first."""
-*OLDER, NEWEST = RELEASES
+NEWEST = list(RELEASES)[-1]
 REPOSITORY = Path(__file__).parents[3]
 
-# Release 0.1.0 needs these names, which conda's builds of Python lack.
-_MEMFD_SITECUSTOMIZE = """
-import ctypes, fcntl, os
-os.MFD_CLOEXEC, os.MFD_ALLOW_SEALING, fcntl.F_ADD_SEALS = 1, 2, 1033
-os.memfd_create = lambda name, flags=1: ctypes.CDLL(None).memfd_create(name.encode(), flags)
-"""
-# Without this name, release 0.3.0 accepts no bulk connection over TCP.
-_LOWAT_SITECUSTOMIZE = "import socket; socket.TCP_NOTSENT_LOWAT = 25"
 
-
-def extract_release(tmp_path, release="0.1.0"):
+def extract_release(tmp_path, release=NEWEST):
     """Extract a release into `tmp_path / "release"` and return its PYTHONPATH.
 
     Skips the test only in a shallow clone or a source archive, which have no history.
@@ -46,8 +37,4 @@ def extract_release(tmp_path, release="0.1.0"):
     shutil.unpack_archive(archive, tmp_path / "release", filter="data")
     if (build := tmp_path / "release/native/build.py").exists():  # as `pip install` does
         subprocess.run([sys.executable, build], check=os.environ.get("KVORUM_NATIVE") == "required")
-    if release == "0.1.0" and not hasattr(os, "memfd_create"):
-        (tmp_path / "release/core/sitecustomize.py").write_text(_MEMFD_SITECUSTOMIZE)
-    if release == "0.3.0" and not hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        (tmp_path / "release/core/sitecustomize.py").write_text(_LOWAT_SITECUSTOMIZE)
     return os.pathsep.join(str(path.parent) for path in sorted(tmp_path.glob("release/*/kvorum")))
