@@ -1,4 +1,7 @@
-"""A release with host nodes goes from the last release's chart and image to these, and back."""
+"""A release with host nodes goes from the last release's chart and image to these.
+
+The first upgrade is rolled back before it reaches the last member, which would end the return.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from functools import partial
 from importlib.metadata import version
 from typing import ClassVar
 
+from kvorum.core.limits import PROTOCOL_LEVEL
 from tests.integration.support.release import NEWEST
 from tests.k8s import engine, image_build
 from tests.k8s.cluster import WAIT_S, Cluster, check
@@ -34,19 +38,13 @@ class Rollback(HostNodes):
     USES_RELEASE = True
     STEPS = (
         "install",
+        "rollback",
         "upgrade",
         "upgrade-engines",
-        "rollback",
         "replace-hosts",
-        "upgrade-again",
         "add-drives",
     )
-    NEEDS: ClassVar[dict[str, str]] = {
-        "upgrade-engines": "upgrade",
-        "rollback": "upgrade",
-        "upgrade-again": "rollback",
-        "add-drives": "upgrade-again",
-    }
+    NEEDS: ClassVar[dict[str, str]] = {"upgrade-engines": "upgrade", "add-drives": "upgrade"}
 
     def __init__(self, cluster: Cluster, shards: int) -> None:
         super().__init__(cluster, shards)
@@ -58,7 +56,6 @@ class Rollback(HostNodes):
         self._use_release()
 
     def run(self, step: str, *, is_last: bool) -> None:
-        self._failed_requests_max = self.figures()["failed_requests"]
         super().run(step, is_last=is_last)
         self._check_versions()
         # Before the reads, which leave copies on the hosts but none on the members.
@@ -70,29 +67,35 @@ class Rollback(HostNodes):
         figures = super().figures()
         return figures | {name: figures[name] + n for name, n in self._replaced_counts.items()}
 
+    def rollback(self) -> None:
+        """Helm leaves the newer CRD in place."""
+
+        def has_upgraded_member() -> bool:
+            pods = filter(is_up, self._release.pods().values())
+            return any(pod["spec"]["containers"][0]["image"].endswith(_NEW_TAG) for pod in pods)
+
+        def upgrade_and_return() -> None:
+            self._release.helm("upgrade", {"image.tag": _NEW_TAG})
+            self._cluster.until("the first member is upgraded", has_upgraded_member)
+            self._cluster.run("helm", "rollback", NAME, *WAIT)
+
+        self._use_checkout()
+        self._roll_out(upgrade_and_return)
+        self._use_release()
+
     def upgrade(self) -> None:
         """The guide's commands. The engines keep running."""
-        self._release.chart = ROOT / CHART
-        self._image, self._version = self._cluster.kubelet.image, version("kvorum")
-        crds = f"--filename={self._release.chart / 'crds'}"
-        self._kubectl("apply", "--server-side", "--force-conflicts", crds)
+        self._use_checkout()
         self._roll_out(partial(self._release.helm, "upgrade", {"image.tag": _NEW_TAG}, *WAIT))
+        self._cluster.until(
+            "the protocol level has risen",
+            lambda: self._release.kvorum("status")["protocol_level"] == PROTOCOL_LEVEL,
+        )
 
     def upgrade_engines(self) -> None:
         self._replace_engines(_NEW_TAG)
         for host in self._engines:
             self._pin(host)
-
-    def rollback(self) -> None:
-        """The engines return first, as in the guide. Helm leaves the newer CRD in place."""
-        self._replace_engines(_OLD_TAG)
-        self._use_release()
-        self._roll_out(partial(self._cluster.run, "helm", "rollback", NAME, *WAIT))
-
-    def upgrade_again(self) -> None:
-        """This time the engines go first, so no request may fail."""
-        self.upgrade_engines()
-        self.upgrade()
 
     def add_drives(self) -> None:
         """With a cold tier, the pins outlast the loss of all hosts and a crash of all members."""
@@ -107,6 +110,12 @@ class Rollback(HostNodes):
         self._cluster.kubelet.add_host(gpu_host(5))
         self._start_engine(gpu_host(5))
 
+    def _use_checkout(self) -> None:
+        self._release.chart = ROOT / CHART
+        self._image, self._version = self._cluster.kubelet.image, version("kvorum")
+        crds = f"--filename={self._release.chart / 'crds'}"
+        self._kubectl("apply", "--server-side", "--force-conflicts", crds)
+
     def _use_release(self) -> None:
         self._release.chart = self._cluster.folder / "release" / CHART
         self._release.values["image.tag"] = _OLD_TAG
@@ -114,9 +123,6 @@ class Rollback(HostNodes):
 
     def _roll_out(self, helm: Callable[[], object]) -> None:
         """Read the pins while helm replaces pods. The hosts' drives must keep their blocks."""
-        if self._engine_tag == _OLD_TAG:
-            # A client of 0.6.0 fails one store if its host leaves after all members have moved.
-            self._failed_requests_max += len(self._engines)
         batches = {host: self._store(host) for host in self._engines}
         with self._release.one_zone_at_a_time(), ThreadPoolExecutor(1) as pool:
             command = pool.submit(helm)
@@ -167,8 +173,6 @@ class Rollback(HostNodes):
         check(listed["appVersion"].startswith(self._version), f"the chart is {listed}")
 
     def _replace_engines(self, tag: str) -> None:
-        if tag == self._engine_tag:
-            return
         self._engine_tag = tag
         for host, pod in list(self._engines.items()):
             for name, count in pod.send("stats").items():
@@ -178,7 +182,11 @@ class Rollback(HostNodes):
 
     def _start_engine(self, host: Host) -> None:
         name, tagged = f"engine-{host.name}", f"{IMAGE}:{self._engine_tag}"
-        pod = ClientPod(self._cluster, name, engine, host, has_socket=True, image=tagged)
+        root = self._cluster.folder / "release" if self._engine_tag == _OLD_TAG else ROOT
+        source = root / "tests/k8s/engine.py"  # its imports must fit the image
+        pod = ClientPod(
+            self._cluster, name, engine, host, has_socket=True, image=tagged, source=source
+        )
         self._engines[host] = pod
         code, output = self._release.worker(name).container.execute(_PRINT_VERSION, WAIT_S)
         expected = NEWEST if self._engine_tag == _OLD_TAG else version("kvorum")

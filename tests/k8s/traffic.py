@@ -18,7 +18,10 @@ NAME = "worker"
 
 
 class ClientPod:
-    """A pod that runs a module, which listens on its `PORT` for commands once it is ready."""
+    """A pod that runs a module, which listens on its `PORT` for commands once it is ready.
+
+    `source` replaces the module's file, for an image of another release.
+    """
 
     def __init__(
         self,
@@ -30,12 +33,13 @@ class ClientPod:
         zone: str = "",
         has_socket: bool = False,
         image: str = "",
+        source: Path | None = None,
     ) -> None:
         self._cluster = cluster
         self._name = name
         self._port = program.PORT
         metadata = {"apiVersion": "v1", "metadata": {"name": name}}
-        files = {"main.py": Path(program.__file__).read_text(encoding="utf-8")}
+        files = {"main.py": (source or Path(program.__file__)).read_text(encoding="utf-8")}
         spec = _spec(name, program.PORT, host, zone)
         if image:
             spec["containers"][0]["image"] = image

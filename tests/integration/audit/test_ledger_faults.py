@@ -7,13 +7,11 @@ import pytest
 
 from kvorum.cli import LocalCluster
 from kvorum.client.engines.shared.audit import calls
-from kvorum.core.audit.ledger import Ledger
-from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
-from tests.integration.billing.test_durability import FREQUENT_SNAPSHOTS, operate
-from tests.integration.cli.commands import SMALL, call
+from kvorum.core.errors import KvorumError, UnavailableError
+from tests.integration.billing.test_durability import FREQUENT_SNAPSHOTS
+from tests.integration.cli.commands import SMALL
 from tests.integration.strong.test_on_etcd import etcd  # noqa: F401  # a fixture
 from tests.integration.support.audits import Auditor, auditor
-from tests.integration.support.release import RELEASES, extract_release
 from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -71,41 +69,3 @@ def test_the_ledger_and_the_names_survive_a_restart_of_all_nodes(backend, reques
             version, ledger = engines.report(3, 14, writer=7)
         assert version > before[0]
         assert "departed" in [record.name for record in ledger.engines]
-
-
-@pytest.mark.parametrize(
-    "release", ["0.5.0", *(pytest.param(x, marks=pytest.mark.release) for x in [*RELEASES][:4])]
-)
-def test_reports_start_once_shard_0_is_upgraded(release, tmp_path, monkeypatch):
-    """Old replicas halt at an unknown command. Shard 1 stays old, and follows the control feed."""
-    monkeypatch.setattr(calls, "WAIT_S", 0.1)
-    path = extract_release(tmp_path, release)
-
-    def wrap(name, command):
-        script = f'test -e {tmp_path}/{name}.new || export PYTHONPATH={path}; exec "$@"'
-        return ["sh", "-c", script, "sh", *command]
-
-    def upgrade(name):
-        (tmp_path / f"{name}.new").touch()
-        cluster.restart(name)
-
-    settings = replace(SMALL, shards=2, wrap=wrap, start_s=120)
-    with LocalCluster(settings) as cluster, auditor(cluster) as engines:
-        first, *others = (member.name for member in cluster.members if member.shard == 0)
-        assert engines.read() == engines.watch(0).result() == (0, Ledger())
-        with pytest.raises(ProtocolVersionError):
-            engines.report_once(1, 11)
-        upgrade(first)
-
-        def is_held_back():
-            with pytest.raises(KvorumError) as raised:
-                engines.report_once(1, 11)
-            return raised.value.retryable and "upgraded first" in str(raised.value)
-
-        eventually(is_held_back)
-        assert engines.read() == engines.watch(0).result() == (0, Ledger())
-        for name in others:
-            upgrade(name)
-        assert engines.stop_writer()[1].epoch
-        eventually(lambda: not operate(cluster, lambda admin: admin.set_quota("default", 1 << 30)))
-        eventually(lambda: call("status", endpoints=cluster.endpoints).code == 0)

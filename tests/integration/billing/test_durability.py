@@ -1,18 +1,15 @@
 """Usage through zone loss, restarts, migration and upgrades, each on a cluster of its own."""
 
-import logging
 import time
 from dataclasses import replace
 
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.core.errors import KvorumError
 from kvorum.core.pricing import PriceList
 from tests.integration.billing.test_metering import ONCE, PROMPT, find, opened
 from tests.integration.cli.commands import SMALL
 from tests.integration.strong.test_on_etcd import etcd  # noqa: F401  # a fixture
-from tests.integration.support.release import extract_release
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, billed, flush, report, with_admin
 
@@ -94,34 +91,3 @@ def test_usage_continues_when_every_slot_leaves_shard_0():
         eventually(lambda: client.fetch(find(client)), "a fetch")
         flush(client)
         assert billed(cluster, "chat") == times(2)
-
-
-@pytest.mark.release
-def test_billing_starts_once_shard_0_is_upgraded(tmp_path, caplog):
-    """Nodes of the release halt at an unknown command, so none may be proposed before."""
-    flag = "test -e {0}/{1}.new || export PYTHONPATH=" + extract_release(tmp_path) + '; exec "$@"'
-
-    def wrap(name, command):
-        return ["sh", "-c", flag.format(cluster.directory, name), "sh", *command]
-
-    def upgrade(name):
-        (cluster.directory / f"{name}.new").touch()
-        cluster.restart(name)
-
-    cluster = LocalCluster(replace(SMALL, wrap=wrap))
-    with cluster:
-        first, *others = (member.name for member in cluster.members)
-        with opened(cluster, "chat") as client:
-            assert client.fetch(find(client))
-        assert [one for one in caplog.records if one.levelno >= logging.WARNING] == []
-        upgrade(first)
-        with opened(cluster, "chat") as client:
-            assert client.fetch(find(client))
-            assert not client.run(client.core.operations.usage._try_report())
-            with pytest.raises(KvorumError, match="upgraded first"):
-                operate(cluster, lambda admin: admin.billing.set_prices(PriceList(2)))
-            assert operate(cluster, lambda admin: admin.set_quota("default", 1 << 30)) == ()
-            for name in others:
-                upgrade(name)
-            flush(client)
-        assert billed(cluster, "chat") == ONCE

@@ -17,7 +17,6 @@ from kvorum.tools.chaos.faults.partition import PartitionProxy
 from kvorum.v1.batching import PAYLOAD_BYTES_MAX
 from tests.integration.hosts.test_slow_holders import BulkProxy
 from tests.integration.node.rig import MIB, Caller
-from tests.integration.support.release import extract_release
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE
 
@@ -228,18 +227,11 @@ def test_a_migration_uses_the_bulk_plane(tmp_path):
         assert target[BULK] >= MIB  # strong fetches
 
 
-@pytest.mark.parametrize("other", ["released", "without-bulk"])
-def test_grpc_serves_a_member_that_has_no_bulk_calls(tmp_path, other):
+def test_grpc_serves_a_member_without_a_bulk_port(tmp_path):
     def wrap(name, command):
-        if name != B:
-            return command
-        if other == "without-bulk":
-            return [*command, "--bulk=false"]
-        return ["env", f"PYTHONPATH={released}", *command]
+        return [*command, "--bulk=false"] if name == B else command
 
-    released = extract_release(tmp_path) if other == "released" else ""
     with running(tmp_path, wrap=wrap) as rig:
-        assert (BULK in rig.counters(B)) == (other != "released")
         for tier in ("eventual", "strong"):
             for writer in "ab":
                 rig.exchange(tier, writer)

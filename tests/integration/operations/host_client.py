@@ -1,7 +1,8 @@
-"""A client of a namespace with the locality `host`, for a process of any release.
+"""A client of a namespace with the locality `host`.
 
-It reads lines of `store|pin|load NUMBER [HOST]`, and prints the node that has that prompt. Its
-connections stay open in between. Without `HOST`, it uses only the API of 0.1.0.
+As a script, it reads lines of `store|pin|load NUMBER HOST`, and prints the node that has that
+prompt. Its connections stay open in between.
+The next release's `test_upgrade.py` runs it as an old client.
 """
 
 import sys
@@ -19,11 +20,11 @@ MODEL = replace(TENSORS, head_size=16, block_tokens=128)
 """Its blocks are large enough to be pulled."""
 
 
-def new_client(endpoint, prod, host=""):
-    options = credentials(prod) | {"settings": SETTINGS}
-    if host:
-        options["settings"] = replace(SETTINGS, host=host)
-        options["policy"] = NamespacePolicy(locality="host")
+def new_client(endpoint, prod, host):
+    options = credentials(prod) | {
+        "settings": replace(SETTINGS, host=host),
+        "policy": NamespacePolicy(locality="host"),
+    }
     return Client(endpoint, namespace="on-hosts", fingerprint=MODEL, zone="a", **options)
 
 
@@ -63,8 +64,7 @@ def main(endpoint, prod):
     clients = {}
     with ExitStack() as stack:
         for line in sys.stdin:
-            action, number, *rest = line.split()
-            host = "".join(rest)
+            action, number, host = line.split()
             if host not in clients:
                 clients[host] = stack.enter_context(new_client(endpoint, Path(prod), host))
                 clients[host].connect(TIMEOUT_S)

@@ -1,6 +1,7 @@
 """What a client of this version writes before a rollback, and what the last release must then have.
 
 Each round writes the same kinds of data under other names. As a script, this checks all rounds.
+`test_upgrade.py` runs the last release's copy of that script, so keep writing what it expects.
 """
 
 import sys

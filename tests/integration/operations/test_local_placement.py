@@ -1,7 +1,6 @@
 """Local placement on clusters of real processes."""
 
 import asyncio
-import contextlib
 import json
 import random
 import secrets
@@ -13,15 +12,13 @@ import numpy as np
 import pytest
 
 from kvorum.cli.main import run
-from kvorum.client import AsyncAdmin, Client, ClientSettings, Consistency, NamespacePolicy
+from kvorum.client import Client, ClientSettings, Consistency, NamespacePolicy
 from kvorum.client.api.explain import explain
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.core.errors import UnavailableError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from kvorum.v1.zone_traffic import cross_zone_bytes
 from tests.integration.node.rig import OPAQUE, TENSORS
-from tests.integration.support.release import extract_release
 from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.slow
@@ -287,29 +284,6 @@ def test_a_missed_delete_is_found_by_the_audit():
         for zone in "ab":
             cluster.restart(f"kvorum-{zone}-0")
         eventually(lambda: zones(c, 1) == {""}, "the delete")
-
-
-@pytest.mark.release
-def test_local_placement_waits_until_no_member_runs_an_earlier_release(tmp_path):
-    released = f"PYTHONPATH={extract_release(tmp_path, '0.2.0')}"
-
-    def wrap(name, command):
-        if name == "kvorum-c-0":
-            return ["env", released, *command]
-        return ["env", "KVORUM_NODE_CROSS_ZONE_PRICE=0.02", *command]
-
-    async def switch(namespace):
-        async with AsyncAdmin(cluster.endpoints[0]) as admin:
-            assert (await admin.namespace(namespace)).policy.locality == "spread"
-            with contextlib.suppress(UnavailableError):
-                await admin.update(namespace, LOCAL)
-            return (await admin.namespace(namespace)).policy.locality
-
-    with (
-        LocalCluster(LocalSettings(wrap=wrap)) as cluster,
-        clients(cluster, None, TENSORS) as opened,
-    ):
-        assert asyncio.run(switch(opened[0].namespace)) != "local"
 
 
 def test_a_full_peer_evicts_nothing_for_a_draining_member():

@@ -1,11 +1,9 @@
-"""The supplied tokens without host nodes, and beside release 0.5.0.
+"""The supplied tokens without host nodes.
 
 The tests with real engines are in `tests/engines`.
 """
 
 import json
-import subprocess
-import sys
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,7 +16,6 @@ from kvorum.client import Client
 from kvorum.client.engines.shared.sources import count_by_source, prompt_runs
 from tests.integration.operations.observed import http_get
 from tests.integration.support.prompts import NO_HEDGING, TIMEOUT_S, Prompt, same_kv, store
-from tests.integration.support.release import extract_release
 from tests.integration.support.settling import eventually
 from tests.integration.support.supply import push_to_disk, status_json, supplied
 from tests.integration.support.values import TENSORS
@@ -27,18 +24,6 @@ pytestmark = pytest.mark.slow
 
 SETTINGS = LocalSettings(zones=1, memory_bytes=16 << 20, disk_bytes=512 << 20)
 TOKENS = 2 * TENSORS.block_tokens
-RELEASED_READER = """
-import sys
-from kvorum.client import Client
-from kvorum.core.fingerprint import opaque_fingerprint
-fingerprint = opaque_fingerprint("old", block_tokens=16)
-with Client(sys.argv[1], namespace="old", fingerprint=fingerprint) as client:
-    client.connect(20)
-    if sys.argv[2] == "store":
-        assert client.store([1] * 32, [b"a" * 65536, b"b" * 65536])
-    else:
-        assert client.fetch(client.lookup([1] * 32, budget_s=20), deadline_s=20).tokens == 32
-"""
 
 
 @contextmanager
@@ -88,31 +73,3 @@ def test_the_status_and_its_page_show_a_members_disk_and_memory(capsys, transpor
         url = status["nodes"][0]["http_url"]
         page = eventually(lambda: json.loads(http_get(f"{url}/status.json")), holds=is_sampled)
         assert page["supplied"] == status_json(cluster, capsys)["supplied"]
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("transport", ["auto", "grpc"])
-def test_a_released_node_still_counts_the_lookups_of_a_new_engine(tmp_path, capsys, transport):
-    released = f"PYTHONPATH={extract_release(tmp_path, '0.5.0')}"
-    settings = LocalSettings(zones=1, wrap=lambda _, command: ["env", released, *command])
-    with LocalCluster(settings) as cluster:
-        with connected(cluster, transport) as client:
-            store(client, prompt := Prompt.draw(2, 1))
-            client.lookup(Prompt.draw(2, 2).tokens, budget_s=TIMEOUT_S)
-            serve(client, prompt)
-        status = status_json(cluster, capsys)
-    assert status["supplied"] is None
-    assert (status["total"]["lookup_hits"], status["total"]["lookup_misses"]) == (2, 2)
-
-
-@pytest.mark.release
-def test_a_released_client_reads_from_disk_and_supplies_no_figure(tmp_path, capsys):
-    released = f"PYTHONPATH={extract_release(tmp_path, '0.5.0')}"
-    with LocalCluster(SETTINGS) as cluster:
-        command = ["env", released, sys.executable, "-c", RELEASED_READER, cluster.endpoints[0]]
-        subprocess.run([*command, "store"], check=True)
-        push_to_disk(cluster, capsys, "old")
-        subprocess.run([*command, "load"], check=True)
-        status = status_json(cluster, capsys)
-    assert status["supplied"] is None
-    assert [use["lookup_hits"] for use in status["namespaces"] if use["name"] == "old"] == [2]

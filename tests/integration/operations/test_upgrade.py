@@ -1,7 +1,7 @@
-"""Members, host nodes and clients of each release go through a rolling upgrade and a change.
+"""A cluster of the last release is upgraded node by node, while that release's clients run.
 
-Those of the last release then return to it. That fails if this version, with default settings, has
-written a log command or a stored format that the release cannot read: see CONTRIBUTING.md.
+It can return to the release until its last member is upgraded. After that the protocol level has
+risen, and the release refuses a member's state. `tests/compat` has the data of earlier releases.
 """
 
 import json
@@ -11,31 +11,27 @@ import subprocess
 import sys
 from contextlib import closing, contextmanager
 from functools import partial
-from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-import grpc
 import pytest
 
-from kvorum.consensus.machines.command import Kind
-from kvorum.node.control.auth import credentials
+from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.tools.local.ports import free_ports
-from tests.integration.operations import host_client, rollback_data, stored_files
+from tests.integration.operations import host_client, rollback_data
 from tests.integration.operations.guide import Shell, sections
 from tests.integration.support.prompts import TIMEOUT_S
-from tests.integration.support.release import NEWEST, OLDER, RELEASES, REPOSITORY, extract_release
+from tests.integration.support.release import NEWEST, extract_release
 from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1200)]
 
-WITH_HOSTS = list(RELEASES)[4:]
+RELEASED_LEVEL = 0
+"""The protocol level of the last release."""
 MEMBERS = ("kvorum-a-0", "kvorum-b-0", "kvorum-c-0")
 HOSTS = ("gpu-0", "gpu-1")
 PROMPT_BYTES = host_client.prompt_of(0).kv.nbytes
 DRIVE = "--cold-dir cold/{0} --cold-max 64MiB"
-OPT_IN_COMMANDS = {}
-"""Each `Kind` that the last release lacks, with the operator's choice that enables it."""
 
 # A snapshot normally takes 50,000 entries. This changes when one is written, but not how.
 SNAPSHOTS_ON_REQUEST = f"""#!{sys.executable}
@@ -48,11 +44,12 @@ main()
 """
 
 
-def old_program(shell, released, name, *arguments):
+def old_program(shell, released, name):
+    """Run the release's own copy of a module of this directory, whose imports fit its code."""
     command = [sys.executable, "-m", f"tests.integration.operations.{name}"]
     return subprocess.Popen(
-        [*command, *(arguments or (shell.address(7411), shell.directory / "prod"))],
-        cwd=REPOSITORY,
+        [*command, shell.address(7411), shell.directory / "prod"],
+        cwd=shell.directory / "release",
         env=os.environ | {"PYTHONPATH": released},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -60,15 +57,12 @@ def old_program(shell, released, name, *arguments):
     )
 
 
-def output_of(program):
-    with program:
-        output, _ = program.communicate()
-    assert program.returncode == 0, f"{program.args[2]} failed with the release's code"
-    return output
-
-
 def run_json(shell, command):
     return json.loads(shell.run(f"{command} --json").strip().splitlines()[-1])
+
+
+def protocol_level(shell):
+    return run_json(shell, "kvorum status")["protocol_level"]
 
 
 class Hosts:
@@ -89,16 +83,6 @@ class Hosts:
 
     def pin_on_old_host(self):
         self._request("pin 21 gpu-1")
-
-    def check_pins(self):
-        """Those of hosts of 0.5.0 reach the members before any host is upgraded."""
-
-        def pinned_prompts():
-            found = run_json(self._shell, "kvorum status")
-            sizes = (sum(x["pinned_bytes"] for x in found[kind]) for kind in ("nodes", "hosts"))
-            return [size >> 17 for size in sizes]
-
-        eventually(pinned_prompts, "two copies on both", holds=[4, 4].__eq__, deadline_s=150)
 
     def replace_all(self):
         """Pins outlive the hosts, and an old client reads them through a new one."""
@@ -130,41 +114,13 @@ class Hosts:
             on_new.delete(tokens)
             eventually(lambda: not on_old.lookup(tokens, budget_s=TIMEOUT_S).tokens, "the delete")
 
-    def use_host_token(self):
-        """The old host still copies from the new one, and does not take it for a tenant."""
-        shell = self._shell
-        assert "has the peer token" in shell.run("cat gpu-0.log")
-        shell.run("kvorum token rotate host --output prod/host.token; stop gpu-0")
-        self.start("gpu-0", flags=f"--join {shell.address(7411)} --host-token-file prod/host.token")
-        self._request("load 1 gpu-0")
-        with self._new_client("gpu-0") as on_new, self._new_client("gpu-1") as on_old:
-            assert host_client.store(on_new, 4) == "gpu-0"
-            host_client.load(on_old, 4)
-        shell.run("kvorum health gpu-0 gpu-1 --ready --wait 1m")
-        prod = shell.directory / "prod"
-        pems = (
-            (prod / one).read_bytes() for one in ("ca.pem", "nodes/gpu-0.key", "nodes/gpu-0.pem")
-        )
-        address, token = f"127.0.0.1:{self._ports['gpu-1']}", (prod / "host.token").read_text()
-        with grpc.secure_channel(address, grpc.ssl_channel_credentials(*pems)) as channel:
-            hello = channel.unary_unary("/kvorum.v1.BulkService/Hello")
-            with pytest.raises(grpc.RpcError, match="invalid bearer token"):
-                hello(b"", TIMEOUT_S, credentials(token.strip()))
-
-    def add_first(self):
-        """A client from before host nodes keeps the blocks of their namespace on the members."""
-        self.start("gpu-0")
-        with self._new_client("gpu-0") as client:
-            assert host_client.store(client, 1) == "gpu-0"
-        assert self._request("store 2").startswith("kvorum-")
-
-    def start(self, *names, python_path="", flags=""):
+    def start(self, *names, python_path=""):
         for name in names:
             self._shell.run(f"""
                 test -e prod/nodes/{name}.pem ||
                   kvorum certs issue prod --node {name} --host 127.0.0.1
                 : >{name}.out
-                PYTHONPATH={python_path} kvorum host --name {name} --zone a --drain-s 2 {flags} \\
+                PYTHONPATH={python_path} kvorum host --name {name} --zone a --drain-s 2 \\
                   --address 127.0.0.1:{self._ports[name]} --state-dir state/{name} \\
                   {DRIVE.format(name)} --share-arena-across-tenants true \\
                   --tls-ca prod/ca.pem --tls-cert prod/nodes/{name}.pem \\
@@ -191,9 +147,8 @@ class Hosts:
 
 
 class Deployment(NamedTuple):
-    """A cluster that started on `release`, whose PYTHONPATH is `released`, and its old clients."""
+    """A cluster that started on the last release, whose PYTHONPATH is `released`."""
 
-    release: str
     released: str
     shell: Shell
     hosts: Hosts
@@ -201,13 +156,14 @@ class Deployment(NamedTuple):
 
 
 @contextmanager
-def deployed(tmp_path, release):
-    released = extract_release(tmp_path, release)
+def deployed(tmp_path):
+    released = extract_release(tmp_path, NEWEST)
     setup, _, _ = sections()["Deploy"].partition("for zone in")
     with closing(Shell(tmp_path)) as shell:
         shell.run(setup)
-        shell.run(f"""
-            for zone in a b c; do PYTHONPATH={released} start kvorum-$zone-0; done
+        for member in MEMBERS:
+            shell.run(f"PYTHONPATH={released} start {member} {DRIVE.format(member)}")
+        shell.run("""
             echo hello >hello.txt
             until kvorum put hello.txt && kvorum named put greeting hello.txt --namespace config
             do sleep 1; test $SECONDS -lt 120; done
@@ -218,39 +174,23 @@ def deployed(tmp_path, release):
         ):
             assert traffic.stdout.readline().startswith(str(tmp_path / "release"))
             hosts = Hosts(shell, engine)
-            if release in WITH_HOSTS:  # only now, so that the other namespaces are on the members
-                hosts.start_old(released)
-            yield Deployment(release, released, shell, hosts, traffic)
+            hosts.start_old(released)  # only now, so that the other namespaces are on the members
+            yield Deployment(released, shell, hosts, traffic)
         shell.run("kvorum named get greeting --namespace config | cmp - hello.txt")
         shell.run("kvorum get hello.txt -o - | cmp - hello.txt")
 
 
-def upgrade_members(deployment, start_command="start {}".format):
-    release, shell = deployment.release, deployment.shell
-    for member in MEMBERS:
-        if release != "0.1.0":
-            shell.run(f"kvorum health {member} --safe-to-stop --wait 10m")
-        shell.run(f"stop {member}; {start_command(member)}")
-        shell.run(f"kvorum health {member} --ready --wait 10m")
-        if member == MEMBERS[0] and release == "0.1.0":
-            assert "must be upgraded first" in shell.run("! kvorum tenant add early")
-        if member == MEMBERS[0] and release in WITH_HOSTS:
-            deployment.hosts.check_remote_hit(10)
-    shell.section("Add a tenant")
+def restart(shell, member, variables=""):
+    """The steps of the guide. Without `variables`, the member then runs this version."""
+    shell.run(f"kvorum health {member} --safe-to-stop --wait 10m; stop {member}")
+    start(shell, member, variables)
+    shell.run(f"kvorum health {member} --ready --wait 10m")
 
 
-def upgrade_hosts(deployment):
-    release, hosts = deployment.release, deployment.hosts
-    if release not in WITH_HOSTS:
-        hosts.add_first()
-        return
-    hosts.pin_on_old_host()
-    if release == "0.5.0":
-        hosts.check_pins()
-    hosts.upgrade_one()
-    if release == "0.5.0":
-        hosts.use_host_token()
-    hosts.replace_all()
+def start(shell, member, variables=""):
+    """Start a member with an empty log."""
+    shell.run(f"cat {member}.log >>{member}.earlier.log; rm {member}.log")
+    shell.run(f"{variables} start {member} {DRIVE.format(member)}")
 
 
 def end_traffic(deployment, restarts):
@@ -260,62 +200,84 @@ def end_traffic(deployment, restarts):
     assert len(failures) <= 2 * restarts
 
 
-class Rollback:
-    """Writes with this version, and returns an upgraded cluster to the last release.
+def assert_release_refuses_state(deployment, member):
+    shell = deployment.shell
 
-    The first member keeps its whole log. The others have a snapshot of the first round of writes,
+    def files():
+        folders = (shell.directory / kind / member for kind in ("state", "cold"))
+        paths = (path for folder in folders for path in folder.rglob("*"))
+        return {path: path.read_bytes() for path in paths if path.is_file()}
+
+    shell.run(f"kvorum health {member} --safe-to-stop --wait 10m; stop {member}")
+    before = files()
+    start(shell, member, f"PYTHONPATH={deployment.released}")
+    log = shell.directory / f"{member}.log"
+    eventually(lambda: log.exists() and "invalid cluster state" in log.read_text(), "the refusal")
+    assert shell.run(f"wait $(cat {member}.pid) || echo failed").split() == ["failed"]
+    after = files()
+    assert [path for path in before | after if before.get(path) != after.get(path)] == []
+    start(shell, member)
+    shell.run(f"kvorum health {member} --ready --wait 10m")
+
+
+class Rollback:
+    """Upgrades all nodes but the last member, writes with this version, and returns.
+
+    The first member keeps its whole log. The second has a snapshot of the first round of writes,
     and a log with the second.
     """
 
+    UPGRADED = MEMBERS[:2]
+
     def __init__(self, deployment):
-        self._deployment = deployment
         self._shell = shell = deployment.shell
         self._hosts = deployment.hosts
         self._released = deployment.released
+        self._old = f"PYTHONPATH={deployment.released}"
         self._cluster = shell.address(7411), shell.directory / "prod"
-        self._replays = {}
         program = shell.directory / "snapshots/kvorum"
         program.parent.mkdir()
         program.write_text(SNAPSHOTS_ON_REQUEST)
         program.chmod(0o755)
 
     def upgrade_and_write(self):
-        """A member's drive is new, so the other zones must still refill it."""
-
-        def start_command(member):
-            path = "" if member == MEMBERS[0] else "PATH=$PWD/snapshots:$PATH"
-            return f"{path} start {member} {DRIVE.format(member)}"
-
-        upgrade_members(self._deployment, start_command)
-        upgrade_hosts(self._deployment)
+        restart(self._shell, MEMBERS[0])
+        restart(self._shell, MEMBERS[1], "PATH=$PWD/snapshots:$PATH")
+        self._hosts.pin_on_old_host()
+        self._hosts.replace_all()
         self._hosts.start("gpu-1")
         self._write_round(rollback_data.IN_SNAPSHOT)
         self._take_snapshots()
         self._write_round(rollback_data.IN_LOG)
         self._shell.run("stop gpu-1")
         rollback_data.delete_while_away(*self._cluster)
+        assert protocol_level(self._shell) == RELEASED_LEVEL
 
     def at_once(self):
-        """No node can hide what it fails to read by copying it from a peer."""
+        """The last member stays down, so the others cannot copy from it what they fail to read."""
         self._shell.run("stop gpu-0")
         self._shell.run("kill $(cat kvorum-?-0.pid); wait $(cat kvorum-?-0.pid)")
-        self._restart_members(*MEMBERS)
-        self._restart_hosts()
+        for member in self.UPGRADED:
+            start(self._shell, member, self._old)
+        self._shell.run(f"kvorum health {' '.join(self.UPGRADED)} --ready --wait 2m")
+        self._shell.run("kvorum named get greeting --namespace config | cmp - hello.txt")
+        start(self._shell, MEMBERS[2], self._old)
+        self._start_old_hosts()
 
     def one_by_one(self):
         """The order of the guide."""
         self._shell.run("stop gpu-0")
-        self._restart_hosts()
-        for member in MEMBERS:
-            self._shell.run(f"kvorum health {member} --safe-to-stop --wait 10m; stop {member}")
-            self._restart_members(member)
+        self._start_old_hosts()
+        for member in self.UPGRADED:
+            restart(self._shell, member, self._old)
 
     def check(self):
-        shell, kvorum = self._shell, f"PYTHONPATH={self._released} kvorum"
+        shell, kvorum = self._shell, f"{self._old} kvorum"
         shell.run(f"{kvorum} health {' '.join(MEMBERS + HOSTS)} --ready --wait 2m")
-        self._check_coverage()
         self._check_status(kvorum)
-        output_of(old_program(shell, self._released, "rollback_data"))
+        with old_program(shell, self._released, "rollback_data") as reader:
+            reader.communicate()
+        assert reader.returncode == 0, "the release does not read what this version wrote"
         self._hosts.load_pins()
         for first in rollback_data.ROUNDS:
             token = f'--token "$(cat tenant-{first}.token)"'
@@ -324,7 +286,7 @@ class Rollback:
             assert shown["policy"]["host_lease_s"] == rollback_data.HOST_LEASE_S
         for node in MEMBERS + HOSTS:
             pid, log = ((shell.directory / f"{node}.{end}").read_text() for end in ("pid", "log"))
-            assert f"PYTHONPATH={self._released}" in Path(f"/proc/{int(pid)}/environ").read_text()
+            assert self._old in Path(f"/proc/{int(pid)}/environ").read_text()
             assert not re.findall(r".*(?:corrupt|discarding|cannot read|malformed).*", log), node
 
     def _write_round(self, first):
@@ -335,53 +297,20 @@ class Rollback:
         """)
 
     def _take_snapshots(self):
-        state, request = (
-            self._shell.directory / "state",
-            self._shell.directory / "snapshots/requested",
-        )
-        groups = [
-            state / member / group for member in MEMBERS[1:] for group in ("control", "shard")
-        ]
-        before = set(state.glob("*/*/*.snap"))
+        state = self._shell.directory / "state" / MEMBERS[1]
+        request = self._shell.directory / "snapshots/requested"
+        groups = [state / "control", state / "shard"]
+        before = set(state.glob("*/*.snap"))
         request.touch()
         eventually(
             lambda: all({*group.glob("*.snap")} - before for group in groups), "new snapshots"
         )
         request.unlink()
 
-    def _restart_members(self, *members):
-        self._check_files(members)
-        for member in members:
-            start = f"PYTHONPATH={self._released} start {member} {DRIVE.format(member)}"
-            self._shell.run(f"mv {member}.log {member}.upgraded.log; {start}")
-        self._shell.run(f"kvorum health {' '.join(members)} --ready --wait 2m")
-
-    def _restart_hosts(self):
-        self._check_files(HOSTS)
+    def _start_old_hosts(self):
         for host in HOSTS:
-            self._shell.run(f"mv {host}.log {host}.upgraded.log")
+            self._shell.run(f"mv {host}.log {host}.earlier.log")
         self._hosts.start(*HOSTS, python_path=self._released)
-
-    def _check_files(self, nodes):
-        """The release reads every file, and reaches the same results and state from each log."""
-        shell = self._shell
-        folders = [shell.directory / kind / node for node in nodes for kind in ("state", "cold")]
-        old = json.loads(output_of(old_program(shell, self._released, "stored_files", *folders)))
-        assert old["unreadable"] == []
-        assert old["replays"] == stored_files.replays(folders)
-        assert {kind for kind in Kind if kind not in old["kinds"]} == OPT_IN_COMMANDS.keys()
-        self._replays |= old["replays"]
-
-    def _check_coverage(self):
-        """The release has read snapshots of this version, and its commands after them."""
-        expected = {
-            "control": {"CREATE_WITH_HOST_LEASE", "RECORD_AUDIT", "RECORD_HOSTS", "SET_POLICY"},
-            "shard": {"COMMIT", "DELETE", "DELETE_NAMED", "PUT_NAMED"},
-        }
-        for member, (group, kinds) in product(MEMBERS, expected.items()):
-            replay = self._replays[str(self._shell.directory / "state" / member / group)]
-            assert bool(replay["start"]) == (member != MEMBERS[0]), (member, group)
-            assert kinds <= {kind for _, kind, _ in replay["results"]}, (member, group)
 
     def _check_status(self, kvorum):
         def pinned_prompts(status):
@@ -397,31 +326,47 @@ class Rollback:
         assert not any(node["counters"][name] for node in status["nodes"] for name in losses)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("release", OLDER)
-def test_rolling_upgrade_loses_nothing_and_keeps_the_old_client(tmp_path, release):
-    with deployed(tmp_path, release) as deployment:
-        upgrade_members(deployment)
-        deployment.shell.section("Add shards")
-        upgrade_hosts(deployment)
-        end_traffic(deployment, restarts=3)
-
-
 @pytest.mark.smoke
-def test_rolling_upgrade_from_the_last_release_can_be_rolled_back(tmp_path):
-    with deployed(tmp_path, NEWEST) as deployment:
+def test_rolling_upgrade_loses_nothing_and_ends_the_return(tmp_path):
+    with deployed(tmp_path) as deployment:
+        shell, hosts = deployment.shell, deployment.hosts
+        for number, member in enumerate(MEMBERS, 10):
+            assert protocol_level(shell) == RELEASED_LEVEL
+            restart(shell, member)
+            hosts.check_remote_hit(number)
+        eventually(lambda: protocol_level(shell) == PROTOCOL_LEVEL, "the level's rise")
+        shell.section("Add a tenant")
+        hosts.pin_on_old_host()
+        hosts.upgrade_one()
+        hosts.replace_all()
+        assert_release_refuses_state(deployment, MEMBERS[0])
+        end_traffic(deployment, restarts=4)
+
+
+def test_the_release_reads_everything_until_the_last_member_is_upgraded(tmp_path):
+    with deployed(tmp_path) as deployment:
         rollback = Rollback(deployment)
         rollback.upgrade_and_write()
-        end_traffic(deployment, restarts=3)
+        end_traffic(deployment, restarts=2)
         rollback.at_once()
         rollback.check()
 
 
 @pytest.mark.release
 def test_rolling_rollback_loses_nothing_and_keeps_the_old_client(tmp_path):
-    with deployed(tmp_path, NEWEST) as deployment:
+    with deployed(tmp_path) as deployment:
         rollback = Rollback(deployment)
         rollback.upgrade_and_write()
         rollback.one_by_one()
-        end_traffic(deployment, restarts=6)
+        end_traffic(deployment, restarts=4)
         rollback.check()
+
+
+@pytest.mark.release
+def test_old_clients_follow_a_migration_after_the_upgrade(tmp_path):
+    with deployed(tmp_path) as deployment:
+        for member in MEMBERS:
+            restart(deployment.shell, member)
+        deployment.shell.section("Add shards")
+        deployment.hosts.check_remote_hit(10)
+        end_traffic(deployment, restarts=3)

@@ -1,6 +1,7 @@
 """Client traffic on both tiers that records every failure and every acknowledged write.
 
-As a script, it runs until its stdin closes and prints the result. It uses only the API of 0.1.0.
+As a script, it runs until its stdin closes and prints the result.
+The next release's `test_upgrade.py` runs it as an old client.
 """
 
 import json

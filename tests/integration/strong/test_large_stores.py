@@ -13,7 +13,7 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 from kvorum.core.errors import KvorumError, QuotaError
 from kvorum.tools.bench.certificates import Certificates
-from tests.integration.support.release import RELEASES, extract_release
+from tests.integration.support.release import extract_release
 from tests.integration.support.settling import eventually
 from tests.integration.support.values import OPAQUE
 
@@ -140,14 +140,8 @@ def test_a_peer_without_a_bulk_plane_gets_the_payload_in_messages(tmp_path):
             assert read(client, tokens) == blocks
 
 
-*OLDER, NEWEST = RELEASES
-
-
-@pytest.mark.parametrize(
-    "release", [*(pytest.param(older, marks=pytest.mark.release) for older in OLDER), NEWEST]
-)
-def test_a_peer_of_an_older_release_completes_the_quorum_and_serves_a_repair(tmp_path, release):
-    path = extract_release(tmp_path, release)
+def test_a_peer_of_the_last_release_completes_the_quorum_and_serves_a_repair(tmp_path):
+    path = extract_release(tmp_path)
 
     def wrap(name, command):
         return ["env", f"PYTHONPATH={path}", *command] if name == "kvorum-a-0" else command
