@@ -441,7 +441,7 @@ def supplied(extra: str = "") -> list[Panel]:
             "Supplied by source, in tokens per second",
             "short",
             by_source,
-            note="Remote is another host. Engines with Kvorum 0.5.0 or older report nothing.",
+            note="Remote is another host.",
         ).span(12),
     ]
 

@@ -9,7 +9,6 @@ import pytest
 import yaml
 
 from deploy.helm.generate import CHART, DEPLOY
-from kvorum.autoscaler.kubernetes.objects import KNOWS_HOST_TOKEN
 from kvorum.client.cluster.home import SOCKET_DIRECTORY
 from kvorum.core.config.setting_scopes import locality_warnings, role_warnings
 from kvorum.core.parsing.values import dial_address, split_address
@@ -160,7 +159,8 @@ def test_the_address_leads_to_the_pod_and_the_certificate_covers_it(
     arguments = subprocess.check_output(command, env=variables, text=True).split()
     assert arguments == ["host", "--address", f"{label}.{POD_DOMAIN}:7411"]
     assert split_address(dial_address(arguments[-1])) == (address, 7411)
-    assert f"*.{POD_DOMAIN}" in objects["Certificate/kv-kvorum-node-tls"]["spec"]["dnsNames"]
+    assert f"*.{POD_DOMAIN}" in objects["Certificate/kv-kvorum-host-tls"]["spec"]["dnsNames"]
+    assert f"*.{POD_DOMAIN}" not in objects["Certificate/kv-kvorum-node-tls"]["spec"]["dnsNames"]
 
 
 @pytest.mark.parametrize(("name", "role"), [(HOSTS, "host"), (MEMBERS, "node")])
@@ -283,8 +283,6 @@ def test_hosts_and_edges_mount_no_secret_of_the_members(mode):
         assert "KVORUM_CLUSTER" not in variables
         config = host_config({}, variables, "")
         assert (len(config.seeds), config.host_token_file) == (3, "/etc/kvorum/host/token")
-        assert KNOWS_HOST_TOKEN in pod["metadata"]["annotations"]
-    assert KNOWS_HOST_TOKEN in pods(objects)[MEMBERS]["metadata"]["annotations"]
     if mode == "certManager":
         edges = [
             f"kv-kvorum-edge-{n}.kv-kvorum-nodes.ml.svc.cluster.local" for n in range(EDGES_MAX)

@@ -200,8 +200,7 @@ class ControlLoop:
         """Apply each part of a decision, even if another fails."""
         self._state.goal_shards = goal.shards
         tuning = Tuning(
-            # A node of release 0.1.0, which could not serve compacted blocks, counts as degraded.
-            compact=decision.level == 1 and not survey.observed.degraded,
+            compact=decision.level == 1,
             eviction=self._settings.schedule.policy_at(now_s),
             warm=decision.warm,
         )

@@ -20,7 +20,7 @@ from kvorum.autoscaler.loop import ControlLoop
 from kvorum.autoscaler.settings import AutoscalerSettings
 from kvorum.client import AsyncAdmin
 from kvorum.client.tuning import Tuning
-from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
 
 _RESET_LEASE_S: Final = 60.0
@@ -49,11 +49,7 @@ async def run(admin: AsyncAdmin, settings: AutoscalerSettings, actuator: Actuato
     except InvalidArgumentError as error:
         error.field = f"forecast.{error.field}"
         raise
-    try:
-        state = decode_state(await admin.policies.get(STATE_POLICY))
-    except ProtocolVersionError as error:
-        error.hint = "upgrade the nodes: release 0.1.0 cannot be autoscaled"
-        raise
+    state = decode_state(await admin.policies.get(STATE_POLICY))
     resumes = state is not None and state.actuator == settings.actuator
     await actuator.check(await admin.cluster_map(), resumes=resumes)
     holder = _unique_name()

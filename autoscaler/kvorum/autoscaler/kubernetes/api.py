@@ -111,17 +111,6 @@ class Kubernetes:
             found = [pod async for pod in self._client.list(core_v1.Pod, labels=selector)]
         return [_pod(pod) for pod in found if pod.metadata and pod.metadata.ownerReferences]
 
-    async def components_without(self, cluster: str, annotation: str) -> set[str]:
-        """Return the components that have a pod which lacks an annotation and is not ending."""
-        selector: dict[str, Any] = {objects.CLUSTER_LABEL: cluster}
-        with _errors():
-            found = [pod.metadata async for pod in self._client.list(core_v1.Pod, labels=selector)]
-        return {
-            (one.labels or {}).get(objects.COMPONENT_LABEL, "")
-            for one in found
-            if one and not one.deletionTimestamp and annotation not in (one.annotations or {})
-        }
-
     async def delete_pod(self, name: str, *, grace_s: int | None = None) -> None:
         """Delete a pod if it exists; by default with its own grace period."""
         with contextlib.suppress(MissingError), _errors():

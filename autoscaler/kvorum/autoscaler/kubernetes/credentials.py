@@ -16,7 +16,7 @@ from typing import Final
 from cryptography import x509
 
 from kvorum.autoscaler.kubernetes.api import Kubernetes
-from kvorum.autoscaler.kubernetes.objects import KNOWS_HOST_TOKEN, Cluster, Versioned
+from kvorum.autoscaler.kubernetes.objects import Cluster, Versioned
 from kvorum.client import AsyncAdmin, Tls
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import SECRET_BYTES
@@ -32,8 +32,6 @@ _RENEW_AT: Final = 2 / 3
 _CHECK_S: Final = 30.0
 _CALL_S: Final = 5.0
 _CLUSTER_FILE: Final = "cluster.toml"
-_UPGRADING: Final = "upgrading"
-"""A key that the hosts' Secret has while its token is the peer token."""
 
 
 class ClusterCredentials:
@@ -66,7 +64,8 @@ class ClusterCredentials:
             return self._admin
         file = await self._cluster_file(cluster)
         token = file.admin_token
-        await self._provide_host_token(cluster.metadata.name, file)
+        # For hosts and edges. An operator replaces it in a rotation.
+        await self._ensure(cluster, "host", lambda: {"token": initial_host_token(file).encode()})
         await self._ensure(cluster, "metrics", lambda: {"token": _new_token().encode()})
         if cluster.spec.tls.generate:
             await self._issue_certificates(cluster)
@@ -108,32 +107,12 @@ class ClusterCredentials:
         (text,) = _values(name, await self._ensure(cluster, "cluster", create), _CLUSTER_FILE)
         return ClusterFile.parse(text.decode(errors="replace"))
 
-    async def _provide_host_token(self, cluster: str, file: ClusterFile) -> None:
-        """Create the Secret of hosts and edges. An operator replaces its token in a rotation.
-
-        Nodes up to 0.5.0 accept no host token. So the successors of such hosts and edges keep the
-        peer token, which their machines already have, until the last such node is gone.
-        """
-        name = f"{cluster}-host"
-        old = await self._api.secret(name) or Versioned({}, "")
-        if old.data and _UPGRADING not in old.data:
-            return
-        outdated = await self._api.components_without(cluster, KNOWS_HOST_TOKEN)
-        if outdated & {"host", "edge"} or (old.data and "node" in outdated):
-            data = {"token": file.peer_token.encode(), _UPGRADING: b"true"}
-        else:
-            data = {"token": initial_host_token(file).encode()}
-        if data != old.data:
-            await self._api.put_secret(cluster, name, old._replace(data=data))
-            _LOG.info("wrote the hosts' token: secret=%s upgrading=%s", name, _UPGRADING in data)
-
     async def _issue_certificates(self, cluster: Cluster) -> None:
         name, spec = cluster.metadata.name, cluster.spec
         members = [cluster.member(zone, n) for zone in spec.zones for n in range(spec.max_shards)]
         services = spec.domain.partition(".")[2]
         pods = services.replace(".svc.", ".pod.", 1)  # the addresses of host nodes
-        # Host nodes of 0.5.0 use the members' certificate.
-        domains = [f"*.{spec.domain}", f"{name}-resp.{services}", f"*.{pods}"]
+        domains = [f"*.{spec.domain}", f"{name}-resp.{services}"]
         # A wildcard would also match the members' addresses.
         edges = [f"{name}-edge-{n}.{spec.domain}" for n in range(EDGES_MAX)]
         wanted = {

@@ -9,8 +9,6 @@ from msgspec import Struct, field
 GROUP: Final = "kvorum.io"
 VERSION: Final = "v1alpha1"
 KIND: Final = "KvorumCluster"
-KNOWS_HOST_TOKEN: Final = "kvorum.io/knows-host-token"  # noqa: S105  # a name
-"""An annotation of the pods of members, hosts and edges, which charts up to 0.5.0 do not set."""
 COMPONENT_LABEL: Final = "app.kubernetes.io/component"
 CLUSTER_LABEL: Final = f"{GROUP}/cluster"
 ZONE_LABEL: Final = f"{GROUP}/zone"

@@ -21,7 +21,7 @@ from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.autoscaler.signals.working_set import ReuseHistogram
 from kvorum.core import limits
 from kvorum.core.config.zone_prices import GB
-from kvorum.core.errors import KvorumError, ProtocolVersionError
+from kvorum.core.errors import KvorumError
 from kvorum.core.status.histogram import Histogram
 from kvorum.placement.topology import Member
 from kvorum.v1.load_pb2 import GetLoadResponse
@@ -230,9 +230,7 @@ def _recent_hits(report: GetLoadResponse) -> float:
 def _node_problems(members: Iterable[Member], reports: Mapping[str, Report]) -> Iterator[str]:
     for member in members:
         report = reports[member.name]
-        if isinstance(report, ProtocolVersionError):
-            yield f"the release of {member.name} has no load report"
-        elif isinstance(report, KvorumError):
+        if isinstance(report, KvorumError):
             yield f"no load report from {member.name}: {report.message}"
         elif report.not_ready:
             yield f"{member.name} is not ready: {report.not_ready}"

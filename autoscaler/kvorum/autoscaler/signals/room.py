@@ -32,7 +32,6 @@ class Pins:
 
     def __init__(self, slots: SlotMap, reports: Mapping[Member, GetLoadResponse]) -> None:
         self._slots = slots
-        # Releases up to 0.5.0 do not report their pins.
         self._usages = {
             member: {PINNED_MAX: PinUsage(report.pinned_bytes_max, report.pinned_bytes)}
             for member, report in reports.items()

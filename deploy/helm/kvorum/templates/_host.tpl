@@ -1,6 +1,6 @@
 {{/* What the pods of host nodes add to _node.tpl. Each template takes the root context. */}}
 
-{{/* "true" if the release has host nodes. Values reused from an older chart have no `host`. */}}
+{{/* "true" if the release has host nodes. `host` may be null. */}}
 {{- define "kvorum.hasHosts" -}}
 {{- if (.Values.host | default dict).enabled }}true{{ end -}}
 {{- end -}}

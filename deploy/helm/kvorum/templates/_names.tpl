@@ -32,8 +32,8 @@
 {{- end -}}
 
 {{/*
-The release's PriorityClass for a component; empty for none. Takes root and component. Values reused
-from an older chart have no `lowPriority`.
+The release's PriorityClass for a component; empty for none. Takes root and component.
+`lowPriority` may be null.
 */}}
 {{- define "kvorum.priorityClass" -}}
 {{- $isLowHost := and (eq .component "host") (include "kvorum.hasHosts" .root) .root.Values.host.lowPriority -}}
@@ -46,7 +46,7 @@ from an older chart have no `lowPriority`.
 {{- ternary .Values.tls.existing.nodeSecret (printf "%s-node-tls" (include "kvorum.name" .)) (eq .Values.tls.mode "existing") -}}
 {{- end -}}
 
-{{/* The certificate of host nodes and edges. Values for an older chart have no `hostSecret`. */}}
+{{/* The certificate of host nodes and edges. `hostSecret` is optional. */}}
 {{- define "kvorum.hostSecret" -}}
 {{- $existing := .Values.tls.existing.hostSecret | default .Values.tls.existing.nodeSecret -}}
 {{- ternary $existing (printf "%s-host-tls" (include "kvorum.name" .)) (eq .Values.tls.mode "existing") -}}

@@ -1,11 +1,11 @@
 {{/* The pods of cache nodes, host nodes and edges. Each template takes root and component. */}}
 
-{{/* "true" if the pods serve Redis clients. Values reused from an older chart have no `resp`. */}}
+{{/* "true" if the pods serve Redis clients. `resp` may be null. */}}
 {{- define "kvorum.resp" -}}
 {{- if and (eq .component "node") (.root.Values.resp | default dict).enabled }}true{{ end -}}
 {{- end -}}
 
-{{/* The names of a pod's cold volumes, as JSON. Values reused from an older chart have no `volumes`. */}}
+{{/* The names of a pod's cold volumes, as JSON. `volumes` may be null. */}}
 {{- define "kvorum.coldVolumes" -}}
 {{- $names := list -}}
 {{- if and (eq .component "node") .root.Values.node.coldTier.enabled -}}
@@ -185,7 +185,7 @@ echo 1000 >/proc/self/oom_score_adj || echo "cannot raise the OOM score: the ker
 {{- $_ := set $settings "join" (include "kvorum.endpoints" .root) -}}
 {{- $_ := set $settings "host_token_file" "/etc/kvorum/host/token" -}}
 {{- end -}}
-{{- /* Charts up to 0.5.0 did not set these, so `extraEnv` may. */ -}}
+{{- /* `extraEnv` may set these instead. */ -}}
 {{- range list "pinned_max" "join" -}}
 {{- if include "kvorum.extraEnv" (merge (dict "name" (printf "KVORUM_NODE_%s" (upper .))) $) }}{{ $_ := unset $settings . }}{{ end -}}
 {{- end -}}
@@ -316,10 +316,8 @@ lifecycle:
 {{- $secrets = dict "cluster" (printf "%s-cluster" $name) "tls" (include "kvorum.nodeSecret" .root) -}}
 {{- end -}}
 {{- $_ := set $secrets "metrics" (printf "%s-metrics" $name) -}}
-{{- /* From this, the controller knows when an upgrade from 0.5.0 or earlier has ended. */ -}}
-{{- $annotations := dict "kvorum.io/knows-host-token" "true" -}}
 metadata:
-  {{- include "kvorum.podMetadata" (merge (dict "labels" $labels "annotations" $annotations) .) | nindent 2 }}
+  {{- include "kvorum.podMetadata" (merge (dict "labels" $labels) .) | nindent 2 }}
 spec:
   {{- /* The hook drains, and SIGTERM drains what is left. Freeing the arena takes up to 0.5 s per GiB. */}}
   terminationGracePeriodSeconds: {{ add $hook $drain 40 (div $arenaGib 2) }}

@@ -38,7 +38,7 @@ A pod's spec, with one container. Also takes:
 {{- end -}}
 {{- range $volume := rest $volumes -}}
 {{- $path := printf "/etc/kvorum/%s" $volume.name -}}
-{{- /* Values for an older chart may use the name of a volume that it did not have. */ -}}
+{{- /* An extra volume may have the name of one of the chart's. */ -}}
 {{- range $values.extraVolumes -}}
 {{- if eq .name $volume.name }}{{ $_ := set $volume "name" (printf "kvorum-%s" .name) }}{{ end -}}
 {{- end -}}

@@ -13,8 +13,6 @@
 {{- end -}}
 {{- if include "kvorum.hasHosts" . -}}
 {{- $hostNames = append $hostNames (printf "*.%s" (include "kvorum.podDomain" .)) -}}
-{{- /* Host nodes of 0.5.0 use the members' certificate. */ -}}
-{{- $dnsNames = append $dnsNames (printf "*.%s" (include "kvorum.podDomain" .)) -}}
 {{- end -}}
 {{- range $set := include "kvorum.statefulSets" . | fromJsonArray -}}
 {{- range until (int $.Values.maxShards) }}{{ $dnsNames = append $dnsNames (printf "%s-%d" $set .) }}{{ end -}}

@@ -34,7 +34,6 @@ class FakeKubernetes:
         self.secrets, self.events, self.deleted = {}, [], []
         self.held = Lease("", "")
         self.allows_eviction = True
-        self.unannotated = {"controller"}
 
     @property
     def current(self):
@@ -74,9 +73,6 @@ class FakeKubernetes:
 
     async def pods(self, _labels):
         return [p for p in self.running if p.shard < self.sets[f"kvorum-{p.zone}"].replicas]
-
-    async def components_without(self, _cluster, _annotation):
-        return self.unannotated
 
     async def delete_pod(self, name):
         self.deleted.append(name)

@@ -44,23 +44,20 @@ async def test_the_host_certificate_covers_hosts_and_edges_but_no_member(namespa
     assert list(problems(material, of_member)) == of_member
 
 
-@pytest.mark.parametrize(
-    "steps",
-    [
-        [("", "host")],
-        [("node", "host")],
-        [("node host", "peer"), ("node", "peer"), ("", "host"), ("host", "host")],
-        [("node edge", "peer"), ("edge", "peer"), ("", "host")],
-    ],
-)
-async def test_hosts_keep_the_peer_token_only_while_they_replace_old_ones(steps):
+async def test_the_members_certificate_covers_no_host():
     api = FakeKubernetes()
-    for outdated, expected in steps:
-        api.unannotated = {"controller", *outdated.split()}
-        await changed(api)
-        file = ClusterFile.parse(api.secrets["kvorum-cluster"].data["cluster.toml"].decode())
-        tokens = {"peer": file.peer_token, "host": initial_host_token(file)}
-        assert api.secrets["kvorum-host"].data["token"].decode() == tokens[expected]
+    api.edit(domain="kvorum-nodes.ml.svc.cluster.local")
+    await changed(api)
+    data = api.secrets["kvorum-node-tls"].data
+    material = TlsMaterial(data["ca.crt"], data["tls.crt"], data["tls.key"])
+    assert problems(material, ["10-1-2-3.ml.pod.cluster.local"])
+
+
+async def test_hosts_get_the_initial_host_token_and_a_rotated_one_stays():
+    api = FakeKubernetes()
+    await changed(api)
+    file = ClusterFile.parse(api.secrets["kvorum-cluster"].data["cluster.toml"].decode())
+    assert api.secrets["kvorum-host"].data == {"token": initial_host_token(file).encode()}
     api.secrets["kvorum-host"].data["token"] = b"rotated"
     assert await changed(api) == set()
 

@@ -14,7 +14,7 @@ from kvorum.autoscaler.signals.estimator import SignalEstimator
 from kvorum.autoscaler.signals.rates import Rates
 from kvorum.autoscaler.signals.settings import SignalSettings
 from kvorum.client.cluster.load import ClusterLoad
-from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError, UnavailableError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.status.histogram import BOUNDS_S
 from kvorum.core.status.reuse import bucket_of
 from kvorum.placement.slots import SlotMap
@@ -200,11 +200,6 @@ def test_strong_writes_in_flight_and_shards_without_slots_do_not_degrade():
         spare=1, others=others, times_s=(100, 130, 160), gauges=gauges, strong_payloads=9
     )
     assert reading.degraded == ""
-
-
-def test_node_of_an_old_release_marks_the_cluster_degraded():
-    old = {"kvorum-b-0": ProtocolVersionError("unimplemented")}
-    assert read(others=old).degraded == "the release of kvorum-b-0 has no load report"
 
 
 @pytest.mark.parametrize(
