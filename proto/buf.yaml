@@ -11,3 +11,9 @@ lint:
 breaking:
   use:
     - FILE
+    - ENUM_VALUE_NO_DELETE_UNLESS_NUMBER_RESERVED
+    - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED
+  ignore_only: # the last release defines `Publish` and the reserved numbers, but never uses them
+    ENUM_VALUE_NO_DELETE: [kvorum/v1/host.proto]
+    FIELD_NO_DELETE: [kvorum/v1/host.proto]
+    RPC_NO_DELETE: [kvorum/v1/host.proto]

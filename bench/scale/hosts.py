@@ -25,6 +25,7 @@ from kvorum.client import AsyncClient
 from kvorum.client.cluster.usage_meter import REPORT_INTERVAL_S
 from kvorum.core import limits
 from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
+from kvorum.core.status.compression import SAVING_COUNTS
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.host.link import MemberLinks
@@ -100,6 +101,7 @@ class _Host:
         self.links = MemberLinks(self.host, request_context(file.digest()), channels)
         self.ids = b""  # the listed blocks, oldest first
         counters = {f"reported_counter_{at}": 1 << 40 for at in range(_REPORTED_COUNTERS)}
+        counters |= dict.fromkeys(SAVING_COUNTS, 0)
         self._sync = host_pb2.SyncRequest(report=host_pb2.HostReport(counters=counters))
         self.lookups = _Lookups()
         self.interval_s = 0.0  # between publications, when it joined

@@ -219,7 +219,7 @@ class Node:
             monitor=cast("Any", None),
         )
         self.edges = EdgeService(context, cast("Any", None), tls=False)
-        self.namespaces = NamespaceService(context, self.membership, config.auto_replicas)
+        self.namespaces = NamespaceService(context, config.auto_replicas)
         self.replication = ReplicationService(context, self.membership, self.replicator.resend)
 
     async def run(self) -> None:
@@ -233,7 +233,7 @@ class Node:
         """Record that a peer is up."""
         name = peer.member.name
         self.membership.record_response(name, INCARNATION, draining=False)
-        self.membership.record_address(name, peer.member.address, has_local_placement=True)
+        self.membership.record_address(name, peer.member.address)
 
     def count_reads(self, chain: Chain, count: int) -> bool:
         """Count lookups and fetches of a prompt without running them; False if it is missing.

@@ -78,6 +78,7 @@ def vectors() -> list[dict[str, Any]]:
         _log(ControlMachine(), _audit()),
         _log(ControlMachine(), _host_leases()),
         _log(ControlMachine(), _host_logs()),
+        _log(ControlMachine(), _level()),
     ]
 
 
@@ -270,6 +271,12 @@ def _host_logs() -> Iterable[Step]:
     actions = (Action.DISCARD, Action.DELETE, Action.OVERWRITE, Action.UNPIN, Action.DELETE)
     changes = [host_logs.Append(HostChange("t", "n", one, 3, 9, bytes(64))) for one in actions]
     yield "changes in a new epoch", Kind.RECORD_HOSTS, host_logs.encode_body(2, changes), now
+
+
+def _level() -> Iterable[Step]:
+    now = Proposal(stamp_ms=1_000)
+    yield "level 1", Kind.RAISE_LEVEL, control.raise_level(1), now
+    yield "level 0", Kind.RAISE_LEVEL, control.raise_level(0), now
 
 
 if __name__ == "__main__":

@@ -7,10 +7,11 @@ with the same text. None is retryable: the disk, a setting or a version must cha
 from __future__ import annotations
 
 from kvorum.core.errors import InternalError, OutcomeUnknownError
+from kvorum.core.limits import PROTOCOL_LEVEL
 
 
 class UnknownCommandError(InternalError):
-    """The log or a snapshot contains data from a newer release."""
+    """The log, a snapshot or the stored cluster state contains data from a newer release."""
 
 
 class EngineMismatchError(InternalError):
@@ -35,6 +36,17 @@ class DiskFullError(InternalError):
 
 class DiskFailedError(InternalError):
     """A read, write or sync failed, so the state of the disk is unknown."""
+
+
+def check_level(level: int, source: str) -> None:
+    """Raise `UnknownCommandError` if `source` has a protocol level above this release's."""
+    if level > PROTOCOL_LEVEL:
+        raise UnknownCommandError(
+            f"{source} has protocol level {level}, "
+            f"but this release supports up to {PROTOCOL_LEVEL}",
+            field="protocol_level",
+            hint="run the release of the other members; the level never falls",
+        )
 
 
 def outcome_unknown(reason: str) -> OutcomeUnknownError:

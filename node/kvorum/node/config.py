@@ -69,7 +69,7 @@ ENVIRONMENT_PREFIX: Final = "KVORUM_NODE_"
 AWAIT_READINESS_VARIABLE: Final = "_KVORUM_AWAIT_READINESS"
 """Makes a member report "ready" when it passes its readiness check, not when it starts serving.
 
-`LocalCluster` sets it. It is no setting, because a node of an earlier release would reject that.
+`LocalCluster` sets it. It is no setting, because operators have no use for it.
 """
 
 _SERVICE_LINK: Final = re.compile(

@@ -175,7 +175,7 @@ class ClusterFile:
         }
         slots = [asdict(run) for run in self.map.slots.runs()]
         cluster = {"name": self.map.cluster, "epoch": self.map.epoch, "slots": slots}
-        if self.cross_zone_price:  # releases up to 0.2.0 reject the key
+        if self.cross_zone_price:
             cluster["cross_zone_price"] = self.cross_zone_price
         # tomli-w would write short rows as an inline array, to which an operator cannot append.
         return "\n".join(

@@ -115,7 +115,7 @@ class RedactedFile(msgspec.Struct, frozen=True):
 def initial_host_token(file: ClusterFile) -> str:
     """Return the host token that is valid until the control group holds one.
 
-    It is derived because releases up to 0.5.0 reject a cluster file with a further key.
+    It is derived, so that every cluster file implies one.
     """
     return hmac.new(file.peer_token.encode(), b"kvorum.host-token.v1", "sha256").hexdigest()
 

@@ -30,7 +30,7 @@ class _LookupModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LookupMode
     """Report, refresh and lease every block that is present."""
     LOOKUP_MODE_PEEK: _LookupMode.ValueType  # 1
     """Report the blocks without refreshing them. With `lease_ms`, the node may lease the first
-    `present_blocks`; those of 0.2.0 and 0.3.0 never do.
+    `present_blocks`.
     """
     LOOKUP_MODE_RETAIN: _LookupMode.ValueType  # 2
     """Refresh and lease the blocks, and record the order of their segments for eviction.
@@ -52,7 +52,7 @@ LOOKUP_MODE_UNSPECIFIED: LookupMode.ValueType  # 0
 """Report, refresh and lease every block that is present."""
 LOOKUP_MODE_PEEK: LookupMode.ValueType  # 1
 """Report the blocks without refreshing them. With `lease_ms`, the node may lease the first
-`present_blocks`; those of 0.2.0 and 0.3.0 never do.
+`present_blocks`.
 """
 LOOKUP_MODE_RETAIN: LookupMode.ValueType  # 2
 """Refresh and lease the blocks, and record the order of their segments for eviction.
@@ -914,7 +914,7 @@ class DeleteResponse(_message.Message):
     """
     zones: _builtins.int
     """Eventual tier: the number of zones whose members must get the request, by the current policy.
-    0 with `may_be_stale`, and from releases up to 0.6.0.
+    0 with `may_be_stale`.
     """
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
@@ -1039,7 +1039,7 @@ class PinRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     ttl_ms: _builtins.int
     """Milliseconds after which the node unpins them, at most 2^48; 0 for never. It replaces the TTL of
-    an earlier pin. Release 0.3.0 ignores it.
+    an earlier pin.
     """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:

@@ -431,7 +431,7 @@ class Answerer(_message.Message):
     cluster_incarnation: _builtins.int
     """Distinguishes clusters that were bootstrapped from the same file: a rebuilt cluster has a
     greater one. 0 before the node's first sync, and in a cluster that release 0.4.0 or earlier
-    bootstrapped. Edges and nodes of those releases omit it.
+    bootstrapped. Edges omit it.
     """
     def __init__(
         self,

@@ -152,7 +152,7 @@ class SubmitRequest(_message.Message):
     """Body of the command."""
     only_if_listed: _builtins.bool
     """For JOIN_NODE: announce a run of a listed member, and return FORBIDDEN instead of admitting any
-    other. Releases up to 0.5.0 ignore it.
+    other.
     """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
@@ -305,9 +305,7 @@ class SettleRequest(_message.Message):
     revision: _builtins.int
     """The revision."""
     barrier: _builtins.bool
-    """Also pass a read barrier, which only a member of the control group can. Releases up to 0.6.0
-    ignore it.
-    """
+    """Also pass a read barrier, which only a member of the control group can."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""

@@ -81,10 +81,6 @@ class _LocatePurposeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LocateP
     """The blocks are a prompt's, in order. Only the first gets a holder: the one that reaches furthest."""
     LOCATE_PURPOSE_EACH: _LocatePurpose.ValueType  # 1
     """Each block gets a holder."""
-    LOCATE_PURPOSE_PIN: _LocatePurpose.ValueType  # 2
-    """For hosts of 0.5.0. Each block gets a node for a second pin: a member, unless that is excluded;
-    then its earliest holder, or else the caller's usual choice.
-    """
 
 class LocatePurpose(_LocatePurpose, metaclass=_LocatePurposeEnumTypeWrapper):
     """What a host needs locations for."""
@@ -93,10 +89,6 @@ LOCATE_PURPOSE_UNSPECIFIED: LocatePurpose.ValueType  # 0
 """The blocks are a prompt's, in order. Only the first gets a holder: the one that reaches furthest."""
 LOCATE_PURPOSE_EACH: LocatePurpose.ValueType  # 1
 """Each block gets a holder."""
-LOCATE_PURPOSE_PIN: LocatePurpose.ValueType  # 2
-"""For hosts of 0.5.0. Each block gets a node for a second pin: a member, unless that is excluded;
-then its earliest holder, or else the caller's usual choice.
-"""
 Global___LocatePurpose: _TypeAlias = LocatePurpose  # noqa: Y015
 
 @_typing.final
@@ -919,13 +911,10 @@ class ChangeCursor(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     POSITIONS_FIELD_NUMBER: _builtins.int
-    SERIAL_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
-    """The member's incarnation, to which `positions` and `serial` belong; 0 at first."""
+    """The member's incarnation, to which `positions` belong; 0 at first."""
     time_ms: _builtins.int
     """Unix milliseconds on the member's clock, up to which the host has all its changes."""
-    serial: _builtins.int
-    """Counts the changes for which the member waits until hosts have applied them."""
     @_builtins.property
     def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Positions in the logs of deletes, overwrites and unpins; none at first."""
@@ -936,11 +925,10 @@ class ChangeCursor(_message.Message):
         incarnation: _builtins.int = ...,
         time_ms: _builtins.int = ...,
         positions: _abc.Iterable[_builtins.int] | None = ...,
-        serial: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "positions", b"positions", "serial", b"serial", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "positions", b"positions", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -948,7 +936,7 @@ Global___ChangeCursor: _TypeAlias = ChangeCursor  # noqa: Y015
 
 @_typing.final
 class PollChangesRequest(_message.Message):
-    """Requests the next changes, and confirms the previous ones."""
+    """Requests the next changes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -956,17 +944,8 @@ class PollChangesRequest(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     COMPLETE_MS_FIELD_NUMBER: _builtins.int
-    MAY_WAIT_FIELD_NUMBER: _builtins.int
-    IS_STARTING_FIELD_NUMBER: _builtins.int
-    LEAVE_FIELD_NUMBER: _builtins.int
     complete_ms: _builtins.int
     """Unix milliseconds up to which the caller has the changes of this member's shard."""
-    may_wait: _builtins.bool
-    """Whether the member may wait for a change."""
-    is_starting: _builtins.bool
-    """Whether the caller has not served yet, and so needs a revision from after a read barrier."""
-    leave: _builtins.bool
-    """Whether the caller is shutting down. The response is then empty."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -986,13 +965,10 @@ class PollChangesRequest(_message.Message):
         report: Global___HostReport | None = ...,
         cursor: Global___ChangeCursor | None = ...,
         complete_ms: _builtins.int = ...,
-        may_wait: _builtins.bool = ...,
-        is_starting: _builtins.bool = ...,
-        leave: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "cursor", b"cursor", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete_ms", b"complete_ms", "context", b"context", "cursor", b"cursor", "is_starting", b"is_starting", "leave", b"leave", "may_wait", b"may_wait", "report", b"report"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete_ms", b"complete_ms", "context", b"context", "cursor", b"cursor", "report", b"report"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1004,34 +980,17 @@ class PollChangesResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    ANSWERER_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
-    REVISION_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
-    CLUSTER_MS_FIELD_NUMBER: _builtins.int
-    LISTING_FIELD_NUMBER: _builtins.int
-    HOSTS_VERSION_FIELD_NUMBER: _builtins.int
-    revision: _builtins.int
-    """The control revision that the caller must apply first."""
     more: _builtins.bool
-    """Whether more changes follow, so that this response does not renew the lease."""
+    """Whether more changes follow."""
     missed: _builtins.bytes
     """Watermarks in the same format, for changes after `complete_ms` that the logs no longer have."""
-    cluster_ms: _builtins.int
-    """Unix milliseconds with which this member stamps changes now."""
-    listing: _builtins.int
-    """The caller's listing that this member has; 0 for none."""
-    hosts_version: _builtins.int
-    """Changes whenever a host starts or stops serving."""
-    @_builtins.property
-    def answerer(self) -> _common_pb2.Answerer:
-        """The responding node."""
-
     @_builtins.property
     def cursor(self) -> Global___ChangeCursor:
-        """The position after these changes."""
+        """With `more`, the cursor of the next request."""
 
     @_builtins.property
     def records(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -1040,19 +999,14 @@ class PollChangesResponse(_message.Message):
     def __init__(
         self,
         *,
-        answerer: _common_pb2.Answerer | None = ...,
         cursor: Global___ChangeCursor | None = ...,
-        revision: _builtins.int = ...,
         records: _abc.Iterable[_builtins.bytes] | None = ...,
         more: _builtins.bool = ...,
         missed: _builtins.bytes = ...,
-        cluster_ms: _builtins.int = ...,
-        listing: _builtins.int = ...,
-        hosts_version: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cursor", b"cursor"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "cluster_ms", b"cluster_ms", "cursor", b"cursor", "hosts_version", b"hosts_version", "listing", b"listing", "missed", b"missed", "more", b"more", "records", b"records", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "missed", b"missed", "more", b"more", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1128,7 +1082,7 @@ class PublishRequest(_message.Message):
 
     @_builtins.property
     def overwrites(self) -> _containers.RepeatedCompositeFieldContainer[Global___Overwrite]:
-        """For the member's own copies, and for hosts of 0.5.0; at most 1,024."""
+        """For the member's own copies; at most 1,024."""
 
     def __init__(
         self,
@@ -1472,13 +1426,10 @@ class DescribeRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
-    TO_PIN_FIELD_NUMBER: _builtins.int
     created: _builtins.int
     """The caller's creation number of the namespace, which must be the host's too."""
     lease_ms: _builtins.int
     """Milliseconds for which to lease them, at most 60,000; 0 also counts no use."""
-    to_pin: _builtins.bool
-    """From a host of 0.6.0 to a member: whether the caller needs `pinnable_bytes`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller, and the incarnation that it expects."""
@@ -1494,11 +1445,10 @@ class DescribeRequest(_message.Message):
         blocks: _edge_pb2.EdgeBlocks | None = ...,
         created: _builtins.int = ...,
         lease_ms: _builtins.int = ...,
-        to_pin: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "created", b"created", "lease_ms", b"lease_ms", "to_pin", b"to_pin"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "context", b"context", "created", b"created", "lease_ms", b"lease_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1511,9 +1461,6 @@ class DescribeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     STATS_FIELD_NUMBER: _builtins.int
-    PINNABLE_BYTES_FIELD_NUMBER: _builtins.int
-    pinnable_bytes: _builtins.int
-    """With `to_pin`, the bytes that the member can still pin in the namespace."""
     @_builtins.property
     def stats(self) -> _containers.RepeatedCompositeFieldContainer[_cache_pb2.BlockStat]:
         """One for each block; none if the node has not applied `after_change`."""
@@ -1522,11 +1469,10 @@ class DescribeResponse(_message.Message):
         self,
         *,
         stats: _abc.Iterable[_cache_pb2.BlockStat] | None = ...,
-        pinnable_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pinnable_bytes", b"pinnable_bytes", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stats", b"stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1534,7 +1480,7 @@ Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
 
 @_typing.final
 class HoldPinsRequest(_message.Message):
-    """A host's pins for a member, or a member's for a host. Hosts of 0.5.0 also send them to a host."""
+    """A host's pins for a member, or a member's for a host."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1548,7 +1494,7 @@ class HoldPinsRequest(_message.Message):
     created: _builtins.int
     """The caller's creation number of the namespace, which must be the host's too."""
     has_slots: _builtins.bool
-    """Whether `blocks` have their slots. A member must be a replica of those. False in 0.5.0."""
+    """Always true: `blocks` have their slots. A member must be a replica of those."""
     lag_ms: _builtins.int
     """`host` has applied all unpins up to this many milliseconds ago; unset if that is unknown."""
     @_builtins.property

@@ -55,11 +55,6 @@ class DirectoryServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_host__pb2.PollChangesRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_host__pb2.PollChangesResponse.FromString,
                 _registered_method=True)
-        self.Publish = channel.unary_unary(
-                '/kvorum.v1.DirectoryService/Publish',
-                request_serializer=kvorum_dot_v1_dot_host__pb2.PublishRequest.SerializeToString,
-                response_deserializer=kvorum_dot_v1_dot_host__pb2.PublishResponse.FromString,
-                _registered_method=True)
         self.Locate = channel.unary_unary(
                 '/kvorum.v1.DirectoryService/Locate',
                 request_serializer=kvorum_dot_v1_dot_host__pb2.LocateRequest.SerializeToString,
@@ -103,21 +98,14 @@ class DirectoryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PollChanges(self, request, context):
-        """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Publish(self, request, context):
-        """For hosts of 0.5.0: see `HostCall.publish`.
+        """Returns the member's own changes, with which a host migrates drives that 0.5.0 wrote.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Locate(self, request, context):
-        """For members, and hosts of 0.5.0: see `HostCall.locate`.
+        """For members: see `HostCall.locate`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -159,11 +147,6 @@ def add_DirectoryServiceServicer_to_server(servicer, server):
                     servicer.PollChanges,
                     request_deserializer=kvorum_dot_v1_dot_host__pb2.PollChangesRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_host__pb2.PollChangesResponse.SerializeToString,
-            ),
-            'Publish': grpc.unary_unary_rpc_method_handler(
-                    servicer.Publish,
-                    request_deserializer=kvorum_dot_v1_dot_host__pb2.PublishRequest.FromString,
-                    response_serializer=kvorum_dot_v1_dot_host__pb2.PublishResponse.SerializeToString,
             ),
             'Locate': grpc.unary_unary_rpc_method_handler(
                     servicer.Locate,
@@ -290,33 +273,6 @@ class DirectoryService(object):
             '/kvorum.v1.DirectoryService/PollChanges',
             kvorum_dot_v1_dot_host__pb2.PollChangesRequest.SerializeToString,
             kvorum_dot_v1_dot_host__pb2.PollChangesResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Publish(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvorum.v1.DirectoryService/Publish',
-            kvorum_dot_v1_dot_host__pb2.PublishRequest.SerializeToString,
-            kvorum_dot_v1_dot_host__pb2.PublishResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,11 +40,9 @@ class DirectoryServiceStub:
     ReadChanges: _grpc.UnaryUnaryMultiCallable[_host_pb2.ReadChangesRequest, _host_pb2.ReadChangesResponse]
     """Reads the logs for such a member. It needs the peer token."""
     PollChanges: _grpc.UnaryUnaryMultiCallable[_host_pb2.PollChangesRequest, _host_pb2.PollChangesResponse]
-    """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds."""
-    Publish: _grpc.UnaryUnaryMultiCallable[_host_pb2.PublishRequest, _host_pb2.PublishResponse]
-    """For hosts of 0.5.0: see `HostCall.publish`."""
+    """Returns the member's own changes, with which a host migrates drives that 0.5.0 wrote."""
     Locate: _grpc.UnaryUnaryMultiCallable[_host_pb2.LocateRequest, _host_pb2.LocateResponse]
-    """For members, and hosts of 0.5.0: see `HostCall.locate`."""
+    """For members: see `HostCall.locate`."""
     ListHosts: _grpc.UnaryUnaryMultiCallable[_host_pb2.ListHostsRequest, _host_pb2.ListHostsResponse]
     """Returns the hosts that this member knows. Any valid token is accepted."""
     DrainHost: _grpc.UnaryUnaryMultiCallable[_host_pb2.DrainHostRequest, _host_pb2.DrainHostResponse]
@@ -62,11 +60,9 @@ class DirectoryServiceAsyncStub(DirectoryServiceStub):
     ReadChanges: _aio.UnaryUnaryMultiCallable[_host_pb2.ReadChangesRequest, _host_pb2.ReadChangesResponse]  # type: ignore[assignment]
     """Reads the logs for such a member. It needs the peer token."""
     PollChanges: _aio.UnaryUnaryMultiCallable[_host_pb2.PollChangesRequest, _host_pb2.PollChangesResponse]  # type: ignore[assignment]
-    """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds."""
-    Publish: _aio.UnaryUnaryMultiCallable[_host_pb2.PublishRequest, _host_pb2.PublishResponse]  # type: ignore[assignment]
-    """For hosts of 0.5.0: see `HostCall.publish`."""
+    """Returns the member's own changes, with which a host migrates drives that 0.5.0 wrote."""
     Locate: _aio.UnaryUnaryMultiCallable[_host_pb2.LocateRequest, _host_pb2.LocateResponse]  # type: ignore[assignment]
-    """For members, and hosts of 0.5.0: see `HostCall.locate`."""
+    """For members: see `HostCall.locate`."""
     ListHosts: _aio.UnaryUnaryMultiCallable[_host_pb2.ListHostsRequest, _host_pb2.ListHostsResponse]  # type: ignore[assignment]
     """Returns the hosts that this member knows. Any valid token is accepted."""
     DrainHost: _aio.UnaryUnaryMultiCallable[_host_pb2.DrainHostRequest, _host_pb2.DrainHostResponse]  # type: ignore[assignment]
@@ -105,15 +101,7 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.PollChangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.PollChangesResponse, _abc.Awaitable[_host_pb2.PollChangesResponse]]:
-        """For hosts of 0.5.0: registers one, and returns the member's own changes. Waits up to two seconds."""
-
-    @_abc_1.abstractmethod
-    def Publish(
-        self,
-        request: _host_pb2.PublishRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_host_pb2.PublishResponse, _abc.Awaitable[_host_pb2.PublishResponse]]:
-        """For hosts of 0.5.0: see `HostCall.publish`."""
+        """Returns the member's own changes, with which a host migrates drives that 0.5.0 wrote."""
 
     @_abc_1.abstractmethod
     def Locate(
@@ -121,7 +109,7 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _host_pb2.LocateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_host_pb2.LocateResponse, _abc.Awaitable[_host_pb2.LocateResponse]]:
-        """For members, and hosts of 0.5.0: see `HostCall.locate`."""
+        """For members: see `HostCall.locate`."""
 
     @_abc_1.abstractmethod
     def ListHosts(

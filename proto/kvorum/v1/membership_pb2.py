@@ -26,33 +26,33 @@ from kvorum.v1 import cluster_pb2 as kvorum_dot_v1_dot_cluster__pb2
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akvorum/v1/membership.proto\x12\tkvorum.v1\x1a\x17kvorum/v1/cluster.proto\x1a\x16kvorum/v1/common.proto\"m\n\x0bJoinRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12!\n\x06member\x18\x02 \x01(\x0b\x32\x11.kvorum.v1.Member\x12\x0f\n\x07\x61s_host\x18\x03 \x01(\x08\"1\n\x0cJoinResponse\x12\r\n\x05state\x18\x01 \x01(\x0c\x12\x12\n\nhost_state\x18\x02 \x01(\x0c\"^\n\x12RetireShardRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05shard\x18\x02 \x01(\r\x12\r\n\x05\x66\x65nce\x18\x03 \x01(\x04\"&\n\x13RetireShardResponse\x12\x0f\n\x07members\x18\x01 \x03(\t\"Y\n\nCredential\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12&\n\x06tokens\x18\x02 \x03(\x0b\x32\x16.kvorum.v1.TokenDigest\x12\x10\n\x08revision\x18\x03 \x01(\x04\"6\n\x0bTokenDigest\x12\x0e\n\x06sha256\x18\x01 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x02 \x01(\x04\"W\n\x16ListCredentialsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\twith_host\x18\x02 \x01(\x08\"V\n\x17ListCredentialsResponse\x12*\n\x0b\x63redentials\x18\x01 \x03(\x0b\x32\x15.kvorum.v1.Credential\x12\x0f\n\x07unix_ms\x18\x02 \x01(\x04\"\x88\x01\n\x14SetCredentialRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12)\n\ncredential\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.Credential\x12\x19\n\x11\x64\x65lete_namespaces\x18\x03 \x01(\x08\"\'\n\x15SetCredentialResponse\x12\x0e\n\x06\x62\x65hind\x18\x01 \x03(\t2\xc8\x02\n\x11MembershipService\x12\x37\n\x04Join\x12\x16.kvorum.v1.JoinRequest\x1a\x17.kvorum.v1.JoinResponse\x12L\n\x0bRetireShard\x12\x1d.kvorum.v1.RetireShardRequest\x1a\x1e.kvorum.v1.RetireShardResponse\x12X\n\x0fListCredentials\x12!.kvorum.v1.ListCredentialsRequest\x1a\".kvorum.v1.ListCredentialsResponse\x12R\n\rSetCredential\x12\x1f.kvorum.v1.SetCredentialRequest\x1a .kvorum.v1.SetCredentialResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akvorum/v1/membership.proto\x12\tkvorum.v1\x1a\x17kvorum/v1/cluster.proto\x1a\x16kvorum/v1/common.proto\"\x85\x01\n\x0bJoinRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12!\n\x06member\x18\x02 \x01(\x0b\x32\x11.kvorum.v1.Member\x12\x0f\n\x07\x61s_host\x18\x03 \x01(\x08\x12\x16\n\x0eprotocol_level\x18\x04 \x01(\r\"1\n\x0cJoinResponse\x12\r\n\x05state\x18\x01 \x01(\x0c\x12\x12\n\nhost_state\x18\x02 \x01(\x0c\"^\n\x12RetireShardRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05shard\x18\x02 \x01(\r\x12\r\n\x05\x66\x65nce\x18\x03 \x01(\x04\"&\n\x13RetireShardResponse\x12\x0f\n\x07members\x18\x01 \x03(\t\"Y\n\nCredential\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12&\n\x06tokens\x18\x02 \x03(\x0b\x32\x16.kvorum.v1.TokenDigest\x12\x10\n\x08revision\x18\x03 \x01(\x04\"6\n\x0bTokenDigest\x12\x0e\n\x06sha256\x18\x01 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x02 \x01(\x04\"W\n\x16ListCredentialsRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\twith_host\x18\x02 \x01(\x08\"V\n\x17ListCredentialsResponse\x12*\n\x0b\x63redentials\x18\x01 \x03(\x0b\x32\x15.kvorum.v1.Credential\x12\x0f\n\x07unix_ms\x18\x02 \x01(\x04\"\x88\x01\n\x14SetCredentialRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12)\n\ncredential\x18\x02 \x01(\x0b\x32\x15.kvorum.v1.Credential\x12\x19\n\x11\x64\x65lete_namespaces\x18\x03 \x01(\x08\"\'\n\x15SetCredentialResponse\x12\x0e\n\x06\x62\x65hind\x18\x01 \x03(\t2\xc8\x02\n\x11MembershipService\x12\x37\n\x04Join\x12\x16.kvorum.v1.JoinRequest\x1a\x17.kvorum.v1.JoinResponse\x12L\n\x0bRetireShard\x12\x1d.kvorum.v1.RetireShardRequest\x1a\x1e.kvorum.v1.RetireShardResponse\x12X\n\x0fListCredentials\x12!.kvorum.v1.ListCredentialsRequest\x1a\".kvorum.v1.ListCredentialsResponse\x12R\n\rSetCredential\x12\x1f.kvorum.v1.SetCredentialRequest\x1a .kvorum.v1.SetCredentialResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorum.v1.membership_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_JOINREQUEST']._serialized_start=90
-  _globals['_JOINREQUEST']._serialized_end=199
-  _globals['_JOINRESPONSE']._serialized_start=201
-  _globals['_JOINRESPONSE']._serialized_end=250
-  _globals['_RETIRESHARDREQUEST']._serialized_start=252
-  _globals['_RETIRESHARDREQUEST']._serialized_end=346
-  _globals['_RETIRESHARDRESPONSE']._serialized_start=348
-  _globals['_RETIRESHARDRESPONSE']._serialized_end=386
-  _globals['_CREDENTIAL']._serialized_start=388
-  _globals['_CREDENTIAL']._serialized_end=477
-  _globals['_TOKENDIGEST']._serialized_start=479
-  _globals['_TOKENDIGEST']._serialized_end=533
-  _globals['_LISTCREDENTIALSREQUEST']._serialized_start=535
-  _globals['_LISTCREDENTIALSREQUEST']._serialized_end=622
-  _globals['_LISTCREDENTIALSRESPONSE']._serialized_start=624
-  _globals['_LISTCREDENTIALSRESPONSE']._serialized_end=710
-  _globals['_SETCREDENTIALREQUEST']._serialized_start=713
-  _globals['_SETCREDENTIALREQUEST']._serialized_end=849
-  _globals['_SETCREDENTIALRESPONSE']._serialized_start=851
-  _globals['_SETCREDENTIALRESPONSE']._serialized_end=890
-  _globals['_MEMBERSHIPSERVICE']._serialized_start=893
-  _globals['_MEMBERSHIPSERVICE']._serialized_end=1221
+  _globals['_JOINREQUEST']._serialized_start=91
+  _globals['_JOINREQUEST']._serialized_end=224
+  _globals['_JOINRESPONSE']._serialized_start=226
+  _globals['_JOINRESPONSE']._serialized_end=275
+  _globals['_RETIRESHARDREQUEST']._serialized_start=277
+  _globals['_RETIRESHARDREQUEST']._serialized_end=371
+  _globals['_RETIRESHARDRESPONSE']._serialized_start=373
+  _globals['_RETIRESHARDRESPONSE']._serialized_end=411
+  _globals['_CREDENTIAL']._serialized_start=413
+  _globals['_CREDENTIAL']._serialized_end=502
+  _globals['_TOKENDIGEST']._serialized_start=504
+  _globals['_TOKENDIGEST']._serialized_end=558
+  _globals['_LISTCREDENTIALSREQUEST']._serialized_start=560
+  _globals['_LISTCREDENTIALSREQUEST']._serialized_end=647
+  _globals['_LISTCREDENTIALSRESPONSE']._serialized_start=649
+  _globals['_LISTCREDENTIALSRESPONSE']._serialized_end=735
+  _globals['_SETCREDENTIALREQUEST']._serialized_start=738
+  _globals['_SETCREDENTIALREQUEST']._serialized_end=874
+  _globals['_SETCREDENTIALRESPONSE']._serialized_start=876
+  _globals['_SETCREDENTIALRESPONSE']._serialized_end=915
+  _globals['_MEMBERSHIPSERVICE']._serialized_start=918
+  _globals['_MEMBERSHIPSERVICE']._serialized_end=1246
 # @@protoc_insertion_point(module_scope)

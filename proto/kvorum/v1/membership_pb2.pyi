@@ -29,8 +29,11 @@ class JoinRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     AS_HOST_FIELD_NUMBER: _builtins.int
+    PROTOCOL_LEVEL_FIELD_NUMBER: _builtins.int
     as_host: _builtins.bool
-    """Return `host_state` even for the peer token. Releases up to 0.5.0 ignore it."""
+    """Return `host_state` even for the peer token."""
+    protocol_level: _builtins.int
+    """With `member`: the highest protocol level that it supports; at least the cluster's."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata; `map_digest` stays empty."""
@@ -45,10 +48,11 @@ class JoinRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         member: _cluster_pb2.Member | None = ...,
         as_host: _builtins.bool = ...,
+        protocol_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "member", b"member"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_host", b"as_host", "context", b"context", "member", b"member"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_host", b"as_host", "context", b"context", "member", b"member", "protocol_level", b"protocol_level"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -203,7 +207,7 @@ class ListCredentialsRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     WITH_HOST_FIELD_NUMBER: _builtins.int
     with_host: _builtins.bool
-    """Include "@host", which clients up to 0.5.0 would take for a tenant."""
+    """Include "@host"."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""

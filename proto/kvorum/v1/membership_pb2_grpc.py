@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class MembershipServiceStub(object):
-    """Members and credentials. Changes are refused while a member runs release 0.1.0.
+    """Members and credentials.
     """
 
     def __init__(self, channel):
@@ -58,7 +58,7 @@ class MembershipServiceStub(object):
 
 
 class MembershipServiceServicer(object):
-    """Members and credentials. Changes are refused while a member runs release 0.1.0.
+    """Members and credentials.
     """
 
     def Join(self, request, context):
@@ -125,7 +125,7 @@ def add_MembershipServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class MembershipService(object):
-    """Members and credentials. Changes are refused while a member runs release 0.1.0.
+    """Members and credentials.
     """
 
     @staticmethod

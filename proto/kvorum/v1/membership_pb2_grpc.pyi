@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class MembershipServiceStub:
-    """Members and credentials. Changes are refused while a member runs release 0.1.0."""
+    """Members and credentials."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -52,7 +52,7 @@ class MembershipServiceStub:
 
 @_typing.type_check_only
 class MembershipServiceAsyncStub(MembershipServiceStub):
-    """Members and credentials. Changes are refused while a member runs release 0.1.0."""
+    """Members and credentials."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Join: _aio.UnaryUnaryMultiCallable[_membership_pb2.JoinRequest, _membership_pb2.JoinResponse]  # type: ignore[assignment]
@@ -73,7 +73,7 @@ class MembershipServiceAsyncStub(MembershipServiceStub):
     """
 
 class MembershipServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Members and credentials. Changes are refused while a member runs release 0.1.0."""
+    """Members and credentials."""
 
     @_abc_1.abstractmethod
     def Join(

@@ -386,7 +386,7 @@ class ListNamedResponse(_message.Message):
     """Revision of the shard's state: a watch from here misses nothing."""
     slots: _builtins.bytes
     """The slots whose values the page covers: 2,048 bytes, with slot i in bit i % 8 of byte i / 8.
-    A list is complete if its shards cover all slots. Empty for all, and from releases up to 0.6.0.
+    A list is complete if its shards cover all slots. Empty for all.
     """
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:

@@ -207,7 +207,7 @@ class NamespacePolicy(_message.Message):
     """WRITER needs one replica and the eventual tier."""
     local: _builtins.bool
     """With WRITER, selects local placement: each zone keeps its own copies, and reads other zones
-    only if `Namespace.zone_only` is false. Releases up to 0.2.0 ignore it.
+    only if `Namespace.zone_only` is false.
     """
     prefer_latency: _builtins.bool
     """With `local` or `on_hosts`, hits in other zones are fetched even if recomputing is cheaper."""
@@ -217,12 +217,12 @@ class NamespacePolicy(_message.Message):
     """
     on_hosts: _builtins.bool
     """With SPREAD, clients keep the blocks on host nodes while there are any. With `auto_locality` it
-    says that the client expects a host node. Releases up to 0.4.0 ignore it.
+    says that the client expects a host node.
     """
     host_lease_ms: _builtins.int
     """With `on_hosts`, milliseconds for which a host node serves the namespace without the members,
     from 10 s to 24 h. 0 keeps the current value, or selects the members' `auto_host_lease_s` if
-    there is none. Releases up to 0.5.0 ignore it.
+    there is none.
     """
     def __init__(
         self,

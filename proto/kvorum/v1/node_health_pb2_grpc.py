@@ -85,8 +85,7 @@ class NodeHealthServiceServicer(object):
 
     def ListChanges(self, request, context):
         """Returns the deletes or overwrites that this node has logged since a time, so that the calling
-        member serves no outdated block from its disk. Needs the peer token. Release 0.4.0 does not
-        implement it.
+        member serves no outdated block from its disk. Needs the peer token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -43,8 +43,7 @@ class NodeHealthServiceStub:
     """
     ListChanges: _grpc.UnaryUnaryMultiCallable[_node_health_pb2.ListChangesRequest, _node_health_pb2.ListChangesResponse]
     """Returns the deletes or overwrites that this node has logged since a time, so that the calling
-    member serves no outdated block from its disk. Needs the peer token. Release 0.4.0 does not
-    implement it.
+    member serves no outdated block from its disk. Needs the peer token.
     """
     Hold: _grpc.UnaryUnaryMultiCallable[_node_health_pb2.HoldRequest, _node_health_pb2.HoldResponse]
     """Holds blocks of the calling member's zone, which has no other copy of them, until that member
@@ -70,8 +69,7 @@ class NodeHealthServiceAsyncStub(NodeHealthServiceStub):
     """
     ListChanges: _aio.UnaryUnaryMultiCallable[_node_health_pb2.ListChangesRequest, _node_health_pb2.ListChangesResponse]  # type: ignore[assignment]
     """Returns the deletes or overwrites that this node has logged since a time, so that the calling
-    member serves no outdated block from its disk. Needs the peer token. Release 0.4.0 does not
-    implement it.
+    member serves no outdated block from its disk. Needs the peer token.
     """
     Hold: _aio.UnaryUnaryMultiCallable[_node_health_pb2.HoldRequest, _node_health_pb2.HoldResponse]  # type: ignore[assignment]
     """Holds blocks of the calling member's zone, which has no other copy of them, until that member
@@ -112,8 +110,7 @@ class NodeHealthServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_node_health_pb2.ListChangesResponse, _abc.Awaitable[_node_health_pb2.ListChangesResponse]]:
         """Returns the deletes or overwrites that this node has logged since a time, so that the calling
-        member serves no outdated block from its disk. Needs the peer token. Release 0.4.0 does not
-        implement it.
+        member serves no outdated block from its disk. Needs the peer token.
         """
 
     @_abc_1.abstractmethod

@@ -48,10 +48,9 @@ class RaftServiceServicer(object):
 
     def Connect(self, request_iterator, context):
         """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
-        `kvorum-group` the group of the stream's connection 0. If the response's initial metadata has
-        `kvorum-shared`, which releases up to 0.6.0 do not send, the caller may add connections for
-        other groups. A new connection replaces the previous one of its group and caller. The stream
-        ends with its last connection.
+        `kvorum-group` the group of the stream's connection 0. The response's initial metadata has
+        `kvorum-shared`, and the caller adds connections for other groups. A new connection replaces the
+        previous one of its group and caller. The stream ends with its last connection.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

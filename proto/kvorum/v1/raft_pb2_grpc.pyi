@@ -35,10 +35,9 @@ class RaftServiceStub:
     def __new__(cls, channel: _aio.Channel) -> RaftServiceAsyncStub: ...
     Connect: _grpc.StreamStreamMultiCallable[_raft_pb2.ConnectRequest, _raft_pb2.ConnectResponse]
     """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
-    `kvorum-group` the group of the stream's connection 0. If the response's initial metadata has
-    `kvorum-shared`, which releases up to 0.6.0 do not send, the caller may add connections for
-    other groups. A new connection replaces the previous one of its group and caller. The stream
-    ends with its last connection.
+    `kvorum-group` the group of the stream's connection 0. The response's initial metadata has
+    `kvorum-shared`, and the caller adds connections for other groups. A new connection replaces the
+    previous one of its group and caller. The stream ends with its last connection.
     """
 
 @_typing.type_check_only
@@ -48,10 +47,9 @@ class RaftServiceAsyncStub(RaftServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Connect: _aio.StreamStreamMultiCallable[_raft_pb2.ConnectRequest, _raft_pb2.ConnectResponse]  # type: ignore[assignment]
     """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
-    `kvorum-group` the group of the stream's connection 0. If the response's initial metadata has
-    `kvorum-shared`, which releases up to 0.6.0 do not send, the caller may add connections for
-    other groups. A new connection replaces the previous one of its group and caller. The stream
-    ends with its last connection.
+    `kvorum-group` the group of the stream's connection 0. The response's initial metadata has
+    `kvorum-shared`, and the caller adds connections for other groups. A new connection replaces the
+    previous one of its group and caller. The stream ends with its last connection.
     """
 
 class RaftServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -64,10 +62,9 @@ class RaftServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_raft_pb2.ConnectResponse], _abc.AsyncIterator[_raft_pb2.ConnectResponse]]:
         """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
-        `kvorum-group` the group of the stream's connection 0. If the response's initial metadata has
-        `kvorum-shared`, which releases up to 0.6.0 do not send, the caller may add connections for
-        other groups. A new connection replaces the previous one of its group and caller. The stream
-        ends with its last connection.
+        `kvorum-group` the group of the stream's connection 0. The response's initial metadata has
+        `kvorum-shared`, and the caller adds connections for other groups. A new connection replaces the
+        previous one of its group and caller. The stream ends with its last connection.
         """
 
 def add_RaftServiceServicer_to_server(servicer: RaftServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -154,18 +154,21 @@ class HelloRequest(_message.Message):
     HAS_HOST_PLACEMENT_FIELD_NUMBER: _builtins.int
     HAS_AUDIT_FIELD_NUMBER: _builtins.int
     WANTS_HEALTH_FIELD_NUMBER: _builtins.int
+    PROTOCOL_LEVEL_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """Whether the caller is draining."""
     address: _builtins.str
-    """host:port at which the caller is reached; empty from release 0.1.0."""
+    """host:port at which the caller is reached."""
     has_local_placement: _builtins.bool
-    """Whether the caller's release has local placement."""
+    """Always true."""
     has_host_placement: _builtins.bool
-    """Whether the caller's release has host nodes."""
+    """Always true."""
     has_audit: _builtins.bool
-    """Whether the caller's release has audit ledgers."""
+    """Always true. A caller without it is too old, and is refused."""
     wants_health: _builtins.bool
     """Whether the response should include `health`."""
+    protocol_level: _builtins.int
+    """The highest protocol level that the caller supports. It is refused if the cluster's is higher."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -185,10 +188,11 @@ class HelloRequest(_message.Message):
         has_host_placement: _builtins.bool = ...,
         has_audit: _builtins.bool = ...,
         wants_health: _builtins.bool = ...,
+        protocol_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_audit", b"has_audit", "has_host_placement", b"has_host_placement", "has_local_placement", b"has_local_placement", "wants_health", b"wants_health"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_audit", b"has_audit", "has_host_placement", b"has_host_placement", "has_local_placement", b"has_local_placement", "protocol_level", b"protocol_level", "wants_health", b"wants_health"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -226,10 +230,13 @@ class HelloResponse(_message.Message):
     HOT_SLOTS_FIELD_NUMBER: _builtins.int
     MOVED_MEMBERS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
+    PROTOCOL_LEVEL_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """Whether it is draining."""
     unix_ms: _builtins.int
     """Its wall clock in Unix milliseconds; 0 if unknown."""
+    protocol_level: _builtins.int
+    """The highest protocol level that it supports."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -244,7 +251,9 @@ class HelloResponse(_message.Message):
 
     @_builtins.property
     def health(self) -> _node_health_pb2.GetHealthResponse:
-        """What `GetHealth` would return to the caller, if it was requested. Releases up to 0.6.0 omit it."""
+        """What `GetHealth` would return to the caller, if it was requested.
+        A member that omits it is too old, and counts as down.
+        """
 
     def __init__(
         self,
@@ -255,10 +264,11 @@ class HelloResponse(_message.Message):
         hot_slots: _abc.Iterable[_builtins.int] | None = ...,
         moved_members: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         health: _node_health_pb2.GetHealthResponse | None = ...,
+        protocol_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "draining", b"draining", "health", b"health", "hot_slots", b"hot_slots", "moved_members", b"moved_members", "unix_ms", b"unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "draining", b"draining", "health", b"health", "hot_slots", b"hot_slots", "moved_members", b"moved_members", "protocol_level", b"protocol_level", "unix_ms", b"unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

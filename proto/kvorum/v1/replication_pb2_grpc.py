@@ -107,7 +107,6 @@ class ReplicationServiceServicer(object):
 
     def ListVersions(self, request, context):
         """Returns a version of each namespace, so that the caller can skip those that have not changed.
-        Releases up to 0.4.0 do not implement it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -136,7 +135,7 @@ class ReplicationServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def MergePins(self, request, context):
-        """Applies the caller's pins and unpins; the later one wins. Release 0.1.0 does not implement it.
+        """Applies the caller's pins and unpins; the later one wins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -160,7 +159,7 @@ class ReplicationServiceServicer(object):
 
     def ReportReads(self, request, context):
         """Reports the caller's reads to the member that assigns mirrors to hot slots, and returns its
-        latest assignment. Release 0.2.0 does not implement it.
+        latest assignment.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

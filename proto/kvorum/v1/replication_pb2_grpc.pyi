@@ -38,9 +38,7 @@ class ReplicationServiceStub:
     Replicate: _grpc.StreamStreamMultiCallable[_replication_pb2.ReplicateRequest, _replication_pb2.ReplicateResponse]
     """Carries blocks and tombstones in order. One stream for each pair of members and direction."""
     ListVersions: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ListVersionsRequest, _replication_pb2.ListVersionsResponse]
-    """Returns a version of each namespace, so that the caller can skip those that have not changed.
-    Releases up to 0.4.0 do not implement it.
-    """
+    """Returns a version of each namespace, so that the caller can skip those that have not changed."""
     Digest: _grpc.UnaryUnaryMultiCallable[_replication_pb2.DigestRequest, _replication_pb2.DigestResponse]
     """Returns per-bucket digests of a namespace's blocks, which the caller compares with its own."""
     Outline: _grpc.UnaryUnaryMultiCallable[_replication_pb2.OutlineRequest, _replication_pb2.OutlineResponse]
@@ -50,7 +48,7 @@ class ReplicationServiceStub:
     absent is not reported, because it may have been evicted.
     """
     MergePins: _grpc.UnaryUnaryMultiCallable[_replication_pb2.MergePinsRequest, _replication_pb2.MergePinsResponse]
-    """Applies the caller's pins and unpins; the later one wins. Release 0.1.0 does not implement it."""
+    """Applies the caller's pins and unpins; the later one wins."""
     Resend: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ResendRequest, _replication_pb2.ResendResponse]
     """Queues blocks for replication to the caller, which lost them to corruption or wants a copy of a
     hot slot.
@@ -61,7 +59,7 @@ class ReplicationServiceStub:
     """
     ReportReads: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ReportReadsRequest, _replication_pb2.ReportReadsResponse]
     """Reports the caller's reads to the member that assigns mirrors to hot slots, and returns its
-    latest assignment. Release 0.2.0 does not implement it.
+    latest assignment.
     """
 
 @_typing.type_check_only
@@ -74,9 +72,7 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     Replicate: _aio.StreamStreamMultiCallable[_replication_pb2.ReplicateRequest, _replication_pb2.ReplicateResponse]  # type: ignore[assignment]
     """Carries blocks and tombstones in order. One stream for each pair of members and direction."""
     ListVersions: _aio.UnaryUnaryMultiCallable[_replication_pb2.ListVersionsRequest, _replication_pb2.ListVersionsResponse]  # type: ignore[assignment]
-    """Returns a version of each namespace, so that the caller can skip those that have not changed.
-    Releases up to 0.4.0 do not implement it.
-    """
+    """Returns a version of each namespace, so that the caller can skip those that have not changed."""
     Digest: _aio.UnaryUnaryMultiCallable[_replication_pb2.DigestRequest, _replication_pb2.DigestResponse]  # type: ignore[assignment]
     """Returns per-bucket digests of a namespace's blocks, which the caller compares with its own."""
     Outline: _aio.UnaryUnaryMultiCallable[_replication_pb2.OutlineRequest, _replication_pb2.OutlineResponse]  # type: ignore[assignment]
@@ -86,7 +82,7 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     absent is not reported, because it may have been evicted.
     """
     MergePins: _aio.UnaryUnaryMultiCallable[_replication_pb2.MergePinsRequest, _replication_pb2.MergePinsResponse]  # type: ignore[assignment]
-    """Applies the caller's pins and unpins; the later one wins. Release 0.1.0 does not implement it."""
+    """Applies the caller's pins and unpins; the later one wins."""
     Resend: _aio.UnaryUnaryMultiCallable[_replication_pb2.ResendRequest, _replication_pb2.ResendResponse]  # type: ignore[assignment]
     """Queues blocks for replication to the caller, which lost them to corruption or wants a copy of a
     hot slot.
@@ -97,7 +93,7 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     """
     ReportReads: _aio.UnaryUnaryMultiCallable[_replication_pb2.ReportReadsRequest, _replication_pb2.ReportReadsResponse]  # type: ignore[assignment]
     """Reports the caller's reads to the member that assigns mirrors to hot slots, and returns its
-    latest assignment. Release 0.2.0 does not implement it.
+    latest assignment.
     """
 
 class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -125,9 +121,7 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _replication_pb2.ListVersionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_replication_pb2.ListVersionsResponse, _abc.Awaitable[_replication_pb2.ListVersionsResponse]]:
-        """Returns a version of each namespace, so that the caller can skip those that have not changed.
-        Releases up to 0.4.0 do not implement it.
-        """
+        """Returns a version of each namespace, so that the caller can skip those that have not changed."""
 
     @_abc_1.abstractmethod
     def Digest(
@@ -161,7 +155,7 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _replication_pb2.MergePinsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_replication_pb2.MergePinsResponse, _abc.Awaitable[_replication_pb2.MergePinsResponse]]:
-        """Applies the caller's pins and unpins; the later one wins. Release 0.1.0 does not implement it."""
+        """Applies the caller's pins and unpins; the later one wins."""
 
     @_abc_1.abstractmethod
     def Resend(
@@ -190,7 +184,7 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_replication_pb2.ReportReadsResponse, _abc.Awaitable[_replication_pb2.ReportReadsResponse]]:
         """Reports the caller's reads to the member that assigns mirrors to hot slots, and returns its
-        latest assignment. Release 0.2.0 does not implement it.
+        latest assignment.
         """
 
 def add_ReplicationServiceServicer_to_server(servicer: ReplicationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

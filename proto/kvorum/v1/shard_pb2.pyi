@@ -35,9 +35,7 @@ class _BringScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BringScope
     BRING_SCOPE_ALL: _BringScope.ValueType  # 3
     """Blocks, to every member."""
     BRING_SCOPE_PINS: _BringScope.ValueType  # 4
-    """Pins that no member of the other shard holds. Fails with OVERLOADED if some remain. Releases up
-    to 0.6.0 treat it as BRING_SCOPE_ALL.
-    """
+    """Pins that no member of the other shard holds. Fails with OVERLOADED if some remain."""
 
 class BringScope(_BringScope, metaclass=_BringScopeEnumTypeWrapper):
     """What to copy."""
@@ -51,9 +49,7 @@ BRING_SCOPE_ZONE: BringScope.ValueType  # 2
 BRING_SCOPE_ALL: BringScope.ValueType  # 3
 """Blocks, to every member."""
 BRING_SCOPE_PINS: BringScope.ValueType  # 4
-"""Pins that no member of the other shard holds. Fails with OVERLOADED if some remain. Releases up
-to 0.6.0 treat it as BRING_SCOPE_ALL.
-"""
+"""Pins that no member of the other shard holds. Fails with OVERLOADED if some remain."""
 Global___BringScope: _TypeAlias = BringScope  # noqa: Y015
 
 @_typing.final

@@ -330,7 +330,7 @@ class FetchRequest(_message.Message):
     part: _builtins.int
     """The part number."""
     locate: _builtins.bool
-    """Send the payload's location instead of its bytes. Releases up to 0.2.0 ignore it."""
+    """Send the payload's location instead of its bytes."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""

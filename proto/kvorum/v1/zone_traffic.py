@@ -48,9 +48,7 @@ def cross_zone_bytes(counters: Mapping[str, int]) -> int:
 
 def restored_bytes(counters: Mapping[str, int]) -> int:
     """Return the payload that clients received from a node."""
-    if "delivered_bytes" not in counters:  # releases up to 0.4.0
-        return sent_bytes(counters)
-    return counters["delivered_bytes"] + counters.get("bulk_delivered_bytes", 0)
+    return counters.get("delivered_bytes", 0) + counters.get("bulk_delivered_bytes", 0)
 
 
 def sent_bytes(counters: Mapping[str, int]) -> int:

@@ -36,7 +36,6 @@ ALLOWED = {
     "DirectoryService.Attach": "member",
     "DirectoryService.Locate": "member",
     "DirectoryService.PollChanges": "member",
-    "DirectoryService.Publish": "member",
     "EdgeService.Fill": "member host edge",
     "EdgeService.ReadInvalidations": "member",
     "EdgeService.RenewEdge": "member",

@@ -4,11 +4,13 @@ import itertools
 
 import pytest
 
-from kvorum.client import NamespacePolicy
+from kvorum.cli import LocalCluster, LocalSettings
+from kvorum.client import Client, NamespacePolicy
 from kvorum.client.engines.shared.audit.link import AuditLink
 from kvorum.core.audit.ledger import Ledger, Report
 from kvorum.core.errors import KvorumError
-from tests.integration.hosts.fleet import home_of, is_restored, new_fleet, prompt_of
+from tests.integration.hosts.fleet import MIB, MODEL, home_of, is_restored, new_fleet, prompt_of
+from tests.integration.operations.test_membership import administer
 from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.settling import eventually
 
@@ -98,3 +100,26 @@ def test_a_client_can_start_while_one_member_is_left(fleet):
         eventually(lambda: not is_restored(brief, OLD), deadline_s=60)
         with fleet.engines(0, namespace="long") as (later,):
             eventually(lambda: stores_and_hits(later))
+
+
+def test_the_first_namespace_is_on_the_hosts_although_a_member_has_never_been_seen(tmp_path):
+    settings = LocalSettings(hosts=1, memory_bytes=64 * MIB, directory=tmp_path, start_s=120)
+    with LocalCluster(settings) as cluster:
+        a, b, c = cluster.members
+        cluster.kill(c.name)
+        cluster.restart(a.name)
+        cluster.restart(b.name)
+        options = {"fingerprint": MODEL, "policy": NamespacePolicy(locality="auto")}
+
+        def create():
+            try:
+                with Client([a.address, b.address], namespace="first", **options) as client:
+                    client.connect(10)
+            except KvorumError:
+                return False
+            return True
+
+        eventually(create)
+        cluster.restart(c.name)
+        namespace = administer(cluster, lambda admin: admin.get("first"))
+    assert namespace.policy.locality == "host"

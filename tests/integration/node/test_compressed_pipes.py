@@ -9,7 +9,6 @@ import pytest
 
 from kvorum.node.control.copies import wire_codec
 from kvorum.node.control.copies.wire_codec import CodedPart
-from kvorum.node.member.service import replication
 from tests.integration.node.rig import Caller, local_file, part, running, with_namespace
 from tests.integration.node.test_replication import NAMES, holds
 from tests.integration.support.settling import eventually_async
@@ -50,13 +49,8 @@ async def test_compressed_blocks_arrive_intact_and_wire_bytes_are_counted() -> N
     assert wire_bytes == cross_zone_bytes < payload_bytes / 3
 
 
-async def test_blocks_are_not_compressed_on_one_machine_or_for_an_older_peer(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_blocks_are_not_compressed_on_one_machine() -> None:
     payload_bytes, wire_bytes, _ = await carried()
-    assert wire_bytes == payload_bytes
-    monkeypatch.setattr(replication, "WIRE_CODECS", ())
-    payload_bytes, wire_bytes, _ = await carried(pipe_compression="on")
     assert wire_bytes == payload_bytes
 
 

@@ -13,13 +13,11 @@ import pytest
 
 from kvorum.client import AsyncAdmin
 from kvorum.core import limits
-from kvorum.core.errors import ProtocolVersionError
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.blocks import Stat
 from kvorum.node.member.migration import eventual
 from kvorum.node.member.replication.comparison import ReplicaComparer
 from kvorum.node.member.server import Node
-from kvorum.node.member.service import migration
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.slots import SlotMap
 from kvorum.v1 import cache_pb2
@@ -193,26 +191,6 @@ async def test_a_node_with_an_empty_disk_is_ready_once_it_has_the_blocks_in_use(
             assert not await held(third, parts[:64])
             whole_comparisons.set()
             await comes_to_hold(third, parts, BLOCKS)
-
-
-async def test_a_peer_of_an_earlier_release_is_refilled_with_all_blocks(
-    tmp_path: Path, whole_comparisons: asyncio.Event, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def unimplemented(*_: object) -> None:
-        raise ProtocolVersionError("unknown method")
-
-    monkeypatch.setattr(migration, "stored_groups", unimplemented)
-    file = with_namespace(local_file(2), 2)
-    async with with_disk(file, 0, tmp_path) as first:
-        async with with_disk(file, 1, tmp_path / "lost") as second:
-            await becomes_ready(second)
-            parts = await fill(first, second)
-        async with running(
-            file, [file.map.members[1].name], incarnation=2_000, memory=32 * MIB
-        ) as [second]:
-            await becomes_ready(second)
-            assert not whole_comparisons.is_set()
-            assert len(await held(second, parts)) == BLOCKS
 
 
 async def test_a_restarted_node_receives_no_block_that_its_disk_has(tmp_path: Path) -> None:

@@ -1,29 +1,26 @@
 """Registrations that arrive after their node was retired or replaced, or has left."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from unittest.mock import patch
 
-import grpc.aio
 import pytest
 
-from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import AsyncAdmin
 from kvorum.consensus.machines.command import Kind
 from kvorum.consensus.machines.control.commands import join_node
 from kvorum.core.errors import InvalidArgumentError, OutcomeUnknownError
+from kvorum.core.status.compression import SAVING_COUNTS
 from kvorum.node.control.cluster import join
-from kvorum.node.control.cluster.channels import request_context
-from kvorum.node.control.cluster.state import ClusterState
+from kvorum.node.control.cluster.channels import PeerChannels, request_context
+from kvorum.node.host.link import MemberLinks
 from kvorum.node.member.groups.peer_client import GroupClient
 from kvorum.tools.local.ports import free_ports
-from kvorum.v1 import host_pb2, host_pb2_grpc
+from kvorum.v1 import host_pb2
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.node.rig import CALL_S, config, local_file, running, state_of
-from tests.integration.operations.test_membership import administer
-from tests.integration.support.release import extract_release
-from tests.integration.support.settling import eventually, eventually_async
+from tests.integration.support.settling import eventually_async
 
 pytestmark = pytest.mark.slow
 
@@ -124,46 +121,22 @@ async def test_node_that_was_replaced_before_its_announcement_does_not_take_its_
 
 async def test_late_poll_does_not_bring_back_a_host_that_has_left():
     file, address = local_file(), f"127.0.0.1:{free_ports(1)[0]}"
+    report = host_pb2.HostReport(counters=dict.fromkeys(SAVING_COUNTS, 0))
+    channels = PeerChannels(config(), file.peer_token, None)
 
-    async def poll(incarnation, *, leave=False):
+    async def call(incarnation, **request):
         host = host_pb2.Host(name="host", zone="a", address=address, incarnation=incarnation)
-        request = host_pb2.PollChangesRequest(
-            context=request_context(file.digest()), report={"host": host}, leave=leave
-        )
-        await host_pb2_grpc.DirectoryServiceStub(channel).PollChanges(
-            request, timeout=CALL_S, metadata=[("authorization", f"Bearer {file.peer_token}")]
-        )
+        with closing(MemberLinks(host, request_context(file.digest()), channels)) as links:
+            await links.call(file.map.members[0], host_pb2.HostCall(**request), CALL_S)
 
-    async with running(file) as [node], grpc.aio.insecure_channel(node.address) as channel:
-        await poll(1, leave=True)
-        with pytest.raises(grpc.aio.AioRpcError, match="has left"):
-            await poll(1)
-        assert not node._control.hosts.hosts
-        await poll(2)
-        assert list(node._control.hosts.hosts) == ["host"]
-
-
-@pytest.mark.release
-@pytest.mark.timeout(900)
-def test_replica_of_release_0_5_follows_registrations_and_a_retirement(tmp_path, backend):
-    """With two zones, each commit of the embedded backend needs the old replica."""
-    old = ["env", f"PYTHONPATH={extract_release(tmp_path, '0.5.0')}"]
-    settings = LocalSettings(
-        zones=2,
-        memory_bytes=16 << 20,
-        directory=tmp_path / "cluster",
-        start_s=180,
-        node_flags={name.replace("_", "-"): value for name, value in backend.items()},
-        wrap=lambda name, command: [*old, *command] if "-b-" in name else command,
-    )
-
-    def stored_maps():
-        return [ClusterState.load(cluster.directory / f"state/kvorum-{z}-0").map for z in "ab"]
-
-    with LocalCluster(settings) as cluster:
-        shard = cluster.add_shard()
-        cluster.kill("kvorum-a-1")
-        cluster.move("kvorum-a-1")
-        eventually(stored_maps, holds=lambda maps: set(maps[1].members) == set(cluster.members))
-        assert len(administer(cluster, lambda admin: admin.shards.retire(shard))) == 2
-        eventually(stored_maps, holds=lambda maps: maps[0] == maps[1] and len(maps[0].members) == 2)
+    async with running(file) as [node]:
+        try:
+            await call(1, sync={"report": report})
+            await call(1, leave=True)
+            with pytest.raises(InvalidArgumentError, match="has left"):
+                await call(1, sync={"report": report})
+            assert not node._control.hosts.hosts
+            await call(2, sync={"report": report})
+            assert list(node._control.hosts.hosts) == ["host"]
+        finally:
+            await channels.close()

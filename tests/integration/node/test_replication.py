@@ -16,6 +16,7 @@ import pytest
 
 from kvorum.core import errors
 from kvorum.core.errors import MapMismatchError
+from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.member.server import Node
 from kvorum.placement.cluster_file import ClusterFile
@@ -268,6 +269,9 @@ def hello(file: ClusterFile, **caller: object) -> replication_pb2.HelloRequest:
     return replication_pb2.HelloRequest(
         context=common_pb2.RequestContext(protocol_version=1, map_digest=file.digest()),
         caller=common_pb2.Answerer(**{"node": NAMES[1], "zone": "b", "incarnation": 7, **caller}),  # type: ignore[arg-type]
+        address=file.map.member(NAMES[1]).address,
+        has_audit=True,
+        protocol_level=PROTOCOL_LEVEL,
     )
 
 

@@ -31,7 +31,6 @@ from kvorum.core.keys import named_slot
 from kvorum.node.control.cluster.control_view import ControlView
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.groups import control_client
-from kvorum.node.member.service.groups import GroupService
 from kvorum.tools.backup.restore import RestoreRun
 from kvorum.v1 import cache_pb2, common_pb2, named_pb2, named_pb2_grpc, namespace_pb2
 from tests.integration.node.rig import OPAQUE, Caller, local_file, part, running
@@ -133,7 +132,7 @@ async def test_a_delete_by_an_earlier_creation_is_applied_but_not_confirmed():
             request = on_blocks(cache_pb2.DeleteRequest, behind, block)
             doubtful = await behind.call(behind.cache.Delete, request)
             assert (doubtful.deleted_blocks, doubtful.may_be_stale) == ([1], True)
-            assert doubtful.unconfirmed_hosts == ["kvorum-c-0"]  # for clients of release 0.6.0
+            assert doubtful.unconfirmed_hosts == ["kvorum-c-0"]  # for plain gRPC clients
             unpin = on_blocks(cache_pb2.UnpinRequest, behind, block)
             assert (await behind.call(behind.cache.Unpin, unpin)).may_be_stale
             done = await healthy.call(healthy.cache.Delete, request)
@@ -152,22 +151,14 @@ async def test_a_client_in_its_zone_opens_the_current_creation():
                 await client.connect(30.0)
 
 
-@pytest.mark.parametrize("has_barrier", [True, False], ids=["current", "release 0.6.0"])
-async def test_a_member_of_another_shard_confirms_through_the_control_group(has_barrier):
-    settle = GroupService.Settle
-
-    async def settle_as_released(service, request, context):
-        request.barrier &= has_barrier
-        return await settle(service, request, context)
-
-    with patch.object(GroupService, "Settle", settle_as_released):
-        async with cluster(zones=1, shards=2) as (nodes, (healthy, behind)):
-            await healthy.create("old")
-            assert await names_at(behind) == ["old"]
-            async with stale(nodes[1]):
-                await healthy.create("new")
-                with pytest.raises(UnavailableError):
-                    await names_at(behind)
+async def test_a_member_of_another_shard_confirms_through_the_control_group():
+    async with cluster(zones=1, shards=2) as (nodes, (healthy, behind)):
+        await healthy.create("old")
+        assert await names_at(behind) == ["old"]
+        async with stale(nodes[1]):
+            await healthy.create("new")
+            with pytest.raises(UnavailableError):
+                await names_at(behind)
 
 
 async def test_strong_values_of_a_later_creation_are_not_called_absent():

@@ -113,7 +113,7 @@ def problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tup
             yield Health.DEGRADED, f"the payload disk of {name} failed"
         elif conditions := drive_faults(node.counters) + active_conditions(node.counters):
             yield from ((Health.DEGRADED, f"node {name}: {text}") for text in conditions)
-        elif not node.counters.get("ready", 1):  # older releases do not report it
+        elif not node.counters.get("ready"):
             yield Health.DEGRADED, f"node {name} is not ready; `kvorum health` shows why"
         elif node.counters.get("replication_stopped_peers") and node.info.shard not in incomplete:
             yield Health.DEGRADED, f"replication from {name} has stopped; check its log and clock"

@@ -115,12 +115,6 @@ class Credentials:
         listed = await self._list()
         absent = membership_pb2.Credential(principal=principal)
         known = next((one for one in listed.credentials if one.principal == principal), absent)
-        if principal == HOST and known is absent:
-            raise InvalidArgumentError(
-                "members of release 0.5.0 or earlier have no host token",
-                field="members",
-                hint="upgrade them first",
-            )
         if must_exist and not known.tokens and principal != HOST:
             tenants = (one for one in await self.all() if one.is_tenant)
             raise InvalidArgumentError(

@@ -11,7 +11,6 @@ from kvorum.client.cluster.attempts import successes
 from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.transport.rpc import RpcClient
-from kvorum.core.errors import ProtocolVersionError, UnauthenticatedError
 from kvorum.core.limits import CALL_S_MAX
 from kvorum.core.status.host_status import current_problem
 from kvorum.placement.topology import Member
@@ -54,10 +53,7 @@ async def list_hosts(rpc: RpcClient, discovery: MapDiscovery, timeout_s: float) 
 
     async def call(member: Member) -> host_pb2.ListHostsResponse:
         method = rpc.link(member).directory.ListHosts
-        try:
-            return await rpc.unary_untracked(member.name, method, request, timeout_s)
-        except ProtocolVersionError:  # its release has no host nodes
-            return host_pb2.ListHostsResponse()
+        return await rpc.unary_untracked(member.name, method, request, timeout_s)
 
     calls = [partial(call, member) for member in cluster_map.shard_members(_CONTROL_SHARD)]
     states = [state for response in await successes(calls, _GRACE_S) for state in response.hosts]
@@ -89,10 +85,7 @@ async def host_health(
 ) -> NodeHealth:
     """Return a host node's checks without sending it the token."""
     node = Member(host.name, host.zone, 0, host.address)
-    try:
-        return await node_health(rpc.without_token(), node, digest, timeout_s)
-    except UnauthenticatedError:  # release 0.5.0 needs the token itself, so use its latest report
-        return NodeHealth(host.name, (), (host.problem,) if host.problem else (), ())
+    return await node_health(rpc.without_token(), node, digest, timeout_s)
 
 
 def _info(state: host_pb2.HostState) -> HostInfo:

@@ -8,7 +8,6 @@ from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import (
     DeadlineError,
     IncarnationError,
-    ProtocolVersionError,
     UnavailableError,
 )
 from kvorum.placement.topology import Member
@@ -45,9 +44,6 @@ async def node_health(
     try:
         response = await rpc.unary_untracked(member.name, method, request, timeout_s)
         await rpc.check_answerer(member, response.answerer)
-    except ProtocolVersionError:
-        unknown = ("its release has no health checks",)
-        return NodeHealth(member.name, (), unknown, unknown)
     except (UnavailableError, DeadlineError, IncarnationError) as error:
         silent = (f"no response: {error.message}",)
         return NodeHealth(member.name, silent, silent, silent)

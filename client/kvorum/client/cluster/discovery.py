@@ -25,7 +25,6 @@ from kvorum.client.types.metadata import (
     check_namespace,
     choose_map,
     fingerprint_message,
-    infer_incarnation,
     is_strong,
     parse_map,
     replica_count,
@@ -131,12 +130,7 @@ class MapDiscovery:
             self._rpc.reload_token(self._token_file)
         members = one_per_zone(known.map, known.zone) if known else ()
         addresses = dict.fromkeys((*self._endpoints, *(m.address for m in members)))
-        response = choose_map(await self._fetch_from_all(list(addresses)))
-        if known is not None:
-            infer_incarnation(
-                response, known.map_digest, known.map.members, known.cluster_incarnation
-            )
-        return response
+        return choose_map(await self._fetch_from_all(list(addresses)))
 
     async def is_confirmed(self, response: cluster_pb2.GetTopologyResponse) -> bool:
         """Return whether most members of a map's control group report that very map."""
@@ -146,12 +140,7 @@ class MapDiscovery:
             reports = await successes(attempts, _GRACE_S)
         except KvorumError:
             return False
-        incarnation = response.answerer.cluster_incarnation
-        votes = 0
-        for report in reports:
-            infer_incarnation(report, response.map_digest, members, incarnation)
-            if _version(report) == _version(response):
-                votes += 1
+        votes = sum(_version(report) == _version(response) for report in reports)
         return 2 * votes > len(members)
 
     async def _fetch_from_all(
@@ -277,8 +266,7 @@ class Bootstrap:
     def is_rolled_back(self) -> bool:
         """Whether that has lasted for `_ROLLBACK_S`.
 
-        The incarnation does not show a rebuild by release 0.4.0 or earlier, nor a return to
-        snapshots of the disks.
+        The incarnation does not show a return to snapshots of the disks.
         """
         return time.monotonic() >= self._older_since + _ROLLBACK_S
 

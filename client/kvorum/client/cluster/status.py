@@ -95,6 +95,8 @@ async def _status(
         round_trip_s=dict(response.round_trip_s),
         prices=_prices(response.prices) if response.HasField("prices") else None,
         audits=tuple(map(describe_audit, response.audits)),
+        protocol_level=response.protocol_level,
+        protocol_level_max=response.protocol_level_max,
     )
 
 

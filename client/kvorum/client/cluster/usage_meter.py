@@ -26,7 +26,6 @@ from kvorum.core import limits
 from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
-    ProtocolVersionError,
     UnavailableError,
 )
 from kvorum.core.fingerprint import Fingerprint
@@ -214,11 +213,6 @@ class UsageMeter:
                 if self._unconfirmed is not None:
                     await self._call(lambda stub: stub.ReportUsage, self._unconfirmed)
                     self._unconfirmed = None
-        except ProtocolVersionError:  # no node has the service, so the cluster does not bill
-            with self._lock:
-                self._deliveries, self._held_blocks, self._dropped = {}, 0, 0
-                self._spans.clear()
-            self._unconfirmed = None
         except InvalidArgumentError as error:  # a retry would block all later reports
             _LOG.warning("usage report rejected: %s", error)
             self._unconfirmed = None
@@ -259,7 +253,6 @@ class UsageMeter:
         """Try the host node, and then each member of the control group from the last to respond.
 
         Raises:
-            ProtocolVersionError: none of them has the service.
             KvorumError: none of them served the request.
         """
         self._meta = meta = self._current_meta() or self._meta
@@ -272,7 +265,7 @@ class UsageMeter:
                 call = method(self._rpc.link(meta.home).usage)
                 return await self._rpc.unary_untracked(meta.home.name, call, request, _ATTEMPT_S)
         members = [one for one in meta.map.members if one.shard == _CONTROL_SHARD]
-        failure: KvorumError = ProtocolVersionError("no node has UsageService")
+        failure: KvorumError = UnavailableError("shard 0 has no members")
         for number in range(self._node, self._node + len(members)):
             member = members[number % len(members)]
             try:
@@ -280,6 +273,5 @@ class UsageMeter:
                 return await self._rpc.unary_untracked(member.name, call, request, _ATTEMPT_S)
             except KvorumError as error:
                 self._node = number + 1
-                if not isinstance(error, ProtocolVersionError):
-                    failure = error
+                failure = error
         raise failure

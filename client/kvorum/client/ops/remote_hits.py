@@ -1,7 +1,7 @@
 """Extends a lookup and a fetch at the client's home to the blocks of other hosts.
 
 The home does the work, so the client has no connection to any other host. Its two methods travel as
-bulk calls, which cost an engine's process far less than gRPC. A host of 0.6.0 needs gRPC.
+bulk calls, which cost an engine's process far less than gRPC.
 """
 
 from __future__ import annotations
@@ -108,11 +108,7 @@ class RemoteHits:
             return None if error.field == CALLS_FIELD else hit
         return None if response is None else self._accept(lookup, response)
 
-    def _look_up_on(
-        self, lookup: _RemoteLookup, conn: Connection
-    ) -> host_pb2.LookupRemoteResponse | None:
-        if not conn.supports_calls:
-            return None
+    def _look_up_on(self, lookup: _RemoteLookup, conn: Connection) -> host_pb2.LookupRemoteResponse:
         timeouts = Timeouts(lookup.deadline, lookup.deadline - lookup.sent_at)
         call = Call(conn, Method.LOOKUP_REMOTE, self._bulk.metadata, timeouts)
         response = host_pb2.LookupRemoteResponse()

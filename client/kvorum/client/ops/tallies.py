@@ -15,7 +15,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from functools import partial
 from typing import Final, NoReturn
 
@@ -275,12 +275,9 @@ class TallySender:
         timeouts = Timeouts(deadline, _SEND_S)
 
         def send(conn: Connection) -> bool:
-            if not conn.supports_tallies:
-                return True  # an older node has counted the requests instead
             handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
-            sent = tally if conn.supports_supply else replace(tally, supply={})
-            body, count = pack_tally(sent), len(sent.missed_blocks)
-            flags = (QUIET if quiet else 0) | (SUPPLY if sent.supply else 0)
+            body, count = pack_tally(tally), len(tally.missed_blocks)
+            flags = (QUIET if quiet else 0) | (SUPPLY if tally.supply else 0)
             number = conn.send(
                 Opcode.TALLY, body, timeouts, handle=handle, count=count, flags=flags
             )

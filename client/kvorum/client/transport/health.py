@@ -28,7 +28,7 @@ _LOG: Final = logging.getLogger(__name__)
 _DRAINING_S: Final = 2.0
 _ROUND_TRIP_DECAY: Final = 0.95
 _STATE_NAMES: Final = {BreakerState.SUSPECT: "doubted", BreakerState.PROBING: "half-open"}
-"""Values of `NodeStatus.breaker` released in 0.1.0."""
+"""The documented values of `NodeStatus.breaker` that differ from the states' names."""
 
 
 class LatencyTracker:

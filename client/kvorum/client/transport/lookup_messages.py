@@ -31,7 +31,7 @@ class LookupQuery(NamedTuple):
         successors: the first key after each segment, for `RETAIN` and `ANNOUNCE`.
         quiet: whether the client needs no response.
         is_partial: whether segments are omitted or other nodes are queried too. Shared-memory
-            locations would then be unused, and an older node would count them as reads.
+            locations would then be unused.
         is_repeated: whether other replicas were sent all these segments before.
         locates_parts: whether to request `PartLocations`.
     """

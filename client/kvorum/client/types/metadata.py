@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -354,26 +354,7 @@ def choose_map(
     def rank(response: cluster_pb2.GetTopologyResponse) -> tuple[int, int, int]:
         return votes[response.map_digest], response.answerer.cluster_incarnation, response.epoch
 
-    best = max(responses, key=rank)
-    for response in responses:
-        infer_incarnation(
-            response, best.map_digest, best.members, best.answerer.cluster_incarnation
-        )
     return max(responses, key=rank)
-
-
-def infer_incarnation(
-    response: cluster_pb2.GetTopologyResponse,
-    map_digest: bytes,
-    members: Iterable[Member | cluster_pb2.Member],
-    incarnation: int,
-) -> None:
-    """Set the incarnation that a node of release 0.4.0 or earlier omits, if it is a member."""
-    answerer = response.answerer
-    if not incarnation or answerer.HasField("cluster_incarnation"):
-        return
-    if response.map_digest == map_digest and any(one.name == answerer.node for one in members):
-        answerer.cluster_incarnation = incarnation
 
 
 def parse_map(response: cluster_pb2.GetTopologyResponse) -> ClusterMap:

@@ -195,9 +195,11 @@ class NodeStatus:
         http_url: URL of its probes, metrics and status page; empty if it serves no HTTP.
         loop_delay_s: recent 90th percentile of the time that work waited for its event loops.
         round_trip_s: recent 90th percentile of its heartbeats' round trips, by member.
-        prices: the prices that it applies; None if its release has none.
+        prices: the prices that it applies; None if it is no member.
         audits: the calling tenant's namespaces in which audits of KV have differed, as in
             `kvorum status --json`. Only the members of shard 0 have them.
+        protocol_level: the cluster's protocol level, as a member knows it.
+        protocol_level_max: the highest level that the member's release supports.
     """
 
     info: NodeInfo
@@ -224,6 +226,8 @@ class NodeStatus:
     round_trip_s: Mapping[str, float] = field(default_factory=dict)
     prices: ZonePrices | None = None
     audits: tuple[Mapping[str, Any], ...] = ()
+    protocol_level: int = 0
+    protocol_level_max: int = 0
 
     @property
     def reachable(self) -> bool:

@@ -50,6 +50,7 @@ class Machine(ABC):
         applied: index of the last command applied; 0 initially.
         clock_ms: log time; see `kvorum.consensus.machines.command`.
         revision: counts state changes. Versions are revisions, so a key never repeats a version.
+        protocol_level: that of the cluster in the control machine; 0 in the others.
         sessions: deduplicates retried commands.
         feed: the most recent changes.
     """
@@ -60,6 +61,7 @@ class Machine(ABC):
         self.applied = 0
         self.clock_ms = 0
         self.revision = 0
+        self.protocol_level = 0
         self.sessions = Sessions()
         self.feed = ChangeFeed()
         self._handlers = self._all_handlers()
@@ -171,7 +173,7 @@ class Machine(ABC):
             (_SESSIONS, sessions.encoded(session_view, PIECE_BYTES)),
             *self.sections(views, frozen=frozen),
         ]
-        return SnapshotStream(self.name, sections, lambda: _close(views))
+        return SnapshotStream(self.name, self.protocol_level, sections, lambda: _close(views))
 
     def restore(self) -> SnapshotRestoration:
         """Start loading a snapshot."""

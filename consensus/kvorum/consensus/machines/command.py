@@ -20,7 +20,7 @@ import struct
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvorum.consensus.errors import UnknownCommandError
+from kvorum.consensus.errors import UnknownCommandError, check_level
 from kvorum.consensus.machines.encoding import MalformedError
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
 
@@ -85,6 +85,7 @@ class Kind(enum.IntEnum):
     RECORD_HOSTS = 71
     CREATE_WITH_HOST_LEASE = 72
     CHANGE_WITH_HOST_LEASE = 73
+    RAISE_LEVEL = 74
 
 
 KINDS: Final = frozenset(int(kind) for kind in Kind)
@@ -164,7 +165,7 @@ def header_of(command: bytes) -> Header:
 
     Raises:
         MalformedError: the command is malformed.
-        UnknownCommandError: its version or kind is unknown to this release.
+        UnknownCommandError: its version, kind or protocol level is unknown to this release.
     """
     if not command or len(command) > COMMAND_BYTES_MAX:
         raise MalformedError(f"invalid command size {len(command)}")
@@ -186,6 +187,8 @@ def header_of(command: bytes) -> Header:
             f"invalid command header: flags {header.flags}, body of {header.body_bytes} bytes "
             f"declared and {len(command) - HEADER_BYTES} present"
         )
+    if header.kind == Kind.RAISE_LEVEL and header.body_bytes == 1:
+        check_level(command[HEADER_BYTES], "the log")
     return header
 
 

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol
 
-from kvorum.consensus.errors import CorruptSnapshotError, UnknownCommandError
+from kvorum.consensus.errors import CorruptSnapshotError, check_level
 from kvorum.consensus.machines.encoding import MalformedError
 from kvorum.core.errors import InternalError
 
@@ -20,6 +20,7 @@ CHUNK_BYTES_MAX: Final = 256 << 10
 PIECE_BYTES: Final = CHUNK_BYTES_MAX - 1
 """Maximum data in one chunk."""
 FORMAT: Final = 1
+"""The header has this plus the protocol level, so an earlier release reads no further."""
 HEAD: Final = 0
 TRAILER: Final = 255
 
@@ -33,6 +34,8 @@ Sections = Iterable[tuple[int, Iterable[bytes]]]
 
 class RestoreTarget(Protocol):
     """An empty machine that a snapshot is loaded into."""
+
+    protocol_level: int
 
     def take(self, section: int, data: bytes) -> None:
         """Load one chunk of a section, or raise `MalformedError`."""
@@ -60,13 +63,16 @@ class SnapshotStream(Iterator[bytes]):
 
     Args:
         name: the machine's name, at most 16 ASCII letters.
+        level: its protocol level.
         sections: increasing section numbers with their data, in pieces of at most `PIECE_BYTES`.
         release: closes the sections' views; called once.
     """
 
-    def __init__(self, name: str, sections: Sections, release: Callable[[], None]) -> None:
+    def __init__(
+        self, name: str, level: int, sections: Sections, release: Callable[[], None]
+    ) -> None:
         self._release: Callable[[], None] | None = release
-        self._chunks = _chunks(name, sections)
+        self._chunks = _chunks(name, level, sections)
 
     def __next__(self) -> bytes:
         try:
@@ -86,9 +92,9 @@ class SnapshotStream(Iterator[bytes]):
         self.close()
 
 
-def _chunks(name: str, sections: Sections) -> Iterator[bytes]:
+def _chunks(name: str, level: int, sections: Sections) -> Iterator[bytes]:
     digest = _Digest()
-    head = bytes((HEAD,)) + _HEAD.pack(_MAGIC, FORMAT, name.encode())
+    head = bytes((HEAD,)) + _HEAD.pack(_MAGIC, FORMAT + level, name.encode())
     digest.add(head)
     yield head
     for section, pieces in sections:
@@ -167,9 +173,9 @@ class SnapshotRestoration:
         magic, version, name = _HEAD.unpack_from(chunk, 1)
         if magic != _MAGIC:
             raise CorruptSnapshotError("bad magic in snapshot header")
-        if version != FORMAT:
-            raise UnknownCommandError(
-                f"unsupported snapshot format {version}", field="snapshot.format", limit=f"{FORMAT}"
-            )
+        if version < FORMAT:
+            raise CorruptSnapshotError(f"invalid snapshot format {version}")
+        self._fresh.protocol_level = version - FORMAT
+        check_level(self._fresh.protocol_level, "the snapshot")
         if name.rstrip(b"\0") != self._name.encode():
             raise CorruptSnapshotError(f"the snapshot is not of the {self._name} machine")

@@ -68,14 +68,11 @@ def drive_conditions(counters: Mapping[str, int]) -> list[tuple[str, str]]:
 
 def drive_faults(counters: Mapping[str, int]) -> list[str]:
     """Describe each drive that is out of use."""
-    found = [
+    return [
         f"drive {directory} {DRIVE_FAULTS[condition]} and is out of use"
         for directory, condition in drive_conditions(counters)
         if condition in DRIVE_FAULTS
     ]
-    if not found and counters.get("cold_failed_drives"):  # 0.4.0 does not name them
-        return ["a drive of the cold tier failed"]
-    return found
 
 
 def erasure_status(counters: Mapping[str, int]) -> str:

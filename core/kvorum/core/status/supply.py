@@ -36,7 +36,7 @@ SUPPLY_COUNTS: Final = (
 
 
 def add_supply(counters: Iterable[Mapping[str, int]]) -> dict[str, int]:
-    """Add up the `SUPPLY_COUNTS` of nodes. Those of releases up to 0.5.0 have none."""
+    """Add up the `SUPPLY_COUNTS` of nodes."""
     nodes = list(counters)
     return {name: sum(node.get(name, 0) for node in nodes) for name in SUPPLY_COUNTS}
 

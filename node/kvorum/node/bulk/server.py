@@ -93,8 +93,7 @@ def _is_stale(directory: Path, node: str) -> bool:
         )
     except OSError:
         return False  # owned by another user, or being removed
-    # Nodes of 0.1.0 take no lock, so their sockets are probed.
-    return is_ours and not _is_locked(directory) and not any(map(_is_served, found))
+    return is_ours and not _is_locked(directory)
 
 
 def _lock(directory: str) -> int:

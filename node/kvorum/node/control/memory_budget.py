@@ -185,8 +185,8 @@ def _memory_shortage(config: NodeConfig, root: Path) -> UnavailableError | None:
         hint = "free some memory, or lower the setting memory"
         if memory.available_bytes + memory.shared_bytes >= needed:
             hint = (
-                f"shared memory takes {memory.shared_bytes // _MIB} MiB: a client of 0.5.0 or "
-                "earlier, or a paused one, may still map the arena of a stopped node; "
+                f"shared memory takes {memory.shared_bytes // _MIB} MiB: a paused client "
+                "may still map the arena of a stopped node; "
                 "`grep -l kvorum-arena /proc/*/maps` on the host lists them"
             )
         return UnavailableError(

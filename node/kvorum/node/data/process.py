@@ -25,7 +25,7 @@ from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.host.engine import HostEngine, LocationLog
-from kvorum.node.data.host.feed import HeldChanges, HostFeed
+from kvorum.node.data.host.feed import DriveMigrationFeed, HeldChanges
 from kvorum.node.data.host.outbox import HostOutbox
 from kvorum.node.data.host.progress import HostProgress
 from kvorum.node.data.invalidations import InvalidationLog
@@ -172,7 +172,9 @@ class DataProcess:
         )
         self._invalidations.on_overwrite = partial(self._changes.record, ChangeKind.OVERWRITE)
         self._held_changes = HeldChanges(self._driver)
-        self._host_feed = HostFeed(self._driver, Path(settings.state_dir), self._changes)
+        self._migration_feed = DriveMigrationFeed(
+            self._driver, Path(settings.state_dir), self._changes
+        )
         self._host_outbox = HostOutbox()
         self._watermarks_restored = False
         self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
@@ -256,7 +258,7 @@ class DataProcess:
         else:
             await self._promoter.close()
         self._deletes.close()
-        self._host_feed.close()
+        self._migration_feed.close()
         if self._driver.offloader is not None:
             await asyncio.to_thread(self._driver.offloader.close)
 
@@ -299,7 +301,7 @@ class DataProcess:
             DropSuspects: self._drop_suspects,
             SetLease: self._set_lease,
             ServedAtEdge: self._demote,
-            ReadOwnChanges: self._host_feed.read,
+            ReadOwnChanges: self._migration_feed.read,
             ReadUnlogged: self._host_outbox.read,
             WaitHeldChange: self._held_changes.wait,
             **self._invalidations.handlers(),
@@ -316,7 +318,7 @@ class DataProcess:
         progress = HostProgress(self._driver, changes, self._host_outbox, self._puller.discard)
         return {
             TakeLocations: self._locations.take,
-            ApplyUnpins: self._host_feed.apply_unpins,
+            ApplyUnpins: self._migration_feed.apply_unpins,
             **progress.handlers(),
         }
 
@@ -515,7 +517,7 @@ class DataProcess:
         reply = self._driver.apply(request)
         if isinstance(reply, KvorumError):
             return reply
-        syncs = [self._host_feed.sync()] if self._host_feed.record_unpin(request) else []
+        syncs = [self._migration_feed.sync()] if self._migration_feed.record_unpin(request) else []
         if self._pin_log is not None:
             syncs.append(self._pin_log.sync(SYNC_TIMEOUT_S))
         return _after(asyncio.gather(*syncs), reply) if syncs else reply

@@ -18,13 +18,13 @@ from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError, ProtocolVersionError, UnavailableError
+from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.host_changes import page_of, position_message
 from kvorum.node.engine.events.base import longest_host_lease_ms
 from kvorum.node.engine.events.blocks import SetSkew
-from kvorum.node.host import upgrade
+from kvorum.node.host import drive_migration
 from kvorum.node.host.link import MemberLinks
 from kvorum.node.ipc.change_messages import BeginRestore
 from kvorum.node.ipc.host_messages import HOST_POLL_S, ApplyHostChanges, DiscardMissed, LoadProgress
@@ -89,7 +89,7 @@ class ChangeFollower:
         self._links = links
         self._report = report
         self._contacts = defaultdict[Member, _Contact](_Contact)
-        self._legacy_cursors: dict[str, int] = {}
+        self._member_cursors: dict[str, int] = {}
         self._applying = asyncio.Lock()
         self._has_restored = False
 
@@ -123,7 +123,7 @@ class ChangeFollower:
 
     async def start(self) -> None:
         """Load the saved position. Call it before `follow`."""
-        position, self._legacy_cursors = await self._driver.apply(LoadProgress())
+        position, self._member_cursors = await self._driver.apply(LoadProgress())
         self.state.start_at(position)
 
     async def follow(self, member: Member) -> NoReturn:
@@ -136,7 +136,7 @@ class ChangeFollower:
                     contact.problem = ""
                     self._control.refusals.on_granted(member)
                 except (KvorumError, TimeoutError) as error:
-                    problem = _describe(member, error)
+                    problem = str(error) or "the control state is behind"
                     if not contact.problem:
                         _LOG.warning("cannot follow a member: node=%s: %s", member.name, problem)
                     contact.problem = problem
@@ -281,20 +281,14 @@ class ChangeFollower:
 
     async def _filter_drives(self) -> None:
         """Keep a host without a position from restoring blocks that it cannot check."""
-        if not self._legacy_cursors:
+        if not self._member_cursors:
             await self._driver.apply(DiscardMissed(None))
             return
         context = request_context(self._node.lifecycle.identity.map_digest)
         caller = host_pb2.PollChangesRequest(context=context, report=await self._report())
-        cluster_map, cursors = self._control.map, self._legacy_cursors
-        await upgrade.catch_up(self._driver, self._channels, cluster_map, caller, cursors)
+        cluster_map, cursors = self._control.map, self._member_cursors
+        await drive_migration.catch_up(self._driver, self._channels, cluster_map, caller, cursors)
 
 
 def _no_lease() -> SetLease:
     return SetLease(time.monotonic() - limits.HOST_LEASE_S_MAX)
-
-
-def _describe(member: Member, error: KvorumError | TimeoutError) -> str:
-    if isinstance(error, ProtocolVersionError):
-        return f"{member.name} must be upgraded first"
-    return str(error) or "the control state is behind"

@@ -110,7 +110,6 @@ class MemberLinks:
         """Return a call's result.
 
         Raises:
-            ProtocolVersionError: the member runs 0.5.0 or an earlier release.
             KvorumError: the call or the stream failed.
         """
         stream = self._streams.get(member)

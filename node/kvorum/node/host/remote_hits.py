@@ -45,7 +45,7 @@ class RemoteHits(RemoteBlocks):
         """Return whether this host has applied the changes that another node's request needs."""
         if blocks.HasField("after_change"):
             return self._changes.has_applied(blocks.after_change)
-        return not self._changes.has_lapsed(time.monotonic())  # as a host of 0.5.0 assumes
+        return not self._changes.has_lapsed(time.monotonic())
 
     # Lookups
 

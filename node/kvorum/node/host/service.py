@@ -156,7 +156,7 @@ class HostBlocks(EventualBlocks):
     async def HoldPins(
         self, request: host_pb2.HoldPinsRequest, context: Context
     ) -> host_pb2.HoldPinsResponse:
-        """Keep the pins of a member without drives, or of a host of 0.5.0, like this host's."""
+        """Keep the pins of a member without drives like this host's."""
         record = self._peer_record(request, context)
         self._node.lifecycle.require_serving()
         return await hold_pins(request, record, self._driver, self._remote)

@@ -88,18 +88,16 @@ LONG_POLLS: Final = (ReadUnlogged, TakeLocations, WaitHeldChange)
 """Requests that wait for an event, and so have no timeout."""
 
 
-# For the protocol of 0.5.0
+# For the migration of drives in `host/drive_migration.py`
 
 
 class OwnChanges(NamedTuple):
-    """See `kvorum.v1.PollChangesResponse`. `log_ms` is the time on the logs' clock."""
+    """See `kvorum.v1.PollChangesResponse`."""
 
     records: tuple[bytes, ...]
     positions: tuple[int, ...]
     more: bool
     missed: bytes
-    log_ms: int
-    cluster_ms: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -249,7 +249,7 @@ def _add_services(
         MembershipService(node, deps.membership, tls=config.tls), server
     )
     namespace_pb2_grpc.add_NamespaceServiceServicer_to_server(
-        NamespaceService(node, deps.membership, config.auto_replicas, config.auto_host_lease_s),
+        NamespaceService(node, config.auto_replicas, config.auto_host_lease_s),
         server,
     )
     edges = EdgeService(node, deps.edges, deps.holder.changes.may_send, tls=config.tls)

@@ -53,6 +53,7 @@ class ControlFollower:
     Attributes:
         view: the node's copy of the control state.
         map: the newest map of the members.
+        protocol_level: the cluster's; 0 until the first sync.
         refusals: how the control group has answered the node's requests for a lease.
         on_map: called with each map.
         on_tokens_changed: called after the authenticator has changed.
@@ -64,6 +65,7 @@ class ControlFollower:
     ) -> None:
         self.view = ControlView(self._updates, node.driver, self, _ignore_move)
         self.map = cluster_map
+        self.protocol_level = 0
         self.refusals = Refusals()
         self.on_map: Callable[[ClusterMap], Awaitable[None]] | None = None
         self.on_tokens_changed: list[Callable[[], Awaitable[None]]] = []
@@ -145,6 +147,10 @@ class ControlFollower:
             self.map = cluster_map
             if self.on_map is not None:
                 await self.on_map(cluster_map)
+
+    async def adopt_level(self, level: int) -> None:
+        """See `StateStore`. It may exceed this release's, because such nodes are upgraded last."""
+        self.protocol_level = max(self.protocol_level, level)
 
     async def adopt_credentials(self, revision: int, changed: tuple[Credential, ...]) -> None:
         """See `StateStore`."""

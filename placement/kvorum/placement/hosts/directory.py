@@ -133,17 +133,15 @@ class Directory:
             return self._table.furthest(ids, candidates)
         return candidates[0] if candidates else None
 
-    def each(
-        self, ids: Sequence[int], is_usable: Callable[[int], bool], *, earliest: bool = False
-    ) -> list[int]:
+    def each(self, ids: Sequence[int], is_usable: Callable[[int], bool]) -> list[int]:
         """Return a usable listing for each block, or 0.
 
         It prefers the holders of the preceding blocks, so that few hosts are called, and then the
-        latest. With `earliest`, it returns each block's earliest holder.
+        latest.
         """
         if not self._last_number:
             return [0] * len(ids)
-        return self._table.each(ids, is_usable, earliest=earliest)
+        return self._table.each(ids, is_usable)
 
     def take_refill(self) -> bool:
         """Return True once after each overflow, as soon as there is room for dropped locations."""

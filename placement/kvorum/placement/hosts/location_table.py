@@ -201,20 +201,17 @@ class LocationTable:
         gap = is_held.any(0).argmin()
         return candidates[int(is_held[:, gap - 1].argmax())]
 
-    def each(
-        self, ids: Sequence[int], is_usable: Callable[[int], bool], *, earliest: bool
-    ) -> list[int]:
+    def each(self, ids: Sequence[int], is_usable: Callable[[int], bool]) -> list[int]:
         """See `Directory.each`."""
         positions, cells = self._find(*self._address(ids))
         if not len(cells):
             return [0] * len(ids)
-        if not earliest:
-            cells = cells[np.lexsort((-cells, positions))]
+        cells = cells[np.lexsort((-cells, positions))]
         listings = self._listings[cells]
         distinct, firsts, inverse = np.unique(listings, return_index=True, return_inverse=True)
         usable = np.array(list(map(is_usable, distinct.tolist())), np.bool_)[inverse]
         # A rank is an index into `listings`. Ranking a listing by its first match reuses it.
-        ranks = np.arange(len(cells)) if earliest else firsts[inverse]
+        ranks = firsts[inverse]
         best = np.full(len(ids), len(cells))
         np.minimum.at(best, positions[usable], ranks[usable])
         holders: list[int] = np.append(listings, 0)[best].tolist()

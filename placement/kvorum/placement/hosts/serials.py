@@ -80,7 +80,7 @@ class HostProgress:
 
     Attributes:
         serial: the changes up to this one are applied on the host.
-        stream: the one of its last poll; None for a host of 0.5.0.
+        stream: the one of its last poll; None before the first.
     """
 
     name: str

@@ -120,7 +120,7 @@ async def test_survivor_of_the_old_cluster_is_ignored(fake, incarnation, is_alon
     assert await fake.refresh() == (INCARNATION, EPOCH)
 
 
-@pytest.mark.parametrize("incarnation", [INCARNATION, 0, None])
+@pytest.mark.parametrize("incarnation", [INCARNATION, 0])
 async def test_older_map_needs_most_of_the_control_group(fake, monkeypatch, incarnation):
     monkeypatch.setattr(discovery, "_ROLLBACK_S", 0.0)
     fake.responses.clear()
@@ -134,12 +134,6 @@ async def test_older_map_needs_most_of_the_control_group(fake, monkeypatch, inca
 async def test_briefly_lagging_control_group_is_no_rebuild(fake):
     fake.report(CONTROL, INCARNATION, EPOCH - 1)
     assert await fake.refresh() == (INCARNATION, EPOCH)
-
-
-@pytest.mark.parametrize("older_nodes", [1, 3])
-async def test_member_of_an_earlier_release_delivers_newer_maps(fake, older_nodes):
-    fake.report(CONTROL[:older_nodes], None, EPOCH + 1)
-    assert await fake.refresh() == (INCARNATION, EPOCH + 1)
 
 
 async def test_response_of_the_new_cluster_restarts_a_hung_refresh(fake):

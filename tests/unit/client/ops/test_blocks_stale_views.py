@@ -77,7 +77,6 @@ async def unpin(answers, **options):
 async def test_a_delete_is_confirmed_only_with_a_current_replica():
     assert await unconfirmed_by({FIRST: STALE, SECOND: STALE}) == {FIRST, SECOND}
     assert await unconfirmed_by({FIRST: STALE, SECOND: CURRENT}) == set()
-    assert await unconfirmed_by({FIRST: {}, SECOND: {}}) == set()  # release 0.6.0
 
 
 async def test_a_delete_reaches_replicas_that_the_client_did_not_know():

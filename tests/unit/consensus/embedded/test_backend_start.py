@@ -8,7 +8,6 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import grpc
 import grpc.aio
@@ -125,16 +124,12 @@ async def site(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("shares", "streams"), [(True, 3), (False, 6)], ids=["new", "0.6.0"])
-async def test_groups_share_a_stream_if_the_peer_offers_it_and_outlast_each_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shares: bool, streams: int
+async def test_groups_share_a_stream_and_outlast_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connect, open_calls = RaftService.Connect, set[object]()
 
     async def counted(service: RaftService, requests: Any, context: Any) -> None:
-        if not shares:
-            send = context.send_initial_metadata
-            context = mock.Mock(wraps=context, send_initial_metadata=lambda _: send(()))
         open_calls.add(context)
         try:
             await connect(service, requests, context)
@@ -153,7 +148,7 @@ async def test_groups_share_a_stream_if_the_peer_offers_it_and_outlast_each_othe
             for name in NAMES:
                 await site.boot(name, group)
             await site.leader()
-        await eventually_async(lambda: len(open_calls) == streams)
+        await eventually_async(lambda: len(open_calls) == 3)
         for replica in first.replicas.values():  # the group that opened the streams
             await replica.close()
         await (await second.leader()).propose(b"k=v", 10.0)

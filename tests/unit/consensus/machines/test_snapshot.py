@@ -38,6 +38,7 @@ from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import PARTS
 from kvorum.consensus.machines.shard.named_values import NAMED_PARTS
 from kvorum.core.errors import InternalError
+from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.placement.plan import Move
 from kvorum.placement.topology import Member
 from tests.unit.consensus.machines.controlling import CANONICAL, MEMBERS, SLOTS
@@ -256,8 +257,8 @@ def test_a_snapshot_of_another_machine_is_refused() -> None:
 
 def test_a_snapshot_of_a_later_format_halts() -> None:
     head, *rest = state(ShardMachine())
-    later = head[:14] + b"\2" + head[15:]
-    with pytest.raises(UnknownCommandError, match="format 2"):
+    later = head[:14] + bytes([PROTOCOL_LEVEL + 2]) + head[15:]
+    with pytest.raises(UnknownCommandError, match=f"has protocol level {PROTOCOL_LEVEL + 1}"):
         _restore(ShardMachine(), [later, *rest])
 
 

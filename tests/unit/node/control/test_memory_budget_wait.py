@@ -63,7 +63,7 @@ async def test_it_waits_until_the_old_arena_is_free(tmp_path, caplog, before, af
     await asyncio.sleep(0)
     assert not waiting.done()
     assert f"needs 476028 MiB of memory to start, but its {scope} has 49152 MiB" in caplog.text
-    assert "a client of 0.5.0" in caplog.text
+    assert "a paused client" in caplog.text
     write(tmp_path, after)
     await waiting
 

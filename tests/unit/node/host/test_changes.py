@@ -16,12 +16,12 @@ from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core.errors import (
     ErrorCode,
     InvalidArgumentError,
-    KvorumError,
     MapMismatchError,
     OverloadedError,
     UnauthenticatedError,
     UnavailableError,
 )
+from kvorum.core.status.compression import SAVING_COUNTS
 from kvorum.core.status.host_status import absent_hosts
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.host import changes
@@ -62,7 +62,6 @@ class FakeMember:
         self.has_quorum = True
         self.barrier_delay_s = 0.0
         self.barriers_s = []  # when each began
-        self.old_members = set()
         self.clock = Clock(lambda: round((now_s() + 1e6) * 1e9))
         self._control = Control(ControlMachine())
         for name in "nm":
@@ -76,13 +75,10 @@ class FakeMember:
         node.control.hosts = registry = hosts.HostRegistry(1 << 16, self.clock)
         node.authorizer.authenticator.tenants = ()
         node.lifecycle.answerer = lambda: common_pb2.Answerer(node="a0")
-        membership = mock.Mock(
-            is_after_0_5=lambda name: name not in self.old_members, awaits_release=lambda _: False
-        )
         self.policy = SimpleNamespace(host_lease_ms=0, on_hosts=True)
         driver = mock.Mock(clock=self.clock, records=lambda: [SimpleNamespace(policy=self.policy)])
         self.log = node.host_log = host_log.HostLog(
-            node.groups, registry, membership, None, driver,
+            node.groups, registry, mock.Mock(), None, driver,
             map_digest=b"", cluster_ms=self.clock.now_ms,
         )  # fmt: skip
 
@@ -129,7 +125,9 @@ class FakeHost:
         driver = mock.Mock(clock=member.clock, apply=self._apply, post=self.events.append)
         driver.records = lambda: [mock.Mock(deleted=False, policy=member.policy)]
         self._view = SimpleNamespace(revision=0)
-        report = mock.AsyncMock(return_value=host_pb2.HostReport(has_drives=has_drives))
+        counters = dict.fromkeys(SAVING_COUNTS, 0)
+        self.report = host_pb2.HostReport(has_drives=has_drives, counters=counters)
+        report = mock.AsyncMock(return_value=self.report)
         node, links = mock.Mock(driver=driver), mock.Mock(call=self._call)
         node.lifecycle.identity.map_digest = b""
         self.control = control = ControlFollower(node, ClusterMap("t", 1, group, SLOTS), None)
@@ -178,6 +176,7 @@ class FakeHost:
 
 
 async def sync(host_stream, **request):
+    request["report"] = {"counters": dict.fromkeys(SAVING_COUNTS, 0)}
     return (await host_stream._execute(host_pb2.HostCall(sync=request))).sync
 
 
@@ -313,17 +312,15 @@ async def test_a_host_without_a_position_of_this_history_restores_nothing(saved)
 
 
 @timed
-async def test_nothing_is_logged_or_leased_while_any_shard_has_an_old_member():
+async def test_a_host_that_is_too_old_gets_no_lease():
     member = FakeMember()
-    member.old_members = {"a1"}
-    async with FakeHost(member).running() as host:
-        await member.delete(1)
-        assert not member.machine.host_logs.is_in_use
-        assert "a1 must be upgraded first" in host.follower.problem
+    host = FakeHost(member)
+    host.report.ClearField("counters")
+    host.report.version = "0.6.0"
+    async with host.running():
+        assert "the host gpu runs 0.6.0, which is too old" in host.follower.problem
         assert not host.sent(SetLease)
-        member.old_members = set()
-        await asyncio.sleep(1)
-        assert host.until_s > now_s()
+        assert not member.node.control.hosts.hosts
 
 
 @pytest.mark.parametrize(("lease_ms", "kept_s"), [(0, 600), (3_600_000, 3_600)])
@@ -431,15 +428,6 @@ async def test_a_lost_clusters_hosts_are_unconfirmed_until_they_join_or_their_le
         await asyncio.sleep(300)
         assert "lost" not in await member.delete(4)
         task.cancel()
-
-
-@timed
-async def test_no_former_host_is_enrolled_while_a_member_would_halt_at_that():
-    member = FakeMember()
-    member.old_members = {"a1"}
-    with pytest.raises(KvorumError, match="a1 must be upgraded first"):
-        await member.log.enroll_former(["gpu"], 10)
-    assert not member.machine.host_logs.is_in_use
 
 
 @timed

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from kvorum.core.errors import DeadlineError, ProtocolVersionError, UnavailableError
+from kvorum.core.errors import DeadlineError, UnavailableError
 from kvorum.node.control.holders.peers import HostPeers
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.ipc.mirror_messages import LEASE_S
@@ -232,7 +232,7 @@ async def test_a_resumed_holder_waits_for_the_writes_queued_until_the_stream_con
     await shard.rules.wait_current([SHARED_WITH_B], 2, shard.clock.running_ms())
 
 
-@pytest.mark.parametrize("error", [DeadlineError, UnavailableError, ProtocolVersionError])
+@pytest.mark.parametrize("error", [DeadlineError, UnavailableError])
 @timed
 async def test_a_resumed_holder_waits_longer_only_for_a_hung_holder(error):
     shard = await FakeShard().start()

@@ -37,8 +37,6 @@ def sweep_all(directory):
 def check_queries(directory, model, ids, usable):
     """`model` has each block's holders, the earliest first."""
     holders = [[one for one in model[block_id] if one in usable] for block_id in ids]
-    earliest = directory.each(ids, usable.__contains__, earliest=True)
-    assert earliest == [some[0] if some else 0 for some in holders]
     preferred = [one for some in holders for one in reversed(some)]
     expected = [min(some, key=preferred.index, default=0) for some in holders]
     assert directory.each(ids, usable.__contains__) == expected
@@ -144,7 +142,7 @@ def test_growth_keeps_locations_and_their_order_also_during_a_sweep():
         assert all(directory.holders(one)[:2] == [second, first] for one in ids[:end:97])
     sweep_all(directory)
     assert directory._table.rows > 8 * rows
-    assert directory.each(ids, is_any, earliest=True) == [first] * len(ids)
+    assert directory.each(ids, is_any) == [second] * len(ids)
     assert (directory.entries, directory.dropped) == (2 * len(ids), 0)
 
 

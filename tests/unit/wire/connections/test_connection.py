@@ -39,6 +39,7 @@ from kvorum.wire.frames.header import (
     FATAL,
     HEADER_BYTES,
     LAST,
+    NODE_FEATURES,
     REPLY,
     Opcode,
     pack_frame,
@@ -265,7 +266,8 @@ def test_another_node_behind_the_address_is_refused(tmp_path: Path) -> None:
         peer.close()
         peer.conn.close()
         peer.socket, _ = server.accept()
-        peer.answer(peer.take(), pack_welcome(welcome(node="other-a-0")))
+        flags = REPLY | LAST | NODE_FEATURES
+        peer.answer(peer.take(), pack_welcome(welcome(node="other-a-0")), flags=flags)
         peer.close()
 
     thread = threading.Thread(target=serve)

@@ -26,7 +26,7 @@ from kvorum.wire.connections.connection import Connection
 from kvorum.wire.connections.endpoints import Endpoint
 from kvorum.wire.connections.pool import ConnectionPool
 from kvorum.wire.frames.errors import pack_error
-from kvorum.wire.frames.header import FATAL, LAST, REPLY, Opcode
+from kvorum.wire.frames.header import FATAL, LAST, NODE_FEATURES, REPLY, SUPPLY, Opcode
 from kvorum.wire.frames.lookups import LookupResult, pack_found
 from kvorum.wire.frames.session import ViewLease, pack_welcome, parse_auth, parse_release
 from tests.unit.wire.connections.peer import DIGEST, NODE, Peer, send_lookup, timeouts
@@ -43,6 +43,7 @@ class FakeAuthServer:
         self.path = str(path)
         self.peers: list[Peer] = []
         self.token = TOKEN
+        self.features = NODE_FEATURES
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(self.path)
         self._listener.listen()
@@ -62,7 +63,7 @@ class FakeAuthServer:
             request = peer.take()
             if parse_auth(request[1]).token == self.token:
                 self.peers.append(peer)
-                peer.answer(request, pack_welcome(welcome()))
+                peer.answer(request, pack_welcome(welcome()), flags=REPLY | LAST | self.features)
                 continue
             error = pack_error(UnauthenticatedError("who?"))
             flags = REPLY | LAST | FATAL
@@ -317,3 +318,13 @@ def test_connect_timeout_of_one_caller_keeps_the_session(
         assert pool.acquire(time.monotonic() + 0.005, 5.0) is None
     pool.release(first)
     assert (stale, pool.token) == ([pool], TOKEN)
+
+
+def test_a_node_that_lacks_a_required_feature_is_refused_with_one_warning(pool, server, caplog):
+    server.features = NODE_FEATURES & ~SUPPLY
+    for _ in range(2):
+        open_session(pool, server)
+        assert take(pool) is None
+    warnings = [record for record in caplog.records if record.levelname == "WARNING"]
+    assert len(warnings) == 1
+    assert f"{NODE} runs a release that is too old" in warnings[0].getMessage()

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from kvorum.client import AsyncAdmin, Consistency
 from kvorum.core import limits
-from kvorum.core.errors import ProtocolVersionError, UnavailableError
+from kvorum.core.errors import UnavailableError
 from kvorum.placement.credentials import ANONYMOUS, Credential, Token
 from kvorum.tools.backup.format import (
     DamagedBackupError,
@@ -139,10 +139,7 @@ class RestoreRun:
         send = partial(self._admin.backups.import_hosts, lease_ms=max(leases_ms, default=0))
         for at in range(0, len(saved.hosts), limits.BATCH_ITEMS_MAX):
             names = saved.hosts[at : at + limits.BATCH_ITEMS_MAX]
-            try:
-                self.absent_hosts += await self._retried(partial(send, names))
-            except ProtocolVersionError:  # members up to 0.6.0 leave these to the operator
-                self.absent_hosts += names
+            self.absent_hosts += await self._retried(partial(send, names))
 
     async def _raise_versions(self, attempt: int) -> None:
         """Raise the versions of every shard, including those that get no entries."""

@@ -16,7 +16,6 @@ from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import (
     KvorumError,
     PermissionDeniedError,
-    ProtocolVersionError,
     UnauthenticatedError,
 )
 from kvorum.core.parsing.values import dial_address, split_address
@@ -92,12 +91,11 @@ async def check_node(
             "versions",
             f"{name} has {status.version} and this client {version('kvorum')}",
             passes=status.version == version("kvorum"),
-            remedy="releases work together, but only with the older one's features: upgrade it",
+            remedy="only consecutive releases work together: upgrade the older one",
             is_fatal=False,
         )
-        with contextlib.suppress(ProtocolVersionError):  # 0.1.0 has no health checks
-            for found in await _health(rpc, member, timeout_s) if is_member else ():
-                yield found
+        for found in await _health(rpc, member, timeout_s) if is_member else ():
+            yield found
     except (UnauthenticatedError, PermissionDeniedError) as error:
         yield Finding("token", "fail", error.message, _REJECTED)
     except KvorumError as error:

@@ -17,6 +17,7 @@ from kvorum.core.errors import (
     IncarnationError,
     InternalError,
     KvorumError,
+    ProtocolVersionError,
     UnavailableError,
 )
 from kvorum.core.structures.runs import byte_count
@@ -24,20 +25,16 @@ from kvorum.wire.connections.endpoints import Endpoint, connect
 from kvorum.wire.connections.stream import SocketStream, Timeouts
 from kvorum.wire.frames.errors import parse_error
 from kvorum.wire.frames.header import (
-    BATCH_TRAILERS,
     CALLS,
     FATAL,
     FDS,
     LAST,
-    MODE,
     MULTIPLE,
-    NODE_CHECKSUMS,
+    NODE_FEATURES,
     REPLY,
     STRIPES,
     STRONG_PUTS,
-    SUPPLY,
     TALLIES,
-    TRAILER,
     Header,
     Opcode,
     pack_plain,
@@ -94,6 +91,8 @@ class Connection:
         pending_releases: leases to release with the next request or `flush`.
         node_error: the last error that left the connection usable.
         welcome: the node's limits, from the AUTH response.
+        supports_calls: whether the node serves CALL, which an edge does not.
+        supports_strong_puts: whether it serves the strong tier, which only a member does.
         store_bytes: how much a store should have in flight, as the node last said; 0 if unknown.
         handles: handles of open namespaces, by name and fingerprint digest.
         element_type: see `ClientSettings`; sent with each OPEN.
@@ -110,9 +109,7 @@ class Connection:
         self.incarnation = self.request_id = 0
         self.pending_releases: deque[ViewLease] = deque()
         self.node_error: KvorumError | None = None
-        self.supports_trailers = self.supports_modes = self.supports_calls = False
-        self.allows_stripes = self.supports_strong_puts = self.supports_batch_trailers = False
-        self.supports_tallies = self.supports_supply = self.supports_node_checksums = False
+        self.supports_calls = self.supports_strong_puts = self.allows_stripes = False
         self.store_bytes = 0
         self.element_type = ""
         self.is_temporary = False
@@ -522,15 +519,12 @@ class Connection:
             self.incarnation = header.incarnation
             self.check(header, body, request, Opcode.AUTH)
             self.welcome = self.parse_body(lambda _, data: parse_welcome(data), header, body)
-            self.supports_trailers = bool(header.flags & TRAILER)
-            self.supports_batch_trailers = bool(header.flags & BATCH_TRAILERS)
-            self.supports_modes = bool(header.flags & MODE)
+            if header.flags & NODE_FEATURES != NODE_FEATURES:
+                message = f"{self.node} runs a release that is too old for this one"
+                self.fail(ProtocolVersionError(message, hint="upgrade it"))
             self.supports_calls = bool(header.flags & CALLS)
             self.allows_stripes = bool(header.flags & STRIPES)
             self.supports_strong_puts = bool(header.flags & STRONG_PUTS)
-            self.supports_tallies = bool(header.flags & TALLIES)
-            self.supports_supply = bool(header.flags & SUPPLY)
-            self.supports_node_checksums = bool(header.flags & NODE_CHECKSUMS)
             if self.welcome.node != self.node:
                 self.fail(
                     IncarnationError(

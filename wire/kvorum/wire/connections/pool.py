@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from kvorum.core.errors import DeadlineError, KvorumError
+from kvorum.core.errors import DeadlineError, KvorumError, ProtocolVersionError
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.pacing.stripe_width import StripeWidth
 from kvorum.wire.connections.connection import Connection
@@ -149,7 +149,7 @@ class ConnectionPool:
         return self.ready and time.monotonic() >= self._calls_paused_until
 
     def pause_calls(self) -> None:
-        """Leave calls to gRPC for a moment, because the node is too old or has too many."""
+        """Leave calls to gRPC for a moment, because the node serves none or has too many."""
         self._calls_paused_until = time.monotonic() + _CALLS_PAUSE_S
 
     def warm_up(self, deadline: float, stall_s: float) -> bool:
@@ -473,12 +473,13 @@ class ConnectionPool:
         return None
 
     def _log_failure(self, error: KvorumError) -> None:
-        """Warn once about a TLS failure: gRPC may still work, so nothing else would report it."""
+        """Warn once about TLS or an old node: gRPC may still work, so nothing else reports it."""
         cause = error.__cause__
         is_tls = isinstance(cause, ssl.SSLError) and not isinstance(cause, ssl.SSLEOFError)
         is_tls |= isinstance(cause, OSError) and cause.errno == errno.EPROTO  # the native module's
-        level = logging.WARNING if is_tls and not self._warned else logging.DEBUG
-        self._warned |= is_tls
+        is_lasting = is_tls or isinstance(error, ProtocolVersionError)
+        level = logging.WARNING if is_lasting and not self._warned else logging.DEBUG
+        self._warned |= is_lasting
         _LOG.log(level, "bulk connection failed, using a fallback: node=%s: %s", self.node, error)
 
     def _discard(self, conn: Connection) -> None:

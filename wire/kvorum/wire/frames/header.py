@@ -131,6 +131,9 @@ NODE_CHECKSUMS: Final = int(Flag.NODE_CHECKSUMS)
 MULTIPLE: Final = int(Flag.MULTIPLE)
 EACH_PART: Final = int(Flag.EACH_PART)
 
+NODE_FEATURES: Final = TRAILER | BATCH_TRAILERS | MODE | TALLIES | SUPPLY | NODE_CHECKSUMS
+"""The flags in every node's AUTH response. A node that lacks one is too old."""
+
 
 class Header(NamedTuple):
     """A parsed frame header.

@@ -170,12 +170,6 @@ def update(
         return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 
     after = run_admin(connection, work)
-    if "host_lease_s" in given and not after.policy.host_lease_s:
-        raise UnavailableError(
-            "a member of release 0.5.0 or earlier ignored the host lease",
-            field="--host-lease",
-            hint="upgrade all members, and repeat the command",
-        )
     if after.policy.locality == Locality.HOST and given.get("replicas", 0) > 1:
         click.echo(
             "warning: host nodes keep one copy of a block, so --replicas set only the members' "

@@ -63,7 +63,7 @@ def _configured(connection: ConnectionOptions) -> ZonePrices:
         nodes = client.status()
     check_admitted(nodes)
     if (prices := cluster_prices(nodes)) is None:
-        raise UnavailableError("no node of a release after 0.2.0 responded", field="members")
+        raise UnavailableError("no member responded", field="members")
     return prices
 
 

@@ -98,6 +98,7 @@ def report(
             ]
         ),
         "epoch": topology.epoch,
+        "protocol_level": max((node.protocol_level for node in nodes), default=0),
         "zones": [
             {"zone": zone, **_sums(node for node in nodes if node.info.zone == zone)}
             for zone in topology.zones
@@ -188,6 +189,7 @@ def _node(node: NodeStatus, latency: NodeLatency | None) -> dict[str, Any]:
         "error": None if node.error is None else str(node.error),
         "incarnation": node.info.incarnation,
         "version": node.version,
+        "protocol_level_max": node.protocol_level_max if node.reachable else None,
         "uptime_s": node.uptime_s,
         "http_url": node.http_url or None,
         "latency_s": latency and latency.latency_s,
@@ -261,7 +263,14 @@ def headline(report: dict[str, Any]) -> str:
         + _supply_headline(report)
         + (f", slow: {slow}" if slow else "")
         + audit_headline(report["audits"])
+        + _level_headline(report)
     )
+
+
+def _level_headline(report: dict[str, Any]) -> str:
+    level = report["protocol_level"]
+    highest = max((node["protocol_level_max"] or 0 for node in report["nodes"]), default=0)
+    return f", protocol level {level} of {highest}" if level < highest else ""
 
 
 def _supply_headline(report: dict[str, Any]) -> str:

@@ -35,7 +35,6 @@ UNUSED_LOCATIONS_MAX: Final = 256
 """Stop requesting locations after this many lookups without a read; saves the node 2 us each."""
 
 _LOOKUP: Final = int(Opcode.LOOKUP)
-_USE: Final = LookupMode.USE  # an enum member lookup costs 0.3 µs
 _PEEK: Final = LookupMode.PEEK
 _SENT: Final = LookupResponse(b"", 0, None, "")
 """The result of a quiet request."""
@@ -139,13 +138,9 @@ def send_lookup(
 ) -> int | None:
     """Send a lookup; `receive_lookup` must follow unless no response does.
 
-    A node without modes serves it as a plain lookup, and gets no quiet request.
-
     Returns:
         The number of blocks that the response describes; None if no response follows.
     """
-    if query.quiet and not conn.supports_modes:
-        return None
     flags, body, described = _encode(conn, query)
     frame = conn.frame(_LOOKUP, flags, handle, len(query.keys), body, timeouts.deadline)
     conn.stream.send((frame,), timeouts)
@@ -168,8 +163,6 @@ def receive_lookup(
 def _encode(conn: Connection, query: LookupQuery) -> tuple[int, bytes, int]:
     """Return a request's flags and body, and the number of blocks that its response describes."""
     _, keys, lease_ms, _, mode, successors, quiet, is_partial, is_repeated, locates_parts = query
-    if not conn.supports_modes:
-        mode = _USE
     flags = MODE_FLAGS[mode]
     if mode > _PEEK:
         return flags | QUIET if quiet else flags, pack_lookup(keys + successors, lease_ms), 0

@@ -67,7 +67,7 @@ def put(
 def put_one(conn: Connection, batch: PutBatch, timeouts: Timeouts) -> list[PutResult]:
     """Store one batch over the socket, as one request and its response."""
     size, count, sums, trailer_bytes = batch.size, len(batch.items), None, 0
-    if size >= TRAILER_BYTES_MIN and _allows_trailer(conn, batch):
+    if size >= TRAILER_BYTES_MIN and batch.may_use_trailer:
         items, flags = batch.items, TRAILER
         sums, trailer_bytes = FrameSums(batch.frames), CRC_BYTES * len(batch.frames)
     else:
@@ -183,7 +183,7 @@ def _send(
 ) -> int:
     """Send a batch and return the request id. `before_end` runs before the last byte is sent."""
     try:
-        if size >= TRAILER_BYTES_MIN and _allows_trailer(conn, batch):
+        if size >= TRAILER_BYTES_MIN and batch.may_use_trailer:
             _send_with_trailer(conn, batch, size, timeouts, before_end)
         else:
             body = pack_put(batch.with_checksums(), batch.writer, batch.condition)
@@ -204,13 +204,6 @@ def _send(
         raise
     batch.sent(size)
     return conn.request_id
-
-
-def _allows_trailer(conn: Connection, batch: PutBatch) -> bool:
-    if not batch.may_use_trailer:
-        return False
-    is_one_block = len(batch.items) == batch.items[0].parts == 1
-    return conn.supports_trailers if is_one_block else conn.supports_batch_trailers
 
 
 def _send_with_trailer(
@@ -239,7 +232,7 @@ def _commit(
 ) -> int:
     """Copy a batch to the staging area, send COMMIT and return the request id."""
     # After a gather, checksums would be one more pass over the very memory that the node reads.
-    flags = NODE_CHECKSUMS if batch.gather is not None and conn.supports_node_checksums else 0
+    flags = NODE_CHECKSUMS if batch.gather is not None else 0
     items = batch.copy_to_stage(stage, at, with_checksums=not flags)
     body = pack_put(items, batch.writer, batch.condition)
     frame = conn.frame(_COMMIT, flags, batch.handle, len(items), body, timeouts.deadline)

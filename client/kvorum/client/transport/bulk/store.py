@@ -114,14 +114,14 @@ class BulkPut:
         if len(indices) == 1:
             return [slice(1)]
         sizes = block_sizes(source, indices, self._context.first_block)
-        if conn.supports_batch_trailers and not stage_bytes:
+        if not stage_bytes:
             return windows_of(sizes, window_bytes(sum(sizes), 1, self._flight_bytes(conn)))
-        if stage_bytes and isinstance(source, DeferredBlocks):
+        if isinstance(source, DeferredBlocks):
             return windows_of(sizes, stage_bytes)  # each gather waits for the GPU and the GIL
         bytes_max = max(stage_bytes // _STAGED_WINDOWS, limits.BULK_WINDOW_BYTES)
         # The node gets a request only after a pass over its bytes, so the first ones are smaller.
         first_bytes = bytes_max // _FIRST_WINDOW_SHARES
-        return windows_of(sizes, min(stage_bytes or bytes_max, bytes_max), first_bytes)
+        return windows_of(sizes, min(stage_bytes, bytes_max), first_bytes)
 
     def _flight_bytes(self, conn: Connection) -> int:
         """Return how much the node lets this store reserve. All ranks store at the same time."""

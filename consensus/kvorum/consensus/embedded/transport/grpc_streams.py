@@ -2,7 +2,7 @@
 
 The node whose name sorts first dials. With TLS, each side checks that the other's certificate
 contains the expected node name. Without TLS, both addresses must be loopback and the caller sends
-the cluster's peer token. A peer up to release 0.6.0 has a stream for each group.
+the cluster's peer token.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ SERVER_OPTIONS: Final = (
 
 _SCHEME: Final = "Bearer "
 _SHARED: Final = "kvorum-shared"
-"""In a response's initial metadata: the stream takes connections of further groups."""
+"""In a response's initial metadata: without it, a peer opens a stream for each group."""
 
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[raft_pb2.ConnectRequest, raft_pb2.ConnectResponse]"
 
@@ -98,7 +98,7 @@ class PeerConfig:
 
 
 class Dialer:
-    """Connects a node's replicas to their peers, on one stream per peer if that peer shares it."""
+    """Connects a node's replicas to their peers, on one stream per peer."""
 
     def __init__(self) -> None:
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -120,7 +120,7 @@ class Dialer:
             call = stub.Connect(metadata=links.metadata())
             resources.callback(call.cancel)
             async with asyncio.timeout(_CONNECT_S):
-                metadata = await call.initial_metadata()
+                await call.initial_metadata()
                 if call.done():
                     reason = f"{await call.code()}: {await call.details()}"
                     log.debug("raft stream failed: group=%s peer=%s: %s", links.group, peer, reason)
@@ -129,8 +129,7 @@ class Dialer:
             connection = stream.connect(links)
             if connection is None:
                 return None
-            if metadata.get_all(_SHARED):
-                self._shared[peer] = stream
+            self._shared[peer] = stream
             # The stream has its own task, because it may outlast the replica that opened it.
             task = asyncio.ensure_future(self._run(peer, stream, call, resources.pop_all()))
             self._tasks.add(task)

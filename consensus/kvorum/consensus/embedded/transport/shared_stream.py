@@ -23,7 +23,7 @@ _BATCH_FRAMES_MAX: Final = 2_048
 NOTICES_MAX: Final = 256
 """Unsent starts and ends of connections. Beyond it, the stream is closed."""
 FIRST: Final = 0
-"""The connection that starts with the stream, and the only one with a peer up to release 0.6.0."""
+"""The connection that starts with the stream."""
 
 Write: TypeAlias = Callable[[list[bytes], list[ConnectionEvent]], Awaitable[object]]
 """Sends a message with these `frames` and `events`."""

@@ -97,6 +97,11 @@ def set_quota(tenant: str, quota_bytes: int, if_revision: int = ANY_REVISION) ->
     return Writer().text(tenant).u64(if_revision).u64(quota_bytes).finish()
 
 
+def raise_level(level: int) -> bytes:
+    """Return the body of a `RAISE_LEVEL`."""
+    return Writer().u8(level).finish()
+
+
 def read_moves(reader: Reader) -> list[Move]:
     """Read the moves of a `MOVE_SLOTS`."""
     count = reader.u32()

@@ -13,7 +13,7 @@ from kvorum.placement.credentials import HOST, Credential
 
 PREFIX: Final = "credential/"
 _HOST_POLICY: Final = "host-credential"
-"""Outside `PREFIX`, where releases up to 0.5.0 take any principal that they lack for a tenant."""
+"""The policy of `HOST`, which is stored outside `PREFIX`."""
 
 
 def is_credential(policy: bytes) -> bool:

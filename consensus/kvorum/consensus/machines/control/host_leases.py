@@ -45,12 +45,10 @@ class Step(enum.Enum):
 
     Attributes:
         PASS_BARRIER: wait for a read barrier that starts from now on, inside `Lessor.barrier`.
-        CHECK_RELEASES: fail if any member runs a release that does not log its deletes.
         ENROLL: commit an `Enroll` of the host.
     """
 
     PASS_BARRIER = enum.auto()
-    CHECK_RELEASES = enum.auto()
     ENROLL = enum.auto()
 
 
@@ -81,7 +79,6 @@ class Lessor:
         is_behind = request.revision > replica.revision
         if not is_recent or is_behind or replica.host_logs.needs_barrier(request.poll):
             yield Step.PASS_BARRIER
-        yield Step.CHECK_RELEASES
         if replica.host_logs.roster.get(request.host.name) != request.host:
             yield Step.ENROLL
             yield Step.PASS_BARRIER

@@ -2,7 +2,7 @@
 
 None of this is in the change feed, and it has no snapshot chunk until the first host has enrolled.
 The limits decide what a log still has, but not its numbers, so each replica's logs are valid even
-while a member of 0.6.0 trims its own differently.
+if another release trims its own differently.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from kvorum.consensus.machines.control.commands import (
     Bootstrap,
     decode_join_node,
     encode_slots,
+    raise_level,
     read_guard,
     read_moves,
     read_slots,
@@ -64,6 +65,7 @@ LEADER: Final = 6
 LEASE: Final = 7
 MOVE: Final = 8
 HOST_LEASE: Final = 9
+LEVEL: Final = 10
 
 _COUNTERS: Final = SECTION_FIRST
 _MAP: Final = SECTION_FIRST + 1
@@ -208,6 +210,7 @@ class ControlMachine(Machine):
             Kind.SET_BILLING: self.billing.set_billing,
             Kind.RECORD_AUDIT: self.audit.record_audit,
             Kind.RECORD_HOSTS: self.host_logs.record_hosts,
+            Kind.RAISE_LEVEL: self._raise_level,
         }
 
     # Reads
@@ -220,10 +223,28 @@ class ControlMachine(Machine):
 
     def everything(self) -> list[Change]:
         """Return the whole state as changes at the current revision."""
-        found = [self._slots_change()] if self.slots is not None else []
+        found = [self._level_change()] if self.protocol_level else []
+        if self.slots is not None:
+            found.append(self._slots_change())
         for table in self._tables():
             found += table.changes(self.revision)
         return found
+
+    # Protocol level
+
+    def _raise_level(self, _header: Header, body: bytes) -> Result:
+        reader = Reader(body)
+        level = reader.u8()
+        reader.end()
+        if level <= self.protocol_level:
+            return Result(Outcome.ALREADY_STORED)
+        self.protocol_level = level
+        self.next_revision()
+        self.feed.add(self._level_change())
+        return Result(Outcome.OK)
+
+    def _level_change(self) -> Change:
+        return Change(self.revision, LEVEL, b"", raise_level(self.protocol_level))
 
     # Namespaces
 

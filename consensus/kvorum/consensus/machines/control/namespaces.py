@@ -21,10 +21,9 @@ NUMBERS_MAX: Final = 2**32 - 2
 GENERATIONS_MAX: Final = 2**32 - 2
 LOCAL: Final = 2
 PREFERS_LATENCY: Final = 3
-"""Values of `NamespacePolicy.at_writer` that releases up to 0.2.0 reject."""
 ON_HOSTS: Final = 4
 ON_HOSTS_PREFERS_LATENCY: Final = 5
-"""Those that releases up to 0.4.0 reject."""
+"""The values of `NamespacePolicy.at_writer` above 1."""
 
 _POLICY: Final = struct.Struct("<BQQQBBBB")
 _MAGIC: Final = b"kvorum.fingerprint.v1\0"
@@ -125,11 +124,7 @@ class NamespaceEntry(NamedTuple):
 
 
 class HostLeaseEntry(NamedTuple):
-    """A namespace's host lease, unless that is the default. It has the namespace's key.
-
-    It is not part of `NamespaceEntry`, because nodes up to 0.5.0 would skip such an entry, and so
-    miss an invalidation. They ignore this one, and keep to the default, which is never longer.
-    """
+    """A namespace's host lease, unless that is the default. It has the namespace's key."""
 
     lease_ms: int
 

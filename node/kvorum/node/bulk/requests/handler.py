@@ -37,18 +37,16 @@ from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.wire.frames.header import (
-    BATCH_TRAILERS,
     CALLS,
     FDS,
     LOCATE,
-    MODE,
     MULTIPLE,
     NODE_CHECKSUMS,
+    NODE_FEATURES,
     QUIET,
     REPLY,
     STRIPES,
     STRONG_PUTS,
-    SUPPLY,
     TALLIES,
     TRAILER,
     VERSION,
@@ -215,7 +213,7 @@ class RequestHandler:
             zone=role.zone,
         )
         files = () if board is None else (read_only(context.arena.file), board.descriptor())
-        flags = TRAILER | BATCH_TRAILERS | MODE | TALLIES | SUPPLY | NODE_CHECKSUMS
+        flags = NODE_FEATURES
         if self._calls is not None:
             flags |= CALLS
         if self._forwarder is not None:

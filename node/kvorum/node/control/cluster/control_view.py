@@ -15,6 +15,7 @@ from kvorum.consensus.machines.control.credentials import decode_credential, is_
 from kvorum.consensus.machines.control.machine import (
     HOST_LEASE,
     LEADER,
+    LEVEL,
     MOVE,
     NAMESPACE,
     NODE,
@@ -127,7 +128,14 @@ Source = Callable[[int], AsyncIterator[ControlUpdate]]
 
 
 class StateStore(Protocol):
-    """Receives the map and the credentials; see `ClusterMapStore`."""
+    """Receives the map, the credentials and the protocol level; see `ClusterMapStore`."""
+
+    @property
+    def protocol_level(self) -> int:
+        """The highest level that it has adopted."""
+
+    async def adopt_level(self, level: int) -> None:
+        """Apply the cluster's protocol level."""
 
     async def adopt(
         self, epoch: int, slots: SlotMap, members: Sequence[Member], incarnation: int
@@ -181,6 +189,14 @@ class ControlView:
     def revision(self) -> int:
         """The applied control revision; 0 before the first sync."""
         return self._applied.index
+
+    @property
+    def protocol_level(self) -> int:
+        """The cluster's protocol level as far as this node knows it. It never falls.
+
+        Write a command or a format only once this has reached the level that introduced it.
+        """
+        return self._store.protocol_level
 
     async def wait_applied(self, revision: int) -> None:
         """Wait until `revision` is applied. The caller sets the timeout."""
@@ -247,7 +263,7 @@ class ControlView:
             await self._driver.apply(SetSynced())
         self._applied.advance(update.revision)
 
-    async def _apply_change(self, change: Change) -> None:
+    async def _apply_change(self, change: Change) -> None:  # noqa: C901  # a case for each kind
         try:
             if change.kind == NAMESPACE:
                 namespace = NamespaceEntry.decode(change.value)
@@ -267,6 +283,8 @@ class ControlView:
             elif change.kind == SLOTS:
                 members = [entry.member for _, entry in sorted(self.nodes.items())]
                 await self._store.adopt(*decode_slots(change.value), members, self._incarnation)
+            elif change.kind == LEVEL:
+                await self._store.adopt_level(int.from_bytes(change.value, "little"))
             elif change.kind == MOVE:
                 entry = MoveEntry.decode(change.value) if change.value else None
                 await self._apply_move(int.from_bytes(change.name, "big"), entry)

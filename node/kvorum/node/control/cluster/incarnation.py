@@ -4,7 +4,7 @@ It is the time, unless an earlier run had a clock that was ahead. The state dire
 keeps the latest one.
 
 A cluster's incarnation is that of the node that bootstrapped it. The control group stores it as a
-policy, which replicas of every release can apply.
+policy.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from kvorum.core.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
+from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
@@ -329,6 +330,7 @@ class _Joiner:
                 address=member.address,
                 incarnation=self._incarnation,
             ),
+            protocol_level=PROTOCOL_LEVEL,
         )
         response = await _call(self._channels, seed, request, self._channels.metadata, _CALL_S)
         return ClusterState.decode(response.state)

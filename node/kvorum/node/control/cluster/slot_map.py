@@ -13,9 +13,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final, Protocol, TypeAlias
 
+from kvorum.consensus.errors import UnknownCommandError, check_level
 from kvorum.consensus.machines.control.migrations import MoveEntry
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.state import ClusterState, contradiction, slot_difference
 from kvorum.placement.cluster_file import ClusterFile
@@ -42,7 +43,7 @@ class StateListener(Protocol):
     async def on_credentials(self, changed: Sequence[Credential]) -> None:
         """Apply the credentials that have changed since bootstrap."""
 
-    def on_removed(self, error: InvalidArgumentError | None) -> None:
+    def on_removed(self, error: KvorumError | None) -> None:
         """Stop the node, because it was retired or because of `error`."""
 
 
@@ -82,6 +83,27 @@ class ClusterMapStore:
         address = config.address or self.moved.get(known.name, known.address)
         self.member = replace(known, address=address)
         self.map = self._with_own_address(self.state.map)
+
+    @property
+    def protocol_level(self) -> int:
+        """The cluster's protocol level. It is stored, so it is known without a quorum."""
+        return self.state.protocol_level
+
+    async def adopt_level(self, level: int) -> None:
+        """Switch to a higher protocol level, or stop the node if its release lacks that."""
+        if level <= self.protocol_level:
+            return
+        try:
+            check_level(level, "the cluster")
+        except UnknownCommandError as error:
+            for listener in self.listeners:
+                listener.on_removed(error)
+            raise
+        state = replace(self.state, protocol_level=level)
+        if self.is_confirmed:
+            await self._persist(state)
+        self.state = state
+        _LOG.info("protocol level raised: level=%d", level)
 
     async def adopt(
         self, epoch: int, slots: SlotMap, members: Sequence[Member], incarnation: int = 0

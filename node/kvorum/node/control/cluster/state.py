@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from kvorum.consensus.errors import check_level
 from kvorum.consensus.machines.control.commands import decode_slots
 from kvorum.consensus.machines.encoding import MalformedError
 from kvorum.core.errors import InvalidArgumentError
@@ -44,7 +45,14 @@ class _Encoded(msgspec.Struct):
     retired: bool
     incarnation: int = 0
     host_credentials: tuple[Credential, ...] = ()
-    """Apart from `credentials`, where releases up to 0.5.0 would take `HOST` for a tenant."""
+    """Those of `HOST`, which `credentials` never has."""
+
+
+class _Leveled(msgspec.Struct):
+    """The stored form above level 0. A release without levels finds no `bootstrap`, and exits."""
+
+    protocol_level: int = 0
+    state: msgspec.Raw = msgspec.Raw()
 
 
 class _EncodedRedacted(msgspec.Struct):
@@ -111,6 +119,7 @@ class ClusterState:
         revision: the control revision of `credentials`; 0 until the first sync.
         retired: whether this node has been removed from the cluster.
         incarnation: that of the cluster whose control group issued `map`; 0 if it is unknown.
+        protocol_level: that of the cluster. It is stored, but not part of `encode`.
     """
 
     bootstrap: ClusterFile
@@ -119,6 +128,7 @@ class ClusterState:
     revision: int = 0
     retired: bool = False
     incarnation: int = 0
+    protocol_level: int = 0
 
     def encode(self) -> bytes:
         """Encode the state. The result contains the cluster's secrets."""
@@ -163,13 +173,28 @@ class ClusterState:
     def save(self, directory: Path) -> None:
         """Durably write the state to a file that only its owner can read."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_checksummed(directory / FILE, _MAGIC, self.encode(), mode=0o600)
+        data = self.encode()
+        if self.protocol_level:
+            data = msgspec.json.encode(_Leveled(self.protocol_level, msgspec.Raw(data)))
+        write_checksummed(directory / FILE, _MAGIC, data, mode=0o600)
 
     @classmethod
     def load(cls, directory: Path) -> ClusterState | None:
-        """Return the stored state, or None if it is missing or corrupt."""
+        """Return the stored state, or None if it is missing or corrupt.
+
+        Raises:
+            UnknownCommandError: its protocol level is above this release's.
+        """
         data = _read(directory / FILE, _MAGIC)
-        return None if data is None else cls.decode(data)
+        if data is None:
+            return None
+        try:
+            stored = msgspec.json.decode(data, type=_Leveled)
+        except msgspec.MsgspecError as error:
+            raise InvalidArgumentError(f"invalid cluster state: {error}") from error
+        check_level(stored.protocol_level, str(directory / FILE))
+        state = cls.decode(bytes(stored.state) or data)
+        return replace(state, protocol_level=stored.protocol_level)
 
     @classmethod
     def initial(cls, file: ClusterFile, directory: Path) -> ClusterState:

@@ -77,7 +77,7 @@ class ReplicationEncoder:
         compressor: None to send blocks uncompressed.
         may_pull: whether the peer pulls large uncompressed blocks.
         pulled_bytes: their payload, for the caller to reset.
-        may_invalidate: whether the peer applies invalidations, which release 0.3.0 does not.
+        may_invalidate: whether the peer applies invalidations: a replica does, a fill does not.
         current_ms: returns the time up to which this node has applied all deletes; 0 if unknown.
         follows: whether that applies to a slot.
 

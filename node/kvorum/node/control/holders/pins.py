@@ -192,7 +192,7 @@ async def hold_pins(
     """Take another node's pins. They go first, so that each copy is pinned as it arrives."""
     check_count(request.marks, PINS_MAX, "marks")
     check_count(request.blocks.blocks, limits.LOOKUP_BLOCKS_MAX, "blocks", low=0)
-    # In 0.5.0, a block that is only on the caller's disk has the size 0, which requests no copy.
+    # A mark with the size 0 would request no copy.
     marks = tuple(
         PinMark(one.key, one.slot, one.clock, True, max(one.size_bytes, 1), one.ttl_ms)
         for one in request.marks

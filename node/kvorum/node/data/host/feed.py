@@ -1,6 +1,6 @@
 """Reports a member's changes that concern host nodes to its control process.
 
-Those are changes of its blocks of host namespaces, and for `service/hosts/legacy.py` its own
+Those are changes of its blocks of host namespaces, and for `host/drive_migration.py` its own
 deletes, overwrites and unpins.
 """
 
@@ -54,8 +54,8 @@ class HeldChanges:
             self._changed.set()
 
 
-class HostFeed:
-    """Owns the log of unpins, which exists only in a cluster with host nodes."""
+class DriveMigrationFeed:
+    """Serves the changes that the drives of a 0.5.0 host may lack, and owns the log of unpins."""
 
     def __init__(self, driver: Driver, directory: Path, history: ChangeHistory) -> None:
         self._driver = driver
@@ -102,8 +102,6 @@ class HostFeed:
             positions,
             any(len(one) >= _BYTES_MAX for one in records),
             self._missed(request.complete_ms),
-            log_ms,
-            self._driver.clock.now_ms() + self._driver.engine.skew_ms,
         )
 
     def _missed(self, since_ms: int) -> bytes:

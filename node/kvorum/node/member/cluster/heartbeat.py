@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn, TypeAlias
 
 from kvorum.core.errors import DeadlineError, IncarnationError, KvorumError
+from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import Peer
@@ -24,7 +25,12 @@ from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.engine.clock import AHEAD_MS_MAX
 from kvorum.node.engine.events.blocks import SetSkew
 from kvorum.node.member.cluster.latency import LatencyWindow
-from kvorum.node.member.cluster.membership import Membership, later_incarnation
+from kvorum.node.member.cluster.membership import (
+    Membership,
+    later_incarnation,
+    outdated_member,
+    require_level,
+)
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement.topology import Member
 from kvorum.system import periodic
@@ -112,7 +118,7 @@ class ClockSkewEstimator:
 
 
 def heartbeat_request(lifecycle: Lifecycle, *, draining: bool) -> replication_pb2.HelloRequest:
-    """Return a heartbeat. Its receiver infers this node's release from the fields that are set."""
+    """Return a heartbeat. Peers take a sender that omits a `has_` field for an old one."""
     return replication_pb2.HelloRequest(
         context=request_context(lifecycle.identity.map_digest),
         caller=lifecycle.answerer(),
@@ -121,6 +127,7 @@ def heartbeat_request(lifecycle: Lifecycle, *, draining: bool) -> replication_pb
         has_local_placement=True,
         has_host_placement=True,
         has_audit=True,
+        protocol_level=PROTOCOL_LEVEL,
     )
 
 
@@ -217,6 +224,9 @@ class Heartbeats:
             raise IncarnationError(
                 f"{answerer.node} responded at the address of {member.name}", field="address"
             )
+        if request.wants_health and not response.HasField("health"):
+            raise outdated_member(member.name)
+        require_level(member.name, response.protocol_level, self._map_store.protocol_level)
         if self._incarnations.setdefault(member.name, answerer.incarnation) != answerer.incarnation:
             self._incarnations[member.name] = answerer.incarnation
             self._channels.reopen(member.name)
@@ -224,8 +234,9 @@ class Heartbeats:
         self._membership.record_response(
             member.name, answerer.incarnation, draining=response.draining
         )
+        self._membership.record_level(member.name, response.protocol_level)
         self._membership.hot.record_report(member.name, response.hot_slots)
-        if response.HasField("health"):
+        if request.wants_health:
             self.on_health(member.name, response.health)
         for name, address in response.moved_members.items():
             if self._errors.get(name):  # an address that works is never replaced

@@ -30,31 +30,21 @@ class _Search:
 
     def run(self, ids: Sequence[int]) -> host_pb2.LocateResponse:
         """Return the response."""
-        spare = None
-        if self._request.purpose == host_pb2.LOCATE_PURPOSE_PIN:
-            # All hosts choose the earliest holder, so that a pin does not spread to every copy.
-            numbers = self._directory.each(ids, self._is_usable, earliest=True)
-            spare = None if all(numbers) else self._spare()
-        elif self._request.purpose == host_pb2.LOCATE_PURPOSE_EACH:
+        if self._request.purpose == host_pb2.LOCATE_PURPOSE_EACH:
             numbers = self._directory.each(ids, self._is_usable)
         else:
             numbers = [self._directory.furthest(ids, self._is_usable) or 0]
         hosts: dict[HostEntry, int] = {}  # positions in the response, from 1
         positions = dict.fromkeys(numbers, 0)
         for number in positions:
-            if (entry := self._registry.listed[number] if number else spare) is not None:
+            if number:
+                entry = self._registry.listed[number]
                 positions[number] = hosts.setdefault(entry, len(hosts) + 1)
         return host_pb2.LocateResponse(
             hosts=[entry.report.host for entry in hosts],
             holders=map(positions.__getitem__, numbers),
             is_partial=self._is_partial,
         )
-
-    def _spare(self) -> HostEntry | None:
-        """Return the host for the pins of blocks that only the caller has."""
-        caller = self._request.host
-        usual = self._registry.choose(caller.name, caller.zone, len(self._excluded) + 1)
-        return next((one for one in usual if one.report.host.name not in self._excluded), None)
 
     def _is_usable(self, number: int) -> bool:
         entry = self._registry.listed.get(number)
@@ -63,6 +53,4 @@ class _Search:
         if not entry.is_up:  # it may be cut off from this member alone
             self._is_partial = True
         is_near = self._any_zone or entry.report.host.zone == self._request.host.zone
-        if self._request.purpose == host_pb2.LOCATE_PURPOSE_PIN:
-            return entry.is_serving and is_near
         return entry.serves_pulls and is_near

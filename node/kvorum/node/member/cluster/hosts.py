@@ -302,9 +302,9 @@ class HostRegistry:
         is_held = entry.progress.on_poll(stream, serial, may_wait=may_wait)
         self._stop_waiting(entry, entry.progress.serial)
         if is_held:
-            await self.wait_changed(entry, serial)
+            await self._wait_changed(entry, serial)
 
-    async def wait_changed(self, entry: HostEntry, serial: int) -> None:
+    async def _wait_changed(self, entry: HostEntry, serial: int) -> None:
         """Hold the poll of a host that has the changes up to `serial`."""
         earliest_s = time.monotonic() + min(len(self.hosts) / _POLLS_PER_S_MAX, HOST_POLL_S)
         if self._serials.is_current(serial):
@@ -323,11 +323,6 @@ class HostRegistry:
         earliest_s = self._clock.unix_ms() / 1000 + _EARLY_S
         return _EARLY_S + (offset_s - earliest_s) % HOST_POLL_S
 
-    def confirm(self, entry: HostEntry, serial: int) -> None:
-        """Record that a host of 0.5.0 has applied the changes up to `serial`."""
-        entry.progress.confirm(serial)
-        self._stop_waiting(entry, serial)
-
     def _stop_waiting(self, entry: HostEntry, serial: int) -> None:
         for settled, (wanted, pending) in self._settling.items():
             if serial >= wanted:
@@ -335,11 +330,9 @@ class HostRegistry:
             if not pending:
                 settled.set()
 
-    async def settle(self, deadline_s: float, *, only_legacy: bool = False) -> list[str]:
+    async def settle(self, deadline_s: float) -> list[str]:
         """Wait until the serving hosts have this member's changes; return all that lack them."""
         entries = list(self.hosts.values())
-        if only_legacy:
-            entries = [one for one in entries if one.progress.stream is None]
         settlement = self._serials.settle([one.progress for one in entries], self.roster())
         if entries:
             self._wake_polls()

@@ -1,4 +1,4 @@
-"""State learned from heartbeats: member health and incarnations.
+"""State learned from heartbeats: member health, incarnations and protocol levels.
 
 A member is down after `down_after_ms` without a response, so one lost heartbeat changes nothing.
 Only the time in which this node ran counts.
@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from kvorum.core import error_fields
-from kvorum.core.errors import IncarnationError, KvorumError
+from kvorum.core.errors import IncarnationError, KvorumError, ProtocolVersionError
+from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.node.member.cluster.hot_slots import HotSlots
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement.topology import ClusterMap, Member
@@ -32,10 +33,7 @@ class _Member:
     last_response_ms: int
     incarnation: int = 0
     draining: bool = False
-    is_legacy: bool | None = None
-    has_local_placement: bool = False
-    has_host_placement: bool = False
-    has_audit: bool = False
+    protocol_level: int | None = None
 
 
 class Membership:
@@ -81,25 +79,12 @@ class Membership:
         for member in self._members.values():
             member.last_response_ms = self._clock.running_ms()
 
-    def record_address(
-        self,
-        name: str,
-        address: str,
-        *,
-        has_local_placement: bool = False,
-        has_host_placement: bool = False,
-        has_audit: bool = False,
-    ) -> None:
-        """Record what a member's heartbeat says of it. Release 0.1.0 sends no address."""
-        self._member(name).has_local_placement = has_local_placement
-        self._member(name).has_host_placement = has_host_placement
-        self._member(name).has_audit = has_audit
-        self._member(name).is_legacy = not address
+    def record_address(self, name: str, address: str) -> None:
+        """Record the address in a member's heartbeat."""
         self._moved.pop(name, None)
-        if address:
-            self.on_address(name, address)
-            if address != self._registered.get(name):
-                self._moved[name] = address
+        self.on_address(name, address)
+        if address != self._registered.get(name):
+            self._moved[name] = address
 
     def moved_members(self) -> dict[str, str]:
         """Return the announced addresses that are not in the map yet, of members that are up."""
@@ -114,42 +99,27 @@ class Membership:
         """Whether the cluster has other members."""
         return bool(self._members)
 
-    def legacy(self) -> list[str]:
-        """Return the members that were last seen running release 0.1.0."""
-        return [name for name, member in self._members.items() if member.is_legacy]
+    def record_level(self, name: str, level: int) -> None:
+        """Record the highest protocol level that a member's release supports."""
+        self._member(name).protocol_level = level
 
-    def without_local_placement(self, *, or_unknown: bool) -> list[str]:
-        """Return the members that run release 0.2.0 or earlier, or whose release is unknown."""
-        return [
-            name
-            for name, member in self._members.items()
-            if not member.has_local_placement and (or_unknown or member.is_legacy is not None)
-        ]
+    def common_level(self, members: Iterable[Member], *, is_founding: bool = False) -> int:
+        """Return the highest protocol level that all `members` are known to support.
 
-    def without_host_placement(self, *, or_unknown: bool) -> list[str]:
-        """Return the members that run release 0.4.0 or earlier, or whose release is unknown."""
-        return [
-            name
-            for name, member in self._members.items()
-            if not member.has_host_placement and (or_unknown or member.is_legacy is not None)
-        ]
-
-    def is_upgraded(self, name: str) -> bool:
-        """Return whether a member was last seen running a release after 0.1.0."""
-        return name == self._own_name or self._member(name).is_legacy is False
-
-    def is_after_0_5(self, name: str) -> bool:
-        """Return whether a member was last seen running a release after 0.5.0."""
-        # The heartbeat's flag is named after one feature of 0.6.0, but stands for all of them.
-        return name == self._own_name or self._member(name).has_audit
-
-    def knows_release(self, name: str) -> bool:
-        """Return whether a heartbeat has shown another member's release."""
-        return self._member(name).is_legacy is not None
-
-    def awaits_release(self, name: str) -> bool:
-        """Return whether a member may be running, but no heartbeat has shown its release yet."""
-        return not self.knows_release(name) and self.state(name) is not MemberState.DOWN
+        One that does not respond may return with another release, so it supports only level 0. A
+        new cluster does not wait for it: that member has no data yet, and is refused if too old.
+        """
+        levels = [PROTOCOL_LEVEL]
+        for member in members:
+            if member.name == self._own_name:
+                continue
+            level = self._member(member.name).protocol_level
+            is_running = self.state(member.name) in (MemberState.UP, MemberState.DRAINING)
+            if level is not None and (is_running or is_founding):
+                levels.append(level)
+            elif not is_founding:
+                return 0
+        return min(levels)
 
     def _member(self, name: str) -> _Member:
         """Return a member's record. One that was just retired counts as down."""
@@ -214,10 +184,30 @@ class Membership:
         return MemberState.DRAINING if member.draining else MemberState.UP
 
 
+def require_level(name: str, supported: int, cluster_level: int) -> None:
+    """Raise `ProtocolVersionError` unless a member supports the cluster's protocol level."""
+    if supported < cluster_level:
+        raise ProtocolVersionError(
+            f"{name} supports protocol level {supported}, "
+            f"but the cluster is at level {cluster_level}",
+            field="protocol_level",
+            hint=f"upgrade {name}",
+        )
+
+
+def outdated_member(name: str) -> ProtocolVersionError:
+    """Return the error for a member whose release cannot work with this one at any level."""
+    return ProtocolVersionError(
+        f"{name} runs a release that is too old for a rolling upgrade",
+        field="members",
+        hint="stop all nodes, upgrade them, and start them again",
+    )
+
+
 def later_incarnation(error: KvorumError) -> int:
     """Return the incarnation in a peer's error from `require_current`; 0 for any other error.
 
-    Every release states it in the same words.
+    Peers parse that error's `limit`, so its wording is part of the protocol.
     """
     if not isinstance(error, IncarnationError) or error.field != error_fields.CALLER_INCARNATION:
         return 0

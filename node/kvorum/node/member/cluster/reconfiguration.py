@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import KvorumError
 from kvorum.node.control.auth import Authenticator
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.slot_map import ClusterMapStore, ServedSlots
@@ -39,7 +39,7 @@ class Reconfigurer:
         self.authenticator = Authenticator(store.state.bootstrap, driver.clock.unix_ms)
         self.authenticator.update(store.state.credentials)
         self.on_tokens_changed: list[Callable[[], Awaitable[None]]] = []
-        self.failure: InvalidArgumentError | None = None
+        self.failure: KvorumError | None = None
         self._store = store
         self._membership = membership
         self._channels = channels
@@ -66,7 +66,7 @@ class Reconfigurer:
         for callback in self.on_tokens_changed:
             await callback()
 
-    def on_removed(self, error: InvalidArgumentError | None) -> None:
+    def on_removed(self, error: KvorumError | None) -> None:
         """See `StateListener`."""
         self.failure = error
         self._stop()

@@ -29,9 +29,8 @@ from kvorum.core.errors import (
 )
 from kvorum.node.control.cluster.group import Group, require_control
 from kvorum.node.engine.events.base import NamespaceId
-from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.groups.groups import Groups
-from kvorum.node.member.groups.reports import QueuedReport, ReleaseGate, ReportQueue
+from kvorum.node.member.groups.reports import QueuedReport, ReportQueue
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.v1 import audit_pb2
@@ -73,10 +72,9 @@ def is_running(entry: EngineEntry, now_ms: int) -> bool:
 class AuditRecorder:
     """Submits this node's audit commands."""
 
-    def __init__(self, groups: Groups, membership: Membership, clock: Clock) -> None:
+    def __init__(self, groups: Groups, clock: Clock) -> None:
         self._groups = groups
         self.clock = clock
-        self._gate = ReleaseGate("audit reporting", membership, membership.is_after_0_5)
         self._queue = ReportQueue("audit", self._propose)
 
     async def record(self, name: NamespaceId, report: Report) -> NamespaceAudit:
@@ -90,8 +88,6 @@ class AuditRecorder:
         await self._queue.run()
 
     async def _propose(self, batch: Sequence[_Queued]) -> None:
-        is_in_use = bool(require_control(self._groups.control).machine.audit.tenants)
-        await self._gate.check(self._groups.map_store.map, _PROPOSAL_S, is_in_use=is_in_use)
         by_namespace = defaultdict(list)
         for queued in batch:
             name, _ = queued.report

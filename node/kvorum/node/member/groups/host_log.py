@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 import secrets
 import time
 from collections import defaultdict
@@ -29,7 +28,6 @@ from kvorum.core.errors import (
     InternalError,
     KvorumError,
     OverloadedError,
-    ProtocolVersionError,
     UnavailableError,
 )
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
@@ -40,7 +38,6 @@ from kvorum.node.member.cluster.hosts import FORGET_AFTER_S, HostRegistry
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.replica import CoalescedCall
-from kvorum.node.member.groups.reports import ReleaseGate
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.storage.group_commit import GroupCommit
 from kvorum.placement.hosts.changes import Action, HostChange, Page, Poll, Position
@@ -51,7 +48,6 @@ from kvorum.v1 import common_pb2, host_pb2
 _LOG: Final = logging.getLogger(__name__)
 
 FORGET_DRIVES_AFTER_S: Final = 86_400.0
-_RELEASES_AGE_S_MAX: Final = 0.5
 _BARRIER_PAUSE_S: Final = 0.02
 _BARRIER_S: Final = 2.0
 _COMMIT_S: Final = 5.0
@@ -96,10 +92,8 @@ class HostLog:
         self._driver = driver
         self._context = request_context(map_digest)
         self._run = secrets.randbits(63)
-        self._gate = ReleaseGate("log for host nodes", membership, membership.is_after_0_5)
         self._barriers = CoalescedCall(self._pass_barrier)
         self._lessor = Lessor()
-        self._gate_s = -math.inf
         self._commits = GroupCommit[Operation, None](
             self._commit, items_max=_BATCH_OPERATIONS, bytes_max=COMMAND_BYTES_MAX // 2
         )
@@ -144,7 +138,7 @@ class HostLog:
         ends_s = time.monotonic() + deadline_s
         if not self._machine.host_logs.is_in_use:
             await self._groups.read_control(min(deadline_s, _COMMIT_S))
-        # Until a host needs the logs, members of 0.5.0 may run, which halt at their command.
+        # The logs begin when the first host enrolls.
         if self._machine.host_logs.is_in_use:
             await self._submit([Append(change) for change in changes])
         if wait:
@@ -164,16 +158,10 @@ class HostLog:
             peer, left_s = self._channels.peer(member), ends_s - time.monotonic()
             try:
                 response = await peer.call(peer.directory.LogChanges, request, left_s / 2)
-            except ProtocolVersionError:  # it runs 0.5.0, so no host follows the logs yet
-                response = host_pb2.LogChangesResponse()
             except KvorumError as error:
                 failure = error
-                continue
-            behind = set(response.unconfirmed)
-            if wait:  # hosts of 0.5.0 read the change from this member
-                left_s = ends_s - time.monotonic()
-                behind.update(await self._registry.settle(left_s, only_legacy=True))
-            return sorted(behind)
+            else:
+                return sorted(response.unconfirmed)
         raise UnavailableError(
             f"cannot log the change for the host nodes: {failure}", field=error_fields.GROUP
         )
@@ -228,8 +216,6 @@ class HostLog:
             match step:
                 case Step.PASS_BARRIER:
                     await self.read_control()
-                case Step.CHECK_RELEASES:
-                    await self._check_releases()
                 case Step.ENROLL:
                     await self._submit([Enroll(request.host)])
         return self._lessor.page(machine, request)
@@ -249,14 +235,6 @@ class HostLog:
             await self.read_control()
         return self._machine.host_logs.read(position)
 
-    async def _check_releases(self) -> None:
-        """A member of 0.5.0 would accept deletes without logging them, in any shard."""
-        if time.monotonic() - self._gate_s > _RELEASES_AGE_S_MAX:
-            cluster_map, is_in_use = self._groups.map_store.map, self._machine.host_logs.is_in_use
-            shards = {CONTROL_SHARD, *cluster_map.slots.counts()}
-            await self._gate.check(cluster_map, _BARRIER_S, is_in_use=is_in_use, shards=shards)
-            self._gate_s = time.monotonic()
-
     # The roster
 
     async def enroll_former(self, names: Sequence[str], lease_s: float) -> list[str]:
@@ -266,7 +244,6 @@ class HostLog:
             KvorumError: they may not be added. It is safe to try again.
         """
         roster = (await self.read_control()).host_logs.roster
-        await self._check_releases()
         # Such a host empties its drives when it joins, so only its lease matters. If that is longer
         # than any here, it gets the time of a host with drives, which no lease exceeds.
         has_drives = lease_s > self._longest_lease_s()

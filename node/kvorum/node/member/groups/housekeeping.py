@@ -19,9 +19,11 @@ from kvorum.consensus.machines.control.commands import (
     Bootstrap,
     create_namespace,
     mark_node,
+    raise_level,
     set_leader,
     set_policy,
 )
+from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy
 from kvorum.consensus.machines.control.nodes import NEXT, NodeState
 from kvorum.consensus.machines.control.tables import name_of
@@ -218,6 +220,12 @@ class Housekeeper:
             await self._bootstrap()
             self._progress.bootstrapped_term = term
         await self._mark_nodes()
+        members = control.machine.registry.members()
+        await self._raise_level(control, self._membership.common_level(members))
+
+    async def _raise_level(self, control: Group[ControlMachine], level: int) -> None:
+        if level > control.machine.protocol_level:
+            await control.submit(Kind.RAISE_LEVEL, raise_level(level), _CALL_S)
 
     async def _bootstrap(self) -> None:
         """Initialize the control group from the cluster file, where it has no state yet."""
@@ -229,6 +237,8 @@ class Housekeeper:
             incarnation = self._map_store.state.incarnation or self._own.incarnation
             body = set_policy(CLUSTER_POLICY, encode_incarnation(incarnation), if_revision=0)
             await control.submit(Kind.SET_POLICY, body, _CALL_S)
+            level = self._membership.common_level(cluster_map.members, is_founding=True)
+            await self._raise_level(control, level)
             body = Bootstrap(
                 cluster_map.cluster, cluster_map.epoch, cluster_map.slots, cluster_map.members
             ).encode()

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 
 import grpc.aio
 
-from kvorum.consensus.machines.command import Kind
 from kvorum.core import error_fields
 from kvorum.core.errors import (
     DeadlineError,
@@ -16,7 +15,6 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
-from kvorum.node.control.cluster.group import CONTROL
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.v1 import group_pb2, group_pb2_grpc, status
@@ -143,11 +141,7 @@ class GroupClient:
             response = await self._stub(name).Settle(
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
-        if response.committed_revision:
-            return response.committed_revision
-        # Releases up to 0.6.0 ignore the field. An empty command orders a read as well.
-        _, revision = await self.submit(name, CONTROL, (Kind.TICK, b""), timeout_s)
-        return revision
+        return response.committed_revision
 
     async def follow(self, name: str, revision: int) -> AsyncIterator[group_pb2.FollowResponse]:
         """Yield the control updates after `revision` as `name` applies them.

@@ -1,17 +1,14 @@
-"""Batching of clients' reports for the control group, and the release check that precedes them."""
+"""Batching of clients' reports for the control group."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from kvorum.core import error_fields
 from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
-from kvorum.node.control.cluster.group import CONTROL_SHARD
-from kvorum.node.member.cluster.membership import Membership
-from kvorum.placement.topology import ClusterMap
 
 PROPOSAL_INTERVAL_S: Final = 0.2
 """Pause after each batch, which limits the log's growth for any number of clients."""
@@ -19,7 +16,6 @@ TENANT_REPORTS_MAX: Final = 128
 """Reports of one tenant that may wait in a queue."""
 
 _BATCH_REPORTS_MAX: Final = 256
-_HEARTBEAT_POLL_S: Final = 0.05
 
 T = TypeVar("T")
 
@@ -93,49 +89,3 @@ class ReportQueue(Generic[T]):
         if not self._queues:
             self._arrived.clear()
         return batch
-
-
-class ReleaseGate:
-    """Holds back a feature's commands, at which a replica of an earlier release would halt.
-
-    `has_feature` says whether a member was last seen running a release that has it.
-    """
-
-    def __init__(
-        self, feature: str, membership: Membership, has_feature: Callable[[str], bool]
-    ) -> None:
-        self._feature = feature
-        self._membership = membership
-        self._has_feature = has_feature
-
-    async def check(
-        self,
-        cluster_map: ClusterMap,
-        deadline_s: float,
-        *,
-        is_in_use: bool,
-        shards: Collection[int] = (CONTROL_SHARD,),
-    ) -> None:
-        """Raise `UnavailableError` unless every member of `shards` has the feature.
-
-        A member that has been down since this node started may run any release, unless the feature
-        `is_in_use`: then an earlier check has passed.
-        """
-        names = [member.name for member in cluster_map.members if member.shard in shards]
-        try:
-            async with asyncio.timeout(deadline_s):
-                while any(map(self._membership.awaits_release, names)):  # noqa: ASYNC110  # also ends by a member's timeout
-                    await asyncio.sleep(_HEARTBEAT_POLL_S)
-        except TimeoutError:
-            raise UnavailableError("a member has sent no heartbeat yet") from None
-        lacking = [name for name in names if not self._has_feature(name)]
-        if old := [name for name in lacking if self._membership.knows_release(name)]:
-            raise UnavailableError(
-                f"{', '.join(old)} must be upgraded first: that release has no {self._feature}",
-                field="members",
-            )
-        if lacking and not is_in_use:
-            raise UnavailableError(
-                f"{self._feature} starts once the release of {', '.join(lacking)} is known",
-                field="members",
-            )

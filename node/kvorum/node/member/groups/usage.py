@@ -11,9 +11,8 @@ from kvorum.consensus.machines.control.billing import Report, Totals, encode_bod
 from kvorum.core.errors import InternalError
 from kvorum.core.pricing import EXACT, PriceList
 from kvorum.node.control.cluster.group import require_control
-from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.groups.groups import Groups
-from kvorum.node.member.groups.reports import QueuedReport, ReleaseGate, ReportQueue
+from kvorum.node.member.groups.reports import QueuedReport, ReportQueue
 from kvorum.node.runtime.clock import Clock
 from kvorum.v1 import usage_pb2
 
@@ -24,10 +23,9 @@ _DAY_MS: Final = 86_400_000
 class UsageRecorder:
     """Submits this node's billing commands."""
 
-    def __init__(self, groups: Groups, membership: Membership, clock: Clock) -> None:
+    def __init__(self, groups: Groups, clock: Clock) -> None:
         self._groups = groups
         self._clock = clock
-        self._gate = ReleaseGate("billing", membership, membership.is_upgraded)
         self._queue = ReportQueue("usage", self._propose)
 
     async def record(self, tenant: str, request: usage_pb2.ReportUsageRequest) -> None:
@@ -53,17 +51,8 @@ class UsageRecorder:
             raise InternalError(f"the control group rejected usage: {result.outcome.name}")
 
     async def submit(self, kind: Kind, body: bytes, deadline_s: float) -> Result:
-        """Submit a command, unless it would halt a replica of release 0.1.0.
-
-        Raises:
-            UnavailableError: a member of the control group must be upgraded first.
-            KvorumError: see `Group.submit`.
-        """
-        control = require_control(self._groups.control)
-        billing = control.machine.billing
-        is_in_use = bool(billing.days or billing.prices or billing.hot)
-        await self._gate.check(self._groups.map_store.map, deadline_s, is_in_use=is_in_use)
-        return await control.submit(kind, body, deadline_s)
+        """Submit a billing command; see `Group.submit`."""
+        return await require_control(self._groups.control).submit(kind, body, deadline_s)
 
 
 def _priced(spans: Sequence[usage_pb2.UsageSpan], prices: PriceList) -> Totals:

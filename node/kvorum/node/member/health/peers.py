@@ -7,7 +7,7 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from kvorum.core.errors import DeadlineError, KvorumError, ProtocolVersionError, UnavailableError
+from kvorum.core.errors import DeadlineError, KvorumError, UnavailableError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.health.checks import STARTING
 from kvorum.node.control.lifecycle import Lifecycle
@@ -76,8 +76,6 @@ class ShardPeers:
         )
         try:
             self._record(name, await peer.call(peer.health.GetHealth, request, POLL_TIMEOUT_S))
-        except ProtocolVersionError:  # 0.1.0 is ready whenever it responds
-            self._record(name, node_health_pb2.GetHealthResponse())
         except KvorumError as error:
             self._record(name, error)
 

@@ -116,12 +116,11 @@ class HotSlotMonitor:
         return plan
 
     def _planner(self) -> Member | None:
-        """Return the first member that is up and upgraded; None if it is this node."""
-        older = set(self._membership.without_local_placement(or_unknown=True))
+        """Return the first member that is up; None if it is this node."""
         for member in sorted(self._served_slots.map.members, key=lambda member: member.name):
             if member.name == self._own.name:
                 break
-            if self._membership.state(member.name) is MemberState.UP and member.name not in older:
+            if self._membership.state(member.name) is MemberState.UP:
                 return member
         return None
 

@@ -3,8 +3,6 @@
 `PinRoomCheck` refuses a plan whose pins would not fit. That is a forecast, and clients keep
 pinning. So a member also confirms with `PinFinder` that the target holds each of its pins, before
 the owner changes and again before it drops its copies.
-
-Members of 0.6.0 and earlier have neither call, and are not checked.
 """
 
 from __future__ import annotations
@@ -20,7 +18,6 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
     OverloadedError,
-    ProtocolVersionError,
     UnavailableError,
 )
 from kvorum.node.control.cluster.channels import request_context
@@ -113,7 +110,7 @@ class PinRoomCheck:
     async def _usage(
         self, member: Member, timeout_s: float, *, with_drives: bool
     ) -> dict[str, PinUsage] | None:
-        """Return a member's limits; none for an earlier release, and None without a response."""
+        """Return a member's limits; None without a response."""
         context, identity = self._context, self._context.lifecycle.identity
         is_own = member.name == identity.member.name
         if not is_own and context.membership.state(member.name) is MemberState.DOWN:
@@ -124,8 +121,6 @@ class PinRoomCheck:
         peer = context.channels.peer(member)
         try:
             response = await peer.call(peer.moves.GetPinUsage, request, timeout_s)
-        except ProtocolVersionError:
-            return {}
         except KvorumError as error:
             _LOG.info("pins are unknown: member=%s: %s", member.name, error)
             return None
@@ -261,10 +256,7 @@ class PinFinder:
             keys=[pin.key for pin in pins],
         )
         peer = self._context.channels.peer(member)
-        try:
-            response = await peer.call(peer.moves.FindPins, request, CALL_S)
-        except ProtocolVersionError:
-            return [], 0
+        response = await peer.call(peer.moves.FindPins, request, CALL_S)
         held = set(response.pinned)
         return [pin for at, pin in enumerate(pins) if at not in held], response.room_bytes
 

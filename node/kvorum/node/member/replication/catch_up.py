@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from kvorum.core.errors import KvorumError, ProtocolVersionError
+from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.engine.events.base import Event
@@ -40,8 +40,6 @@ POLL_S: Final = 2.0
 _RETRY_S: Final = 0.1
 _MARGIN_MS: Final = 2_000
 """How long a change may take from a peer's log to its replication queue."""
-_EARLIER_RELEASE_S: Final = 3.0
-"""Time for a peer without `ListChanges` to reconnect and send its queue."""
 
 
 @dataclass(slots=True)
@@ -158,13 +156,7 @@ class CatchUp:
     async def _poll(self, peer: Member, source: _Source) -> None:
         """Apply what a peer's stream has not delivered, and advance its cursor."""
         sent_ms = self._driver.clock.now_ms()
-        try:
-            status = await self.delivery_status(peer, CALL_S)
-        except ProtocolVersionError:
-            await asyncio.sleep(_EARLIER_RELEASE_S)
-            now_ms = self._driver.clock.now_ms()
-            status = node_health_pb2.ListChangesResponse(now_ms=now_ms, delivered_ms=now_ms)
-            source.read_at = status
+        status = await self.delivery_status(peer, CALL_S)
         time_ms = status.delivered_ms
         if source.read_at is None or _version(source.read_at) != _version(status):
             await self._read_logs(peer, source, status, sent_ms)

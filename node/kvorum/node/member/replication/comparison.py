@@ -29,7 +29,7 @@ from collections.abc import (
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError, TooLargeError
+from kvorum.core.errors import InvalidArgumentError, TooLargeError
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.lifecycle import Lifecycle
@@ -227,21 +227,12 @@ class ReplicaComparer:
         buckets = {at for at in range(BUCKETS) if ours[at] not in (0, theirs[at])}
         return tuple([slot for slot in slots if slot % BUCKETS in buckets]) if buckets else ()
 
-    async def buckets_behind(self, namespace: NamespaceId) -> set[int]:
-        """Return the buckets in which the peer may hold blocks that this node lacks."""
-        theirs = (await self._fetch_digest(namespace)).sums
-        ours = (await self._driver.apply(GetDigest(namespace))).sums
-        return {at for at in range(BUCKETS) if theirs[at] not in (0, ours[at])}
-
     async def versions(self, names: Collection[NamespaceId]) -> dict[NamespaceId, tuple[int, int]]:
-        """Return the peer's run and version for these namespaces; none if its release has none."""
+        """Return the peer's run and version for these namespaces."""
         request = replication_pb2.ListVersionsRequest(context=self._request_context)
         if 2 * len(names) < len(self._driver.records()):  # otherwise all take less time
             request.namespaces.extend(f"{name.tenant}/{name.name}" for name in names)
-        try:
-            response = await self._peer.call(self._service.ListVersions, request, CALL_S)
-        except ProtocolVersionError:
-            return {}
+        response = await self._peer.call(self._service.ListVersions, request, CALL_S)
         return {
             NamespaceId(one.tenant, one.namespace): (response.incarnation, one.version)
             for one in response.versions
@@ -254,23 +245,20 @@ class ReplicaComparer:
         return response.draining
 
     async def audit(self, namespace: NamespaceId, claims: Sequence[Claim]) -> ClaimResults:
-        """Return the peer's findings on `claims`; none if it does not implement audits."""
+        """Return the peer's findings on `claims`."""
         request = replication_pb2.AuditRequest(
             context=self._request_context,
             tenant=namespace.tenant,
             namespace=namespace.name,
             claims=[replication_pb2.AuditClaim(**claim._asdict()) for claim in claims],
         )
-        try:
-            response = await self._peer.call(self._service.Audit, request, CALL_S)
-        except ProtocolVersionError:
-            return ClaimResults({}, [], [])
+        response = await self._peer.call(self._service.Audit, request, CALL_S)
         found = ClaimResults(dict(response.deleted), list(response.doubtful), list(response.better))
         self._check_positions(found, len(claims), "claims")
         return found
 
     async def _merge_pins(self, record: NamespaceRecord, marks: Sequence[PinMark]) -> PinResults:
-        """Return the peer's findings on `marks`; none if its release does not exchange pins."""
+        """Return the peer's findings on `marks`."""
         request = replication_pb2.MergePinsRequest(
             context=self._request_context,
             tenant=record.id.tenant,
@@ -278,10 +266,7 @@ class ReplicaComparer:
             created=record.created,
             marks=[replication_pb2.PinMark(**mark._asdict()) for mark in marks],
         )
-        try:
-            response = await self._peer.call(self._service.MergePins, request, CALL_S)
-        except ProtocolVersionError:
-            return PinResults([], {})
+        response = await self._peer.call(self._service.MergePins, request, CALL_S)
         found = PinResults(list(response.lacking), dict(response.unpinned))
         self._check_positions(found, len(marks), "marks")
         return found

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
 
-from kvorum.core.errors import ProtocolVersionError
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.engine.events.base import NamespaceId, Replicate
@@ -41,8 +40,6 @@ class InUseComparer:
     ) -> AsyncIterator[tuple[Replicate, ...]]:
         """Send the pins in `slots`, and yield the pinned and used blocks that the peer lacks.
 
-        For a peer of 0.3 or earlier, it yields all blocks that the peer lacks.
-
         Raises:
             KvorumError: the peer or the engine failed.
         """
@@ -59,18 +56,14 @@ class InUseComparer:
         differing, start = await self._comparer.differing_slots(namespace, slots), 0
         if not differing:
             return
-        try:
-            while True:
-                event = ListBlocks(namespace, differing, start, in_use_only=True)
-                page = await self._driver.apply(event)
-                if page.blocks:
-                    yield await self._lacking(namespace, page)
-                start = page.following
-                if not start:
-                    return
-        except ProtocolVersionError:
-            async for found in self._comparer.compare(namespace, slots, releasing=True):
-                yield found
+        while True:
+            event = ListBlocks(namespace, differing, start, in_use_only=True)
+            page = await self._driver.apply(event)
+            if page.blocks:
+                yield await self._lacking(namespace, page)
+            start = page.following
+            if not start:
+                return
 
     async def _lacking(self, namespace: NamespaceId, page: Page) -> tuple[Replicate, ...]:
         request = shard_pb2.GetGroupsRequest(

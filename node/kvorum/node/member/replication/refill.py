@@ -19,13 +19,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvorum.core import limits
-from kvorum.core.errors import KvorumError, ProtocolVersionError
+from kvorum.core.errors import KvorumError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS, ServedSlots
 from kvorum.node.control.lifecycle import Lifecycle
-from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Replicate
-from kvorum.node.engine.events.cluster import BUCKETS
+from kvorum.node.engine.events.base import NamespaceRecord, Replicate
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.replication.anti_entropy import is_spread
 from kvorum.node.member.replication.comparison import CALL_S, ReplicaComparer, count_fitting
@@ -376,16 +375,13 @@ class Refill:
                     disk_room_bytes=await self._disk_room_bytes(),
                 )
                 response = await source.call(source.health.Refill, request, CALL_S)
-            except ProtocolVersionError:
-                await self._wait_for_repair(peer)
-                break
             except KvorumError as error:
                 _LOG.debug("refill request failed: peer=%s: %s", peer.name, error)
             else:
                 if response.done:
                     break
                 self._record(peer.name, response.sent_blocks)
-            is_waiting = self._keep_waiting(peer.name, STALL_S)
+            is_waiting = self._keep_waiting(peer.name)
             await asyncio.sleep(_RETRY_S if is_waiting else self._config.heartbeat_s)
         self.pending.pop(peer.name, None)
         self.skipped.discard(peer.name)
@@ -395,44 +391,16 @@ class Refill:
             return 0
         return (await self._driver.totals()).counters.get("cold_room_bytes", 0)
 
-    async def _wait_for_repair(self, peer: Member) -> None:
-        """Wait for the periodic repair of a peer whose release has no `Refill`.
-
-        Stores continue meanwhile, so it is enough that each shared bucket has been equal once.
-        """
-        comparer = ReplicaComparer(peer, self._channels, self._driver, self._lifecycle)
-        differing: dict[NamespaceId, set[int]] = {}
-        stall_s = STALL_S if self._config.repair_max else 0.0
-        while self._keep_waiting(peer.name, stall_s):
-            with contextlib.suppress(KvorumError):
-                records = list(filter(is_spread, self._driver.records()))
-                for record in records:
-                    shared = self._shared_buckets(peer, record)
-                    left = differing.setdefault(record.id, shared)
-                    before = len(left)
-                    left &= await comparer.buckets_behind(record.id)
-                    if len(left) < before:
-                        self._progress_ms[peer.name] = self._driver.clock.running_ms()
-                if not any(differing[record.id] for record in records):
-                    return
-            await asyncio.sleep(self._config.heartbeat_s)
-
-    def _shared_buckets(self, peer: Member, record: NamespaceRecord) -> set[int]:
-        both, replicas = {peer.name, self._config.name}, record.policy.replicas
-        return {
-            at for at in range(BUCKETS) if both <= _homes(self._served_slots, peer, at, replicas)
-        }
-
     def _record(self, name: str, blocks: int) -> None:
         if blocks and self.pending.get(name, blocks) != blocks:
             self.pending[name] = blocks
             self._progress_ms[name] = self._driver.clock.running_ms()
 
-    def _keep_waiting(self, name: str, stall_s: float) -> bool:
+    def _keep_waiting(self, name: str) -> bool:
         """Stop waiting for a peer that is down or stalls; return whether readiness still waits."""
         is_down = is_lost(self._membership, name)
         now_ms = self._driver.clock.running_ms()
-        has_stalled = now_ms - self._progress_ms[name] >= stall_s * 1000
+        has_stalled = now_ms - self._progress_ms[name] >= STALL_S * 1000
         if is_down:
             self.skipped.add(name)
             self._progress_ms[name] = now_ms

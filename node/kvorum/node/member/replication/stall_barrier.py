@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from kvorum.core.errors import DeadlineError, KvorumError, ProtocolVersionError
+from kvorum.core.errors import DeadlineError, KvorumError
 from kvorum.node.config import HEARTBEAT_DEADLINE_S
 from kvorum.node.ipc.client import RemoteDriver
 from kvorum.node.member.cluster.membership import Membership, MemberState
@@ -106,8 +106,6 @@ class StallBarrier:
             if stalled_ms - peer.passed_ms > _TOLERATED_MS:
                 try:
                     await self._wait_delivered(peer)
-                except ProtocolVersionError:  # its release cannot report what it has delivered
-                    peer.passed_ms = stalled_ms
                 except KvorumError as error:
                     peer.failed_ms = stalled_ms
                     peer.is_hung = isinstance(error, DeadlineError)

@@ -17,7 +17,6 @@ from typing import Any, Final
 from kvorum.core.errors import IncarnationError, KvorumError, UnavailableError
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
-from kvorum.node.control.cluster.compression import WIRE_CODECS
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.peer_calls import BULK, PeerCall, PeerMethod
 from kvorum.node.control.copies.encoder import ReplicationEncoder, TrafficStats, read_batches
@@ -100,7 +99,7 @@ class ReplicationStream:
             channels.compressor if channels.compressor.applies_to(own, peer) else None
         )
         self._responded = asyncio.Event()
-        self._peer_supports_codecs = self._peer_pulls = self._peer_invalidates = False
+        self._peer_pulls = False
         self._driver = driver
         self._lifecycle = lifecycle
         self._membership = membership
@@ -222,11 +221,11 @@ class ReplicationStream:
     async def _send(self, call: PeerCall, writer: ReplicationEncoder) -> None:
         await _write(call, Frame(self._opening()))
         await _wait_acknowledged(call)  # so that a fallback to gRPC has no payload to repeat
-        # The first response says whether the peer decompresses and pulls.
+        # The first response says whether the peer pulls.
         await _write(call, Frame(replication_pb2.ReplicateRequest()))
         await _wait_acknowledged(call)
         await self._responded.wait()
-        writer.may_invalidate = self._peer_invalidates
+        writer.may_invalidate = True
         replace_at_s = time.monotonic() + GRPC_S_MIN
         while not self._should_replace(call, replace_at_s):
             self._batch_ready.clear()
@@ -275,7 +274,7 @@ class ReplicationStream:
         compressing_s = traffic.compressing_s / max(traffic.offered_bytes, 1)
         is_bottleneck = compressing_s > traffic.writing_s / max(traffic.payload_bytes, 1)
         is_behind = self.queue.fill > _FILL_MAX or self.queue.lag(0).bytes > _BACKLOG_BYTES_MAX
-        return self._peer_supports_codecs and not (is_bottleneck and is_behind)
+        return not (is_bottleneck and is_behind)
 
     def _on_lost(self) -> None:
         self.queue.overflowed += 1
@@ -298,9 +297,7 @@ class ReplicationStream:
             if not self.connected:
                 self.connected = True
                 _LOG.info("replication stream connected: peer=%s", self.peer.name)
-            self._peer_supports_codecs = set(response.wire_codecs) >= set(WIRE_CODECS)
             self._peer_pulls = response.pulls
-            self._peer_invalidates = response.invalidates
             self._responded.set()
             self._acknowledge(response.acknowledged_sequence, set(response.refused_sequences))
 

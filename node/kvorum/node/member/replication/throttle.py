@@ -203,7 +203,7 @@ class NodeThrottle:
             response = await peer.call(peer.moves.GetPace, request, _CALL_S)
         except DeadlineError:
             return BYTES_PER_S_MIN
-        except KvorumError:  # an older version, or a failure that the copy itself will report
+        except KvorumError:  # the copy itself will report the failure
             return UNLIMITED_BYTES_PER_S
         if response.bytes_per_s:
             return response.bytes_per_s

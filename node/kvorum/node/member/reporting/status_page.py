@@ -191,7 +191,7 @@ def _node(member: Member, status: _Status | None, latency: NodeLatency | None) -
     state = "slow" if latency is not None and latency.is_slow else "up"
     if status.state == cluster_pb2.MEMBER_STATE_DRAINING:
         state = "draining"
-    elif not status.counters.get("ready", 1):  # older releases do not report it
+    elif not status.counters.get("ready"):
         state = "not ready"
     elif status.counters.get("cold_failed_drives"):
         state = "drive failed"

@@ -13,7 +13,6 @@ from typing import Final, NamedTuple, TypeAlias
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
 from kvorum.node.member.resp.operations import (
-    ABSENT,
     KEY_BYTES_MAX,
     NO_EXPIRY,
     Action,
@@ -118,12 +117,6 @@ def _value(result: Result) -> Reply:
     return None if result.value is None else Bulk(result.value)
 
 
-def _old_value(result: Result) -> Reply:
-    if result.value is None and result.ttl_ms != ABSENT:
-        return CommandError("ERR SET was executed without GET, by a node of an earlier release")
-    return _value(result)
-
-
 def _applied(result: Result) -> Reply:
     return int(result.ok)
 
@@ -189,7 +182,7 @@ def _set(request: Request, now_ms: int) -> Iterator[Step]:
         raise CommandError(SYNTAX_ERROR)
     ttl_ms = _ttl_ms(request, amount, unit, now_ms) if unit else None
     key, value = request.words[1], request.value(2)
-    reply = _old_value if Option.GET in options else _stored
+    reply = _value if Option.GET in options else _stored
     yield _step(_operation(Action.SET, key, options, ttl_ms, value), reply)
 
 

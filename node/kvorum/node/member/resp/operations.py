@@ -18,7 +18,7 @@ BATCH_OPERATIONS_MAX: Final = 128
 
 NO_EXPIRY: Final = -1
 ABSENT: Final = -2
-"""The `ttl_ms` of a SET with GET that found no key. Earlier releases ignore that option."""
+"""The `ttl_ms` of a SET with GET that found no key. Peers expect it."""
 CURSOR_BITS: Final = 48
 """Width of a node's part of a SCAN cursor."""
 

@@ -9,6 +9,7 @@ from importlib.metadata import version
 from typing import Final, TypeAlias
 
 from kvorum.consensus.interface import Status
+from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.node.control.reporting.status import namespace_status
 from kvorum.node.control.rpc.interceptor import Context, WatchStreams, remaining_s, send_update
 from kvorum.node.engine.status import NamespaceUsage
@@ -164,6 +165,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             state=self._own_state(),
             uptime_s=(self._node.driver.clock.now_ms() - lifecycle.started_ms) / 1000,
             version=_VERSION,
+            protocol_level=self._node.map_store.protocol_level,
+            protocol_level_max=PROTOCOL_LEVEL,
             shard=lifecycle.identity.member.shard,
             arena_bytes=status.arena_bytes,
             used_bytes=status.used_bytes,

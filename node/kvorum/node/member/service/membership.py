@@ -19,7 +19,7 @@ from kvorum.node.control.auth import wrong_token
 from kvorum.node.control.cluster.fencing import check_fence
 from kvorum.node.control.cluster.group import CONTROL_SHARD, require_control
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
-from kvorum.node.member.cluster.membership import Membership, MemberState
+from kvorum.node.member.cluster.membership import Membership, MemberState, require_level
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.groups.member_changes import MemberChange
 from kvorum.placement.credentials import ADMIN, HOST, PEER, Credential, Token, effective
@@ -50,6 +50,7 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         if request.HasField("member"):
             wanted = request.member
             member = Member(wanted.name, wanted.zone, wanted.shard, wanted.address)
+            require_level(member.name, request.protocol_level, store.protocol_level)
             self._check_join(member)
             # A listed member has not passed the checks for a new one.
             is_listed = store.map.has_member(member.name)
@@ -71,7 +72,6 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         return membership_pb2.JoinResponse(state=store.state.encode())
 
     def _check_join(self, member: Member) -> None:
-        self._require_upgraded()
         state = self._node.map_store.state
         known = next((one for one in state.map.members if one.name == member.name), None)
         member.check_exposure(tls=self._tls)
@@ -106,7 +106,6 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
     ) -> membership_pb2.RetireShardResponse:
         """Remove all members of a shard that owns no slots."""
         self._node.authorizer.admin(request.context, context)
-        self._require_upgraded()
         shard, machine = request.shard, await self._node.groups.read_control(remaining_s())
         check_fence(machine, request.fence)
         if shard == CONTROL_SHARD:
@@ -158,7 +157,6 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         """Replace the tokens of a principal."""
         message, control = request.credential, self._node.control
         self._authorize(request.context, context, allow_peer=message.principal == ADMIN)
-        self._require_upgraded()
         tokens = tuple(Token(one.sha256, one.expires_unix_ms) for one in message.tokens)
         wanted, machine = (
             Credential(message.principal, tokens),
@@ -223,14 +221,6 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
 
     def _is_running(self, name: str) -> bool:
         return self._membership.state(name) in (MemberState.UP, MemberState.DRAINING)
-
-    def _require_upgraded(self) -> None:
-        if old := [name for name in self._membership.legacy() if self._is_running(name)]:
-            raise InvalidArgumentError(
-                f"{', '.join(old[:8])} must be upgraded first: release 0.1.0 cannot change "
-                "members or tokens",
-                field="members",
-            )
 
 
 def _changed(machine: ControlMachine) -> dict[str, tuple[Credential, int]]:

@@ -8,9 +8,7 @@ Only opening an existing namespace does not, so that engines start during an out
 from __future__ import annotations
 
 import asyncio
-import logging
 from dataclasses import replace
-from operator import attrgetter
 from typing import Final
 
 from kvorum.consensus.machines.command import Kind, Outcome, Result
@@ -45,15 +43,10 @@ from kvorum.node.control.rpc.proto_conversion import (
     policy_of,
 )
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
-from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.context import ServiceContext
-from kvorum.node.member.groups.reports import ReleaseGate
 from kvorum.placement.hosts.changes import Action, HostChange
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
-_LOG: Final = logging.getLogger(__name__)
-
-_HEARTBEAT_POLL_S: Final = 0.05
 _QUOTA_MAX: Final = 2**63 - 1
 
 
@@ -63,15 +56,12 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
     def __init__(
         self,
         node: ServiceContext,
-        membership: Membership,
         auto_replicas: int,
         auto_host_lease_s: float = HOST_LEASE_S_DEFAULT,
     ) -> None:
         self._node = node
-        self._membership = membership
         self._auto_replicas = auto_replicas
         self._auto_host_lease_ms = round(auto_host_lease_s * 1000)
-        self._lease_gate = ReleaseGate("choice of host leases", membership, membership.is_after_0_5)
 
     async def CreateNamespace(
         self, request: namespace_pb2.CreateNamespaceRequest, context: Context
@@ -84,9 +74,9 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         fingerprint = fingerprint_of(wanted.fingerprint)
         policy = policy_of(wanted.policy, len(self._node.map_store.map.zones))
         known = self._node.driver.record(identity)
-        policy = await self._placed(policy, wanted.policy, fingerprint, known)
+        policy = self._placed(policy, wanted.policy, fingerprint, known)
         codec_policy_of(policy.codec, "policy.codec").check(fingerprint)
-        lease_ms = await self._host_lease_ms(policy, wanted.policy, known)
+        lease_ms = self._host_lease_ms(policy, wanted.policy, known)
         policy = replace(policy, host_lease_ms=lease_ms)
         draft = NamespaceRecord(identity, fingerprint, policy, revision=1)
         if known is not None and not known.deleted and _definition(known) == _definition(draft):
@@ -152,13 +142,13 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         await self._node.control.require_current(remaining_s())  # the old locality matters below
         known = self._node.driver.namespace(identity)
         policy = next_policy(request.policy, known.policy, len(self._node.map_store.map.zones))
-        policy = await self._placed(policy, request.policy, known.fingerprint, known)
+        policy = self._placed(policy, request.policy, known.fingerprint, known)
         codec_policy_of(policy.codec, "policy.codec").check(known.fingerprint)
         body = change_namespace(
             identity.tenant, identity.name, entry_policy(policy), request.if_revision
         )
         kind = Kind.CHANGE_NAMESPACE
-        lease_ms = await self._host_lease_ms(policy, request.policy, known)
+        lease_ms = self._host_lease_ms(policy, request.policy, known)
         if policy.on_hosts and lease_ms != known.policy.host_lease_ms:
             kind, body = Kind.CHANGE_WITH_HOST_LEASE, with_host_lease(body, lease_ms)
         # Deletes under another locality are not logged, so hosts must not keep its blocks.
@@ -252,20 +242,20 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         is_kv = message.auto_locality or fingerprint.layout != "opaque"
         return is_kv and (message.on_hosts or self._node.control.hosts.expects_hosts)
 
-    async def _placed(
+    def _placed(
         self,
         policy: Policy,
         message: namespace_pb2.NamespacePolicy,
         fingerprint: Fingerprint,
         known: NamespaceRecord | None,
     ) -> Policy:
-        """Resolve an automatic locality, and check that all members can decode the result."""
+        """Resolve an automatic locality."""
         node = self._node
         zones = len(node.map_store.map.zones)
         is_auto = message.auto_locality and policy.tier == common_pb2.TIER_EVENTUAL
         allows_hosts = policy.tier == common_pb2.TIER_EVENTUAL and not policy.at_writer
         selects_hosts = allows_hosts and self._selects_hosts(message, fingerprint, known)
-        if (policy.on_hosts or selects_hosts) and await self._is_supported(policy, on_hosts=True):
+        if policy.on_hosts or selects_hosts:
             # A delete needs a replica of its slot, also while a member is down.
             replicas = max(policy.replicas, min(REPLICAS_DEFAULT, zones))
             return replace(
@@ -276,53 +266,21 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
         is_priced = node.prices.current.cross_zone_price and zones > 1
         if not policy.local and not (is_auto and is_priced and message.replicas <= 1):
             return policy
-        if not await self._is_supported(policy, on_hosts=False):
-            return policy
         return replace(
             policy, replicas=1, at_writer=True, local=True, prefer_latency=message.prefer_latency
         )
 
-    async def _host_lease_ms(
+    def _host_lease_ms(
         self, policy: Policy, message: namespace_pb2.NamespacePolicy, known: NamespaceRecord | None
     ) -> int:
-        """Return the lease that a request selects; 0 for the default, which every release has."""
+        """Return the lease that a request selects; 0 for the default."""
         if not policy.on_hosts:
             return 0
         is_on_hosts = known is not None and not known.deleted and known.policy.on_hosts
         if known is not None and is_on_hosts and not message.host_lease_ms:
             return known.policy.host_lease_ms
         lease_ms = message.host_lease_ms or self._auto_host_lease_ms
-        if lease_ms == HOST_LEASE_MS_DEFAULT:
-            return 0
-        node = self._node
-        is_in_use = bool(node.groups.view.host_leases_ms)
-        try:
-            await self._lease_gate.check(node.map_store.map, remaining_s(), is_in_use=is_in_use)
-        except UnavailableError as error:
-            if message.host_lease_ms:
-                raise
-            # Engines must be able to start during an upgrade.
-            _LOG.warning("namespace gets a host lease of %g s: %s", HOST_LEASE_S_DEFAULT, error)
-            return 0
-        return lease_ms
-
-    async def _is_supported(self, policy: Policy, *, on_hosts: bool) -> bool:
-        """Return whether all members know host or local placement; raise if `policy` needs it."""
-        members = self._membership
-        old = members.without_host_placement if on_hosts else members.without_local_placement
-        has_placement = attrgetter("on_hosts" if on_hosts else "local")
-        # An existing such namespace shows that the members without a heartbeat are upgraded.
-        or_unknown = not any(has_placement(one.policy) for one in self._node.driver.records())
-        while any(map(members.awaits_release, old(or_unknown=or_unknown))):  # noqa: ASYNC110  # ends by a member's timeout
-            await asyncio.sleep(_HEARTBEAT_POLL_S)
-        if not (names := old(or_unknown=or_unknown)):
-            return True
-        kind, release = ("host", "0.4.0") if on_hosts else ("local", "0.2.0")
-        problem = f"{kind} placement needs a running release after {release} on {', '.join(names)}"
-        if has_placement(policy):
-            raise UnavailableError(problem, field="policy.locality")
-        _LOG.warning("namespace is spread over the zones: %s", problem)
-        return False
+        return 0 if lease_ms == HOST_LEASE_MS_DEFAULT else lease_ms
 
     def _named(
         self,

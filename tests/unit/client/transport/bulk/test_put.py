@@ -162,19 +162,8 @@ def test_payload_larger_than_the_staging_area_is_sent_over_the_connection(
 
 
 @pytest.mark.parametrize("is_pipelined", [False, True])
-@pytest.mark.parametrize(
-    ("node", "count", "parts", "has_trailer"),
-    [
-        ("none", 1, 1, False),
-        ("block", 1, 1, True),
-        ("block", 1, 2, False),
-        ("block", 2, 1, False),
-        ("batch", 2, 2, True),
-    ],
-)
-def test_a_large_batch_uses_a_checksum_trailer_if_the_node_supports_it(
-    node: str, count: int, parts: int, has_trailer: bool, is_pipelined: bool
-) -> None:
+@pytest.mark.parametrize(("count", "parts"), [(1, 1), (1, 2), (2, 1), (2, 2)])
+def test_a_large_batch_uses_a_checksum_trailer(count: int, parts: int, is_pipelined: bool) -> None:
     data, got = memoryview(os.urandom(2_500_000)), []
     sums = struct.pack("<2I", crc32c(data[:1_500_000]), crc32c(data[1_500_000:]))
     large = batch(*[bytes(data)] * count)
@@ -188,7 +177,6 @@ def test_a_large_batch_uses_a_checksum_trailer_if_the_node_supports_it(
         peer.answer(got[0], with_store_bytes(pack_results([STORED] * count), 9), count=count)
 
     with scripted_connection(script) as conn:
-        conn.supports_trailers, conn.supports_batch_trailers = node != "none", node == "batch"
         if is_pipelined:
             results = put(conn, lambda _: [large], timeouts())
         else:
@@ -196,5 +184,5 @@ def test_a_large_batch_uses_a_checksum_trailer_if_the_node_supports_it(
         assert (results, conn.store_bytes) == ([STORED] * count, 9)
     header, body, payload = got[0]
     declared = {item.frame_crc32c for item in parse_put(header, body).items}
-    assert payload == bytes(data) * count + (sums * count if has_trailer else b"")
-    assert (header.flags, declared) == ((TRAILER, {bytes(8)}) if has_trailer else (0, {sums}))
+    assert payload == bytes(data) * count + sums * count
+    assert (header.flags, declared) == (TRAILER, {bytes(8)})

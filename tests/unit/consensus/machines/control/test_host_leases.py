@@ -35,7 +35,7 @@ def lessor():
 
 
 def test_a_lease_runs_from_a_shared_barrier_that_began_before_the_poll(lessor, replica):
-    assert list(lessor.steps(replica, REQUEST, REQUEST.received_s)) == [Step.CHECK_RELEASES]
+    assert list(lessor.steps(replica, REQUEST, REQUEST.received_s)) == []
     assert lessor.page(replica, REQUEST).barrier_s == -0.25
 
 
@@ -50,7 +50,7 @@ def test_a_lease_runs_from_a_shared_barrier_that_began_before_the_poll(lessor, r
 )
 def test_a_poll_needs_a_new_barrier(lessor, replica, changed, age_s):
     steps = lessor.steps(replica, REQUEST._replace(**changed), BARRIER_S + age_s)
-    assert list(steps) == [Step.PASS_BARRIER, Step.CHECK_RELEASES]
+    assert list(steps) == [Step.PASS_BARRIER]
 
 
 def test_a_failed_barrier_does_not_count(lessor):
@@ -59,10 +59,10 @@ def test_a_failed_barrier_does_not_count(lessor):
     assert lessor.barrier_s == BARRIER_S
 
 
-def test_each_run_of_a_host_is_enrolled_after_the_releases_are_checked(lessor, replica):
+def test_each_run_of_a_host_is_enrolled(lessor, replica):
     request = REQUEST._replace(host=HOST._replace(incarnation=2))
     steps = lessor.steps(replica, request, BARRIER_S)
-    assert list(steps) == [Step.CHECK_RELEASES, Step.ENROLL, Step.PASS_BARRIER]
+    assert list(steps) == [Step.ENROLL, Step.PASS_BARRIER]
 
 
 def test_a_host_is_enrolled_again_if_the_barrier_shows_that_it_was_forgotten(lessor, replica):

@@ -5,12 +5,13 @@ from dataclasses import replace
 
 import pytest
 
+from kvorum.consensus.errors import UnknownCommandError
 from kvorum.consensus.machines.control.commands import encode_slots
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
-from kvorum.node.control.cluster.state import FILE
+from kvorum.node.control.cluster.state import FILE, ClusterState
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import Credential, Token
 from kvorum.placement.slots import SlotMap
@@ -154,3 +155,26 @@ async def test_a_lagging_replica_does_not_bring_back_a_revoked_token(tmp_path):
     await again.adopt_credentials(5, old)
     assert again.state.credentials == new
     assert again.listeners[0].credentials == []
+
+
+async def test_the_protocol_level_is_stored_and_never_falls(tmp_path):
+    store = opened(tmp_path)
+    await store.adopt(2, ALL_0, MEMBERS)
+    await store.adopt_level(1)
+    await store.adopt_level(0)
+    await store.adopt(3, ALL_1, MEMBERS)
+    assert (opened(tmp_path).protocol_level, at(opened(tmp_path))) == (1, (3, ALL_1))
+    # `decode` is all that a release without levels has.
+    with pytest.raises(InvalidArgumentError, match="bootstrap"):
+        ClusterState.decode((tmp_path / FILE).read_bytes()[8:])
+    assert ClusterState.decode(store.state.encode()).map == store.state.map
+
+
+async def test_a_protocol_level_above_the_release_stops_the_node(tmp_path):
+    store, level = opened(tmp_path), limits.PROTOCOL_LEVEL + 1
+    with pytest.raises(UnknownCommandError, match=f"has protocol level {level}") as caught:
+        await store.adopt_level(level)
+    assert store.listeners[0].removals == [caught.value]
+    replace(store.state, protocol_level=level).save(tmp_path)
+    with pytest.raises(UnknownCommandError, match=f"has protocol level {level}"):
+        opened(tmp_path)

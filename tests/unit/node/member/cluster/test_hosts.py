@@ -28,13 +28,14 @@ async def test_a_change_waits_until_each_serving_host_has_it_or_is_down(registry
     monkeypatch.setattr(hosts, "SETTLE_S_MAX", 60.0)
     first, second = registry.register(report("first")), registry.register(report("second"))
     registry.register(report("starting", problem="no lease"))
+    await registry.receive_poll(first, stream := object(), 0, may_wait=False)
     settling = asyncio.ensure_future(registry.settle(120.0))
     await asyncio.sleep(0)
     registry.mark_down(second)
-    registry.confirm(first, registry.serial - 1)
+    await registry.receive_poll(first, stream, registry.serial - 1, may_wait=False)
     await asyncio.wait([settling], timeout=0.01)
     assert not settling.done()
-    registry.confirm(first, registry.serial)
+    await registry.receive_poll(first, stream, registry.serial, may_wait=False)
     assert await settling == ["second", "starting"]
 
 
@@ -42,16 +43,6 @@ async def test_a_change_reports_the_hosts_that_lack_it_at_the_deadline(registry)
     registry.register(report("slow"))
     registry.roster = lambda: ["slow", "stopped"]
     assert await registry.settle(0.01) == ["slow", "stopped"]
-
-
-async def test_a_forwarded_change_waits_only_for_the_hosts_without_a_stream(registry):
-    legacy, upgraded = registry.register(report("legacy")), registry.register(report("upgraded"))
-    await registry.receive_poll(upgraded, object(), 0, may_wait=False)
-    assert await registry.settle(0.01, only_legacy=True) == ["legacy"]
-    settling = asyncio.ensure_future(registry.settle(120.0, only_legacy=True))
-    await asyncio.sleep(0)
-    registry.confirm(legacy, registry.serial)
-    assert await settling == []
 
 
 def test_a_restarted_host_replaces_its_earlier_run_and_its_listing(registry):

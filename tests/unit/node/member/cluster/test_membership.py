@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.core.errors import IncarnationError
+from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement.cluster_file import ClusterFile
@@ -89,3 +90,24 @@ def test_an_announced_address_is_passed_on_while_the_member_is_up_and_the_map_la
     members.record_response(PEER, 7, draining=False)
     members.update(ClusterFile.local(2, 1, [7000, 7002], bytes(32), "p" * 16, "a" * 16).map)
     assert members.moved_members() == {}
+
+
+@pytest.mark.parametrize(
+    ("reported", "is_up", "running", "founding"),
+    [
+        (None, False, 0, PROTOCOL_LEVEL),
+        (0, True, 0, 0),
+        (0, False, 0, 0),
+        (PROTOCOL_LEVEL, False, 0, PROTOCOL_LEVEL),
+        (PROTOCOL_LEVEL, True, PROTOCOL_LEVEL, PROTOCOL_LEVEL),
+        (PROTOCOL_LEVEL + 1, True, PROTOCOL_LEVEL, PROTOCOL_LEVEL),
+    ],
+)
+def test_only_a_new_cluster_takes_a_level_without_every_member(reported, is_up, running, founding):
+    members, _ = make_membership()
+    if reported is not None:
+        members.record_level(PEER, reported)
+    if is_up:
+        members.record_response(PEER, 1, draining=False)
+    assert members.common_level(FILE.map.members) == running
+    assert members.common_level(FILE.map.members, is_founding=True) == founding

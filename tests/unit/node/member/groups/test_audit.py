@@ -1,7 +1,6 @@
 """Recording and watching audit reports, on a control machine without replication."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
@@ -9,13 +8,11 @@ from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import limits
 from kvorum.core.audit import rules
 from kvorum.core.audit.ledger import ACTIVE_S
-from kvorum.core.errors import InternalError, NamespaceNotFoundError, QuotaError, UnavailableError
+from kvorum.core.errors import InternalError, NamespaceNotFoundError, QuotaError
 from kvorum.node.engine.events.base import NamespaceId
-from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.groups import audit, reports
-from kvorum.placement.topology import ClusterMap
 from tests.integration.support.audits import report_of
-from tests.unit.consensus.machines.controlling import MEMBERS, SLOTS, Control
+from tests.unit.consensus.machines.controlling import Control
 
 NAME = NamespaceId("t", "n")
 
@@ -28,15 +25,9 @@ class FakeNode(Control):
         self.create()
         self.commands.clear()
         self.control, self.time_ms, self.notify = self, 10**12, lambda _: None
-        self.map_store = SimpleNamespace(map=ClusterMap("kvorum", 1, MEMBERS, SLOTS))
-        self.membership = Membership(self.map_store.map, "k-a-0", self, 3_000)
-        for name in ("k-b-0", "k-c-0"):
-            self.membership.record_address(name, "127.0.0.1:1", has_audit=True)
 
     def unix_ms(self):
         return self.time_ms
-
-    running_ms = unix_ms
 
     def subscribe(self, callback):
         self.notify = callback
@@ -50,7 +41,7 @@ class FakeNode(Control):
         return result
 
     async def record(self, *sent):
-        recorder = audit.AuditRecorder(self, self.membership, self)
+        recorder = audit.AuditRecorder(self, self)
         running = asyncio.ensure_future(recorder.run())
         try:
             return await asyncio.gather(*(recorder.record(NAME, report) for report in sent))
@@ -103,14 +94,6 @@ def test_members_that_conflict_apply_the_rules_again():
     ledger = audit.decode_ledger(audit.find_audit(node.machine, NAME).ledger)
     assert {finding.block for finding in ledger.findings} == {1, 2, 3}
     assert len(node.commands) > 3
-
-
-def test_a_control_member_of_release_0_5_holds_back_every_command():
-    node = FakeNode()
-    node.membership.record_address("k-c-0", "127.0.0.1:1", has_host_placement=True)
-    with pytest.raises(UnavailableError, match="k-c-0 must be upgraded"):
-        node.proposals(report_of(1))
-    assert node.commands == []
 
 
 def test_failures_reach_the_sender_and_leave_the_recorder_running(monkeypatch):

@@ -96,7 +96,7 @@ def test_a_member_without_a_quorum_gives_no_list(method, monkeypatch):
     monkeypatch.setattr("kvorum.node.member.service.namespaces.remaining_s", lambda: 10.0)
 
     async def run():
-        service = NamespaceService(cut_off_node(), SimpleNamespace(is_after_0_5=None), 0)
+        service = NamespaceService(cut_off_node(), 0)
         await getattr(service, method)(getattr(namespace_pb2, f"{method}Request")(), None)
 
     with pytest.raises(UnavailableError, match="quorum"):

@@ -21,8 +21,10 @@ from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import PARTS
 from kvorum.node.control.lifecycle import NodeIdentity
+from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.groups import housekeeping
 from kvorum.node.member.groups.housekeeping import Housekeeper
+from kvorum.node.runtime.clock import Clock
 from kvorum.placement.slots import SlotMap
 from kvorum.placement.tenancy import NamespaceSpec
 from kvorum.placement.topology import ClusterMap, Member
@@ -183,7 +185,7 @@ async def test_new_leader_does_not_create_a_namespace_whose_tombstone_may_be_pur
     housekeeper = Housekeeper(
         cast("Any", groups), cast("Any", None), cast("Any", map_store),
         (NamespaceSpec("default", "ns", OPAQUE, 1),),
-        NodeIdentity(MEMBER, 1, b""), cast("Any", None),
+        NodeIdentity(MEMBER, 1, b""), Membership(map_store.map, MEMBER.name, Clock(), 3_000),
     )  # fmt: skip
     await housekeeper._bootstrap()
     assert (Kind.CREATE_NAMESPACE in kinds) != is_purged

@@ -3,18 +3,13 @@
 import asyncio
 from types import SimpleNamespace
 
-import pytest
-
 from kvorum.consensus.machines.control.machine import ControlMachine
-from kvorum.core.errors import OverloadedError, UnavailableError
-from kvorum.node.member.cluster.membership import Membership
+from kvorum.core.errors import OverloadedError
 from kvorum.node.member.groups import reports, usage
-from kvorum.placement.topology import ClusterMap
 from kvorum.v1 import usage_pb2
-from tests.unit.consensus.machines.controlling import MEMBERS, SLOTS
 from tests.unit.consensus.machines.proposing import Log
 
-CLOCK = SimpleNamespace(now_ms=lambda: 0, running_ms=lambda: 0, unix_ms=lambda: 0)
+CLOCK = SimpleNamespace(unix_ms=lambda: 0)
 
 
 class Node(Log):
@@ -23,9 +18,7 @@ class Node(Log):
     def __init__(self):
         super().__init__(ControlMachine())
         self.control = self
-        self.map_store = SimpleNamespace(map=ClusterMap("kvorum", 1, MEMBERS, SLOTS))
-        self.membership = Membership(self.map_store.map, "k-a-0", CLOCK, 3_000)
-        self.recorder = usage.UsageRecorder(self, self.membership, CLOCK)
+        self.recorder = usage.UsageRecorder(self, CLOCK)
 
     async def read_control(self, _deadline_s):
         return self.machine
@@ -51,8 +44,6 @@ class Node(Log):
 def test_many_reports_take_few_entries_and_no_tenant_waits_for_another(monkeypatch):
     monkeypatch.setattr(reports, "PROPOSAL_INTERVAL_S", 0)
     node = Node()
-    for name in ("k-b-0", "k-c-0"):
-        node.membership.record_address(name, "127.0.0.1:1")
     busy = [letter * 128 for letter in "abc" for _ in range(130)]
     results = asyncio.run(node.report_all([*busy, "quiet"]))
     assert [type(one) for one in results if one] == [OverloadedError] * 6
@@ -62,25 +53,3 @@ def test_many_reports_take_few_entries_and_no_tenant_waits_for_another(monkeypat
         *[128] * 3,
         1,
     ]
-
-
-@pytest.mark.parametrize("addresses", [{"k-c-0": ""}, {}], ids=["legacy", "no heartbeat yet"])
-def test_nothing_is_proposed_unless_every_replica_is_upgraded(monkeypatch, addresses):
-    monkeypatch.setattr(usage, "_PROPOSAL_S", 0.01)
-    node = Node()
-    for name, address in {"k-b-0": "127.0.0.1:1", **addresses}.items():
-        node.membership.record_address(name, address)
-    (error,) = asyncio.run(node.report_all(["a"]))
-    assert isinstance(error, UnavailableError)
-    assert node.commands == []
-
-
-@pytest.mark.parametrize("has_started", [False, True])
-def test_an_unseen_member_that_is_down_blocks_only_the_first_command(monkeypatch, has_started):
-    node = Node()
-    node.membership.record_address("k-b-0", "127.0.0.1:1")
-    monkeypatch.setattr(CLOCK, "running_ms", lambda: 60_000)
-    if has_started:
-        node.machine.billing.days[0] = {}
-    (error,) = asyncio.run(node.report_all(["a"]))
-    assert (error is None, len(node.commands)) == (has_started, has_started)

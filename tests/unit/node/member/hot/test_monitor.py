@@ -40,9 +40,8 @@ class Node:
             self,
         )
 
-    def record_heartbeat(self, name, *, is_upgraded=True):
+    def record_heartbeat(self, name):
         self.membership.record_response(name, 1, draining=False)
-        self.membership.record_address(name, "host:1", has_local_placement=is_upgraded)
 
     async def run(self):
         pass
@@ -93,12 +92,12 @@ async def test_a_plan_is_applied_until_the_planner_has_failed_for_long(start, mo
     await eventually_async(lambda: not node.assigned and not node.hot.published.mirrors)
 
 
-async def test_the_next_member_plans_if_the_first_runs_an_earlier_release(start):
+async def test_the_next_member_plans_if_the_first_is_not_up(start):
     node = start("kvorum-a-1")
-    node.record_heartbeat("kvorum-a-0", is_upgraded=False)
     load = ReadLoad(1_000, (SlotLoad(FIRST, 1_000, 4),))
     node.hot.loads["kvorum-a-0"] = float("inf"), load
-    await eventually_async(lambda: node.hot.mirrors == {("a", FIRST): (0, 1)})
+    node.membership.record_response("kvorum-a-0", 1, draining=True)
+    await eventually_async(lambda: node.hot.mirrors)
 
 
 async def test_a_disabled_monitor_returns():

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError, UnavailableError
+from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.limits import SLOTS
 from kvorum.node.engine.events.base import NamespaceId, Policy, ReplicaBlock
 from kvorum.node.engine.events.blocks import BeginReplica, CommitReplica, Pin, ReplicaGrant, Stat
@@ -150,14 +150,6 @@ async def test_a_silent_member_stops_only_a_removal_that_could_lose_the_last_cop
     await without_b1(1).check(REMOVAL[1:])
     with pytest.raises(UnavailableError, match="shard 1 are unknown: no response from b1"):
         await without_b1(1).check()
-
-
-async def test_members_of_an_earlier_release_do_not_stop_a_move():
-    cluster = Cluster(1)
-    for node in cluster.nodes.values():
-        node.GetPinUsage = node.FindPins = AsyncMock(side_effect=ProtocolVersionError("old"))
-    await cluster.check()
-    assert await cluster.send_pins() == LeftPins()
 
 
 @virtual.timed

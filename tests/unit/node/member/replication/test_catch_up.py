@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.core.errors import ProtocolVersionError, UnavailableError
+from kvorum.core.errors import UnavailableError
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.ipc.change_messages import ApplyChanges, BeginRestore, SetIsolated
 from kvorum.node.member.replication import catch_up
@@ -82,12 +82,11 @@ async def shard(monkeypatch, lifecycle):
     await asyncio.wait([task])
 
 
-@pytest.mark.parametrize("error", [None, ProtocolVersionError("an earlier release")])
-async def test_restore_waits_for_one_of_two_peers_and_the_other_is_read_later(shard, error):
+async def test_restore_waits_for_one_of_two_peers_and_the_other_is_read_later(shard):
     first, second, events = shard
     await first.polled()
     assert BeginRestore() not in events
-    first.error = error
+    first.error = None
     await eventually_async(lambda: BeginRestore() in events)
     second.error = None
     await eventually_async(lambda: second.read_since_ms == {SAVED_MS})

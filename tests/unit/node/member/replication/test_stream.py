@@ -111,7 +111,6 @@ def test_entries_are_opened_in_runs_of_a_bounded_size(monkeypatch: pytest.Monkey
 def test_backlogged_stream_stops_compressing_if_compression_is_the_bottleneck(
     stream: ReplicationStream,
 ) -> None:
-    stream._peer_supports_codecs = True
     stream.traffic.compressing_s, stream.traffic.writing_s = 2.0, 1.0
     assert stream._should_compress(), "six entries of a hundred"
     for number in range(6, 60):
@@ -119,12 +118,9 @@ def test_backlogged_stream_stops_compressing_if_compression_is_the_bottleneck(
     assert not stream._should_compress()
     stream.traffic.writing_s = 3.0
     assert stream._should_compress(), "the way is slower, and fewer bytes help"
-    stream._peer_supports_codecs = False
-    assert not stream._should_compress()
 
 
 def test_compression_stays_off_while_a_faster_link_works_through_a_backlog(stream):
-    stream._peer_supports_codecs = True
     for number in range(6, 60):
         stream.offer(Replicate(SPACE, bytes([number]) * 64, 0, 2, 1, 10, overwrite=False))
     stream.traffic.compressing_s, stream.traffic.offered_bytes = 2.0, 10**9

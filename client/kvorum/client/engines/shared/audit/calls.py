@@ -20,7 +20,6 @@ from kvorum.core.errors import (
     InvalidArgumentError,
     KvorumError,
     NamespaceNotFoundError,
-    ProtocolVersionError,
 )
 from kvorum.placement.topology import Member
 from kvorum.v1 import audit_pb2
@@ -61,7 +60,6 @@ class AuditCalls:
         """Send a report, and return the version and the ledger after it.
 
         Raises:
-            ProtocolVersionError: no member has the service.
             KvorumError: no member confirmed the report. It may be sent again.
         """
         meta = await self._metadata()
@@ -161,12 +159,8 @@ class AuditCalls:
                     return
                 ends_s = 0.0
             self._try_last(member)
-        if len(errors) < len(members):
-            return
-        # One member without the service shows that no report has been accepted.
-        if not any(isinstance(error, ProtocolVersionError) for error in errors):
+        if len(errors) == len(members):
             raise self._failure(errors)
-        await asyncio.sleep(ends_s - time.monotonic())
 
     async def _metadata(self) -> ClusterMetadata:
         """Return the client's metadata, and follow its changes of members and of the cluster."""
@@ -198,8 +192,7 @@ class AuditCalls:
 
     def _failure(self, errors: Sequence[KvorumError]) -> KvorumError:
         """Return the most telling error, and refresh the metadata if it shows that to be stale."""
-        served = [error for error in errors if not isinstance(error, ProtocolVersionError)]
-        missing = [error for error in served if isinstance(error, NamespaceNotFoundError)]
-        failure = (missing or served or errors)[0]
+        missing = [error for error in errors if isinstance(error, NamespaceNotFoundError)]
+        failure = (missing or errors)[0]
         self._rpc.on_error(failure)
         return failure

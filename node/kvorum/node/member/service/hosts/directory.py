@@ -7,6 +7,7 @@ from typing import Final
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.status.compression import SAVING_COUNTS
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.rpc.proto_conversion import check_blocks
 from kvorum.node.engine.events.base import NamespaceId
@@ -20,6 +21,17 @@ from kvorum.placement.topology import Member
 from kvorum.v1 import host_pb2
 
 _REPORT_BYTES_MAX: Final = 16 << 10
+
+
+def require_supported(report: host_pb2.HostReport) -> None:
+    """Refuse a host whose release is too old. Every supported one reports `SAVING_COUNTS`."""
+    if not all(name in report.counters for name in SAVING_COUNTS):
+        # Such a host would log a `ProtocolVersionError` as a fault of the member's release.
+        raise InvalidArgumentError(
+            f"the host {report.host.name} runs {report.version}, which is too old for the members",
+            field="report.version",
+            hint="upgrade it",
+        )
 
 
 class HostDirectory:
@@ -37,6 +49,7 @@ class HostDirectory:
         check_range(report.ByteSize(), 0, _REPORT_BYTES_MAX, "report", "bytes")
         host = report.host
         if self._registry.find(host) is None:
+            require_supported(report)
             if (host.name, host.incarnation) in self._departed:  # a poll that was still in flight
                 raise InvalidArgumentError(f"this run of {host.name} has left", field="name")
             Member(host.name, host.zone, 0, host.address).check_exposure(tls=self._tls)

@@ -10,12 +10,12 @@ from kvorum.core.validation import check_count
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.holders.peers import requested_record
-from kvorum.node.control.holders.pins import hold_pins, offer_pins
+from kvorum.node.control.holders.pins import hold_pins
 from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.control.rpc.proto_conversion import check_blocks, check_lease
 from kvorum.node.engine.events.base import NamespaceRecord
 from kvorum.node.engine.events.blocks import Lookup
-from kvorum.node.engine.events.cluster import PINS_MAX, GetPinRoom
+from kvorum.node.engine.events.cluster import PINS_MAX
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.service.hosts.held_slots import FILE_NAME, HeldSlots
@@ -38,11 +38,10 @@ class MemberHolder:
         channels: PeerChannels,
     ) -> None:
         self._node = node
-        self._channels = channels
         self._has_remote_store = bool(config.cold_store)
-        self._directory = PeerDirectory(node, membership, channels)
+        directory = PeerDirectory(node, membership, channels)
         position = Follower()
-        self.reads = HostReads(node, self._directory, channels, position)
+        self.reads = HostReads(node, directory, channels, position)
         self._remote = remote = self.reads.remote
         self.overwrites = Overwrites(node.driver, remote)
         self.changes = LogFollower(node, position, remote.cancel_outdated, self.overwrites.apply)
@@ -66,12 +65,9 @@ class MemberHolder:
             return host_pb2.DescribeResponse()
         keys = [block.key for block in request.blocks.blocks]
         stats = await self._remote.describe_own(record, keys, request.lease_ms)
-        response = host_pb2.DescribeResponse(stats=stats)
-        if request.to_pin:
-            response.pinnable_bytes = await self._node.driver.apply(GetPinRoom(record.id))
-        elif self._has_remote_store and any(stat.miss for stat in stats):
+        if self._has_remote_store and any(stat.miss for stat in stats):
             await self._recall(record, tuple(keys))
-        return response
+        return host_pb2.DescribeResponse(stats=stats)
 
     async def _recall(self, record: NamespaceRecord, keys: tuple[bytes, ...]) -> None:
         """Start downloads from the remote store, with a lookup that is counted nowhere."""
@@ -96,8 +92,6 @@ class MemberHolder:
         self._node.lifecycle.require_serving()
         record = requested_record(self._node.driver, request)
         check_count(request.marks, PINS_MAX, "marks")
-        if not request.has_slots:
-            return await self._take_legacy_pins(request, record)
         for mark in request.marks:
             if not (self._node.owns(mark.slot) and self._node.served_slots.serves(mark.slot)):
                 raise NotOwnerError(f"slot {mark.slot} belongs to another shard", field="marks")
@@ -106,20 +100,3 @@ class MemberHolder:
         response = await hold_pins(request, record, self._node.driver, self._remote)
         await forward_refused(self._node.control.hosts, self.reads.peers, request, response)
         return response
-
-    async def _take_legacy_pins(
-        self, request: host_pb2.HoldPinsRequest, record: NamespaceRecord
-    ) -> host_pb2.HoldPinsResponse:
-        """Pass the pins of a host of 0.5.0 to their replicas, so that they outlive its upgrade.
-
-        Such hosts cannot read them there. So it refuses all, and the caller tries a host next.
-        """
-        slots = {mark.key: mark.slot for mark in request.marks}
-        keys = [block.key for block in request.blocks.blocks if block.key in slots]
-        request.context.ClearField("incarnation")
-        request.blocks.ClearField("blocks")
-        for key in keys:
-            request.blocks.blocks.add(key=key, slot=slots[key])
-        cluster_map, is_reachable = self._node.map_store.map, self._directory.is_reachable
-        await offer_pins(request, record, cluster_map, self._channels, is_reachable)
-        return host_pb2.HoldPinsResponse(refused=range(len(request.marks)))

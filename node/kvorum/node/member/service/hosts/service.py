@@ -13,10 +13,10 @@ from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.cluster.group import require_control
 from kvorum.node.control.cluster.host_changes import changes_of, page_message, position_of
 from kvorum.node.control.rpc.interceptor import SILENCE_S_MAX, Context, WatchStreams, remaining_s
+from kvorum.node.ipc.host_messages import ReadOwnChanges
 from kvorum.node.member.context import ServiceContext
-from kvorum.node.member.service.hosts.directory import HostDirectory
+from kvorum.node.member.service.hosts.directory import HostDirectory, require_supported
 from kvorum.node.member.service.hosts.holder import MemberHolder
-from kvorum.node.member.service.hosts.legacy import LegacyCalls
 from kvorum.node.member.service.hosts.stream import HostStream
 from kvorum.node.member.service.usage import UsageService
 from kvorum.placement.hosts.directory import HOSTS_MAX
@@ -29,14 +29,16 @@ _RESPONSE_S: Final = 0.5
 """How long before its deadline `DrainHost` stops waiting."""
 
 
-class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
+class DirectoryService(host_pb2_grpc.DirectoryServiceServicer):
     """Handlers of `DirectoryService`. Without `tls`, only loopback addresses may register."""
 
     def __init__(
         self, node: ServiceContext, usage: UsageService, holder: MemberHolder, *, tls: bool
     ) -> None:
-        streams = WatchStreams("hosts", 2 * HOSTS_MAX)
-        super().__init__(node, HostDirectory(node, holder, tls=tls), streams)
+        self._node = node
+        self._registry = node.control.hosts
+        self._directory = HostDirectory(node, holder, tls=tls)
+        self._streams = WatchStreams("hosts", 2 * HOSTS_MAX)
         self._usage = usage
 
     def end(self) -> None:
@@ -68,6 +70,34 @@ class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
         unconfirmed = await self._node.host_log.append(changes, remaining_s(), wait=request.wait)
         return host_pb2.LogChangesResponse(unconfirmed=unconfirmed)
 
+    async def Locate(
+        self, request: host_pb2.LocateRequest, context: Context
+    ) -> host_pb2.LocateResponse:
+        """Return holders of blocks to another member."""
+        self._node.authorizer.host(request.context, context)
+        return self._directory.locate(request)
+
+    async def PollChanges(
+        self, request: host_pb2.PollChangesRequest, context: Context
+    ) -> host_pb2.PollChangesResponse:
+        """Return this member's own changes to a host; see `host/drive_migration.py`."""
+        self._node.authorizer.host(request.context, context)
+        require_supported(request.report)
+        incarnation, cursor = self._node.lifecycle.identity.incarnation, request.cursor
+        positions = tuple(cursor.positions) if cursor.incarnation == incarnation else ()
+        async with self._streams.register():
+            await self._node.groups.view.wait_applied(1)  # `missed` depends on the namespaces
+            event = ReadOwnChanges(positions, cursor.time_ms, request.complete_ms)
+            changes = await self._node.driver.apply(event)
+        return host_pb2.PollChangesResponse(
+            cursor=host_pb2.ChangeCursor(
+                incarnation=incarnation, time_ms=cursor.time_ms, positions=changes.positions
+            ),
+            records=changes.records,
+            more=changes.more,
+            missed=changes.missed,
+        )
+
     async def DrainHost(
         self, request: host_pb2.DrainHostRequest, context: Context
     ) -> host_pb2.DrainHostResponse:
@@ -78,9 +108,6 @@ class DirectoryService(LegacyCalls, host_pb2_grpc.DirectoryServiceServicer):
         entry = self._registry.hosts.get(name)
         if entry is None or not entry.is_up:
             raise UnavailableError(f"the host {name} is not connected", field="name")
-        if entry.progress.stream is None:
-            message = f"the host {name} runs {entry.report.version}, which cannot be drained"
-            raise InvalidArgumentError(message, field="name", hint="stop it with SIGTERM")
         entry.must_drain = True
         self._registry.notify()
         started_s, limit_s = time.monotonic(), remaining_s() - _RESPONSE_S

@@ -3,15 +3,13 @@
 import asyncio
 from types import SimpleNamespace
 
-import pytest
-
 from kvorum.client.engines.shared.audit import calls
-from kvorum.core.audit.ledger import Ledger, Report
-from kvorum.core.errors import ProtocolVersionError, UnavailableError
+from kvorum.core.audit.ledger import Ledger
+from kvorum.core.errors import UnavailableError
 from kvorum.v1.audit_pb2 import WatchAuditResponse
 from tests.unit.consensus.machines.controlling import MEMBERS
 
-OLD, DOWN = ProtocolVersionError("unimplemented"), UnavailableError("refused")
+DOWN = UnavailableError("refused")
 
 
 class FakeMetadata:
@@ -73,10 +71,3 @@ def test_a_rebuilt_cluster_replaces_the_ledger_with_a_later_version():
     later, ledger = client.watch(version)
     assert later > version
     assert ledger == Ledger(1)
-
-
-def test_during_an_upgrade_reads_work_and_reports_can_be_retried():
-    client = FakeClient(*[OLD, DOWN, OLD] * 2)
-    assert client.watch() == (0, Ledger())
-    with pytest.raises(UnavailableError):
-        asyncio.run(client.calls.report(Report(1, "pod")))

@@ -1,7 +1,7 @@
-"""Lets a host that is upgraded from 0.5.0 keep the blocks on its drives.
+"""Migrates the drives that a host wrote with 0.5.0, so that it keeps their blocks.
 
 The replicated logs of changes begin only with the first upgraded host, so they lack what it has
-missed while it was stopped. It reads that from each member, with the protocol of 0.5.0.
+missed while it was stopped. It reads that from each member's own logs.
 """
 
 from __future__ import annotations

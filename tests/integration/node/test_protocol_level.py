@@ -1,0 +1,116 @@
+"""When the cluster's protocol level rises, and which members it refuses."""
+
+import asyncio
+import logging
+from unittest.mock import patch
+
+import pytest
+
+from kvorum.client import AsyncAdmin
+from kvorum.core.errors import ProtocolVersionError
+from kvorum.core.limits import PROTOCOL_LEVEL
+from kvorum.node.control.cluster import join
+from kvorum.node.member.cluster import membership
+from kvorum.node.member.cluster.membership import MemberState
+from kvorum.node.member.service.replication import ReplicationService
+from tests.integration.node.rig import CALL_S, Caller, local_file, running
+from tests.integration.node.test_late_registration import admit, backend
+from tests.integration.node.test_replication import hello
+from tests.integration.support.settling import eventually_async
+
+pytestmark = pytest.mark.slow
+__all__ = ["backend"]
+
+A, B, OTHER = "kvorum-a-0", "kvorum-b-0", "kvorum-a-1"
+
+
+def levels(nodes):
+    return {node._groups.view.protocol_level for node in nodes}
+
+
+async def founded(nodes):
+    await eventually_async(lambda: all(node._map_store.state.incarnation for node in nodes))
+
+
+async def test_a_cluster_is_founded_at_the_current_level_without_every_member(backend):
+    file = local_file(shards=2)
+    async with running(file, [A], **backend) as nodes:
+        await founded(nodes)
+        assert levels(nodes) == {PROTOCOL_LEVEL}
+        async with AsyncAdmin(nodes[0].address, token=file.admin_token, timeout_s=CALL_S) as admin:
+            status, *_ = await admin.status()
+        assert (status.protocol_level, status.protocol_level_max) == (PROTOCOL_LEVEL,) * 2
+    async with running(file, [OTHER], **backend) as nodes:  # it has never reached the others
+        assert levels(nodes) == {0}
+        async with running(file, [A], incarnation=2_000, **backend):
+            await eventually_async(lambda: levels(nodes) == {PROTOCOL_LEVEL})
+    async with running(file, [OTHER], incarnation=2_000, **backend) as nodes:  # from its disk
+        assert levels(nodes) == {PROTOCOL_LEVEL}
+
+
+async def test_a_member_of_any_shard_that_is_down_delays_the_rise(backend):
+    file = local_file(shards=2)
+    with patch.object(membership, "PROTOCOL_LEVEL", 0):
+        async with running(file, [A, OTHER], **backend) as nodes:
+            await founded(nodes)
+    async with running(file, [A], incarnation=2_000, **backend) as [leader]:
+        await eventually_async(lambda: leader._groups.view.nodes.get(OTHER))
+        await eventually_async(lambda: leader._membership.state(OTHER) is MemberState.DOWN)
+        await leader._workers["housekeeping"]._lead_control()
+        assert leader._groups.control.machine.protocol_level == 0
+        async with running(file, [OTHER], incarnation=2_000, **backend) as [returned]:
+            await eventually_async(lambda: levels([leader, returned]) == {PROTOCOL_LEVEL})
+
+
+@pytest.mark.parametrize(
+    ("omitted", "message"),
+    [
+        ("has_audit", "too old for a rolling upgrade"),
+        ("protocol_level", "supports protocol level 0"),
+    ],
+)
+async def test_the_heartbeat_of_an_old_member_is_refused(omitted, message):
+    file = local_file(2)
+    request = hello(file)
+    request.ClearField(omitted)
+    async with running(file, [A, B]) as nodes, Caller(nodes[0].address, token=file.peer_token) as b:
+        await founded(nodes)
+        with pytest.raises(ProtocolVersionError, match=message):
+            await b.call(b.replication.Hello, request)
+
+
+@pytest.mark.parametrize(
+    ("omitted", "message"),
+    [("health", "too old for a rolling upgrade"), ("protocol_level", "supports protocol level 0")],
+)
+async def test_a_member_that_responds_like_an_old_one_counts_as_down(omitted, message, caplog):
+    respond, is_old = ReplicationService.Hello, asyncio.Event()
+
+    async def respond_as_old(service, request, context):
+        response = await respond(service, request, context)
+        if is_old.is_set():
+            response.ClearField(omitted)
+        return response
+
+    with (
+        patch.object(ReplicationService, "Hello", respond_as_old),
+        caplog.at_level(logging.WARNING),
+    ):
+        async with running(local_file(2), [A, B]) as nodes:
+            await founded(nodes)
+            await eventually_async(lambda: nodes[0]._membership.state(B) is MemberState.UP)
+            is_old.set()
+            await eventually_async(lambda: nodes[0]._membership.state(B) is MemberState.DOWN)
+    assert message in caplog.text
+
+
+async def test_a_new_member_below_the_level_cannot_join():
+    file = local_file()
+    async with running(file) as nodes:
+        await founded(nodes)
+        with (
+            patch.object(join, "PROTOCOL_LEVEL", 0),
+            pytest.raises(ProtocolVersionError, match="new supports protocol level 0"),
+        ):
+            await admit(file, nodes[0].address)
+        assert not nodes[0]._map_store.map.has_member("new")
