@@ -13,7 +13,7 @@ breaking:
     - FILE
     - ENUM_VALUE_NO_DELETE_UNLESS_NUMBER_RESERVED
     - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED
-  ignore_only: # the last release defines `Publish` and the reserved numbers, but never uses them
+  ignore_only: # the last release works without `Publish` and the reserved numbers
     ENUM_VALUE_NO_DELETE: [kvorum/v1/host.proto]
-    FIELD_NO_DELETE: [kvorum/v1/host.proto]
+    FIELD_NO_DELETE: [kvorum/v1/host.proto, kvorum/v1/shard.proto]
     RPC_NO_DELETE: [kvorum/v1/host.proto]

@@ -296,9 +296,7 @@ class LookupResponse(_message.Message):
     present_blocks: _builtins.int
     """Blocks of the prompt, counted from its first, that are present here without a gap."""
     extras_applied: _builtins.bool
-    """True if the request had `extras` and the keys include them. An older node ignores `extras` and
-    leaves this false: its response describes other blocks and must be discarded.
-    """
+    """True if the request had `extras` and the keys include them."""
     root_key: _builtins.bytes
     """H0, the `PutItem.parent` of the first block. Set for `token_ids` with `describe`."""
     @_builtins.property

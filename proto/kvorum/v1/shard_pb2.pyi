@@ -585,21 +585,17 @@ class GetPaceResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    SHARE_FIELD_NUMBER: _builtins.int
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
-    share: _builtins.float
-    """For releases up to 0.3: the share of the rate limit that it accepts, from 1/16 to 1."""
     bytes_per_s: _builtins.int
-    """The rate that it accepts from the caller; 0 from releases up to 0.3."""
+    """The rate that it accepts from the caller."""
     def __init__(
         self,
         *,
-        share: _builtins.float = ...,
         bytes_per_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_s", b"bytes_per_s", "share", b"share"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_s", b"bytes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,4 +1,4 @@
-"""Stores credentials as cluster policies, which replicas of every release can apply."""
+"""Stores credentials as cluster policies."""
 
 from __future__ import annotations
 

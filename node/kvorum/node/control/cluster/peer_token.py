@@ -129,8 +129,6 @@ class TokenReloader:
         seeds = [self._channels.addresses.get(one.name, one.address) for one in members]
         request = membership_pb2.JoinRequest(context=request_context(b""), as_host=True)
         _, response = await first_response(self._channels, seeds, request, credentials(token))
-        if not response.host_state:  # a release that accepts only the peer token
-            return Caller(is_peer=True)
         state = RedactedState.decode(response.host_state)
         current = Authenticator(state.bootstrap)
         current.update(state.credentials)

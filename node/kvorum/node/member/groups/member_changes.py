@@ -1,8 +1,8 @@
 """Admits members, records their runs and retires shards, on a member of the control group.
 
-`JOIN_NODE` adds any member that is not listed, and must keep doing so for old logs and for replicas
-of earlier releases. So a registration is checked before it is proposed, under a lease that a
-retirement of the same shard also takes.
+`JOIN_NODE` adds any member that is not listed, and must keep doing so for stored logs. So a
+registration is checked before it is proposed, under a lease that a retirement of the same
+shard also takes.
 
 Invariant: a command that was checked under a lease is applied before that lease ends, or never. Its
 deadline is the lease's last millisecond, and the lease is released only once its outcome is known.

@@ -26,11 +26,10 @@ class MigrationHost:
 
     def __init__(
         self,
-        ground: MigrationContext,
+        context: MigrationContext,
         monitor: Monitor | None = None,
         throttle: NodeThrottle | None = None,
     ) -> None:
-        context = ground  # the parameter's name was released in 0.1.0
         self.streams = MigrationStreams(context)
         self.throttle = throttle or NodeThrottle(
             context.config, context.channels, context.lifecycle

@@ -37,10 +37,6 @@ _SENDING_S: Final = 2.0
 """How long after its last request a sender keeps its part of the receiver's rate."""
 _CALL_S: Final = 1.0
 
-_SHARED_BYTES_PER_S: Final = 128 << 20
-_SHARE_MIN: Final = 1 / 16
-"""Releases up to 0.3 state a pace as a share, at least this one, of the default limit above."""
-
 QUEUED_MAX: Final = 1_024
 QUEUED_BYTES_MIN: Final = 16 << 20
 QUEUED_S: Final = 0.2
@@ -119,8 +115,7 @@ class NodeThrottle:
     def pace(self, request: shard_pb2.GetPaceRequest) -> shard_pb2.GetPaceResponse:
         """Respond to a sender's request for its rate."""
         bytes_per_s = self.accept(request.sender, request.sent_bytes)
-        share = min(max(bytes_per_s / _SHARED_BYTES_PER_S, _SHARE_MIN), 1.0)
-        return shard_pb2.GetPaceResponse(share=share, bytes_per_s=bytes_per_s)
+        return shard_pb2.GetPaceResponse(bytes_per_s=bytes_per_s)
 
     def rate_to(self, member: Member) -> float:
         """Return the rate at which this node may send to `member`, as of the latest block."""
@@ -205,11 +200,7 @@ class NodeThrottle:
             return BYTES_PER_S_MIN
         except KvorumError:  # the copy itself will report the failure
             return UNLIMITED_BYTES_PER_S
-        if response.bytes_per_s:
-            return response.bytes_per_s
-        if response.share < 1:
-            return max(response.share, _SHARE_MIN) * _SHARED_BYTES_PER_S
-        return UNLIMITED_BYTES_PER_S
+        return response.bytes_per_s or BYTES_PER_S_MIN
 
 
 class BackfillThrottle:

@@ -112,11 +112,9 @@ def test_transfers_share_the_rate_of_the_node():
     ("limit", "pace", "rate"),
     [
         (MIB, {"bytes_per_s": 100 * MIB}, MIB),
-        (1 << 40, {"bytes_per_s": 100 * MIB, "share": 1.0}, 100 * MIB),
-        (1 << 40, {"share": 0.25}, 32 * MIB),
-        (1 << 40, {"share": 1.0}, IDLE_BYTES_PER_S),
+        (1 << 40, {"bytes_per_s": 100 * MIB}, 100 * MIB),
     ],
-    ids=["explicit limit", "busy target", "busy target of 0.3", "idle target of 0.3"],
+    ids=["explicit limit", "busy target"],
 )
 def test_the_lowest_of_the_rates_applies(limit, pace, rate):
     node = node_throttle(lambda _: shard_pb2.GetPaceResponse(**pace))
@@ -133,7 +131,6 @@ async def test_a_receiver_divides_its_rate_among_the_senders():
     node = node_throttle(None)
     paces = [node.pace(shard_pb2.GetPaceRequest(sender=name)) for name in "bbc"]
     assert [IDLE_BYTES_PER_S // one.bytes_per_s for one in paces] == [1, 1, 2]
-    assert [one.share for one in paces] == [1, 1, 1]
 
 
 def test_a_receiver_slows_its_senders_to_the_rate_of_its_disk():
