@@ -49,7 +49,7 @@ CHANGES_MAX: Final = 1 << 18
 _PAGE_ROWS: Final = IDS_MAX // 2
 DISCARD_BLOCKS: Final = 1_024
 _COPY_DELAY_MS_MAX: Final = 60_000
-"""Longer than the lease of a host of 0.5.0 that has missed a delete, plus a copy from it."""
+"""Longer than the default lease of a holder that has missed a delete, plus a copy from it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class HostEngine(LeasedEngine):
     def __init__(self, settings: EngineSettings) -> None:
         super().__init__(settings)
         self._granted_ms: Mapping[NamespaceId, int] = {}  # `host_lease_ms` at the last renewal
-        # Holders of 0.6.0 and earlier do not report their lag, but serve only under a lease.
+        # A holder that does not know its lag still serves only under a lease.
         self._state.tombstones.watermark_ttl_ms = _COPY_DELAY_MS_MAX
         self._handlers |= {
             AddTally: self._add_tally,
@@ -135,7 +135,7 @@ class HostEngine(LeasedEngine):
             if change.action is Action.UNPIN:
                 state.pins.merge_unpin(namespace, PinMark(key, change.slot, clock, pinned=False))
                 continue
-            # Timestamps still reject old pins, and old blocks from hosts of 0.5.0.
+            # Timestamps still reject old pins and old blocks.
             if change.action is Action.DELETE:
                 state.tombstones.record(namespace, key, change.slot, clock)
                 state.pins.delete(namespace, ((key, change.slot),), clock)

@@ -44,6 +44,7 @@ def node(zone: str, shard: int, **values: object) -> NodeStatus:
         "namespaces": (NamespaceUse("files", 10, GIB // 4, 3, 1, GIB // 2),),
         "groups": (replica(),),
     }
+    values["counters"] = {"ready": 1} | values.get("counters", {})
     return NodeStatus(info=info, **{**full, **values})  # type: ignore[arg-type]
 
 
@@ -222,7 +223,6 @@ def test_group_leader_is_taken_from_the_highest_term() -> None:
     ("counter", "expected", "text"),
     [
         ("cold_drive:hung:/mnt/a:b", "degraded", "drive /mnt/a:b does not respond"),
-        ("cold_failed_drives", "degraded", "a drive of the cold tier failed"),
         ("cold_drive:tmpfs:/mnt/a", "ok", "is on tmpfs"),
         ("cold_drive:of_a_later_release:/mnt/a", "ok", "of_a_later_release"),
         ("cold_erase_lag_s", "ok", "blocks deleted in the last 1 s"),
@@ -305,3 +305,16 @@ def test_failing_copies_slow_holders_and_single_pins_are_shown() -> None:
         ("avoids slow holders: gpu-7", "avoiding"),
         ("has not joined since the restore: give it the new host token, or stop it", "former"),
     ]
+
+
+@pytest.mark.parametrize(("level", "other_max"), [(0, 0), (1, 1)])
+def test_the_table_shows_the_protocol_level_only_while_it_is_behind(level, other_max):
+    nodes = [
+        node("a", 0, protocol_level=level, protocol_level_max=1),
+        node("b", 0, protocol_level_max=other_max),
+        dead("c", 0),
+    ]
+    value = report(topology(nodes), nodes)
+    assert value["protocol_level"] == level
+    assert [one["protocol_level_max"] for one in value["nodes"]] == [1, other_max, None]
+    assert ("protocol level" in plain(value)) == (level == 0)

@@ -88,7 +88,7 @@ async def test_all_members_end_a_hosts_poll_together_and_spread_those_of_many_ho
 
         async def poll(entry):
             for _ in range(2):
-                await registry.wait_changed(entry, registry.serial)
+                await registry._wait_changed(entry, registry.serial)
             return round(time.monotonic(), 2) * 100 % (100 * hosts.HOST_POLL_S)
 
         return await asyncio.gather(*map(poll, entries))

@@ -59,7 +59,7 @@ def lifecycle(time):
 @pytest.fixture
 async def shard(monkeypatch, lifecycle):
     """Two peers, and the events that the node has sent to its data process."""
-    for name in ("POLL_S", "_RETRY_S", "_EARLIER_RELEASE_S"):
+    for name in ("POLL_S", "_RETRY_S"):
         monkeypatch.setattr(catch_up, name, 0.001)
     peers, events, clock = [FakePeer("a"), FakePeer("b")], [], lifecycle.clock
 

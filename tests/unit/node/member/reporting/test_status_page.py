@@ -14,7 +14,7 @@ from tests.integration.node.rig import local_file
 def states(*counters):
     cluster_map = local_file(3).map
     statuses = {
-        member.name: cluster_pb2.GetNodeStatusResponse(counters=own)
+        member.name: cluster_pb2.GetNodeStatusResponse(counters={"ready": 1} | own)
         for member, own in zip(cluster_map.members, counters, strict=False)
     }
     return [node["state"] for node in summary(cluster_map, statuses)["nodes"]]
