@@ -188,7 +188,8 @@ class _TierEngine:
         cache = np.empty(_STEP_TOKENS * shape.token_bytes, np.uint8)
         if has_payload:
             cache.fill(1)
-        self._mover = Mover(self._rows, cache.data, Assignment({}), settings.transfer_threads)
+        threads = settings.transfer_threads
+        self._mover = Mover(self._rows, cache.data, Assignment({}), threads, lambda _: None)
 
     def store(self, prompt: Prompt) -> int:
         names = self._rows.find(prompt, KeyExtras(), _LOOKUP_S).names

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import vllm
 
 from kvorum.client.engines.shared.audit.sampler import AuditPolicy
-from kvorum.client.engines.vllm.planning import planner
+from kvorum.client.engines.vllm.planning import lookups, policies
 from kvorum.core import limits
 from tests.engines.vllm.engine import metric, start
 from tests.engines.vllm.models import tokens
@@ -23,7 +23,7 @@ BATCH = 5
 def main(role, release, endpoint, count, *models):
     # A busy machine is no miss.
     limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP = 30.0
-    planner._LOOKUP_WAIT_S_MAX = planner._LOAD_BASE_S = 30.0
+    lookups._LOOKUP_WAIT_S_MAX = policies._LOAD_BASE_S = 30.0
     AuditPolicy.admit = lambda *_, **__: True
     lengths = random.Random(release).choices(range(260, 400), k=int(count))
     prompts = [tokens(length, f"{release} {at}") for at, length in enumerate(lengths)]

@@ -121,7 +121,7 @@ class Engine:
         (cached,) = self.collect([prompt], params)
         if params:
             side = self.scheduler.connector._scheduler
-            keys = side.block_keys().restored(prompt[: params["pin_tokens"]], KeyExtras())
+            keys = side.finder.block_keys().restored(prompt[: params["pin_tokens"]], KeyExtras())
             stat = ChainOps(side.client).stat
             eventually(lambda: keys and all(block.pinned for block in stat(keys)), "the pin")
         self.close()
@@ -209,7 +209,7 @@ def check_small_host_cache(model, endpoint, kinds):
     for batches in ([[prompt] for prompt in prompts], [prompts]):
         engine = Engine(model, endpoint, kinds, cpu_bytes_to_use=cache_bytes)
         side = engine.scheduler.connector._scheduler
-        side.break_even.observe_prefill(640, 60.0)  # stamps take no time
+        side.load_policy.break_even.observe_prefill(640, 60.0)  # stamps take no time
         side.auditor.is_enabled = False  # it could shorten the last hit
         capacity = side.capacity_tokens
         cached.append([count for batch in [*batches, [long]] for count in engine.collect(batch)])
@@ -224,7 +224,7 @@ def check_packs(model, endpoint):
     for length in (700, 710, 1000, 1500, 1500):
         engine = SmallPageEngine(model, endpoint, ["window", "full"], step_tokens=200)
         side = engine.scheduler.connector._scheduler
-        side.break_even.observe_prefill(640, 60.0)  # stamps take no time
+        side.load_policy.break_even.observe_prefill(640, 60.0)  # stamps take no time
         cached += engine.collect([prompt[:length]])
         found = side._rows.find(prompt[:length], KeyExtras())
         is_packed &= [*map(found.packed, found.leading)] == [length // BLOCK * 8]
@@ -299,7 +299,7 @@ def check_events(model):
             side = engine.scheduler.connector._scheduler
             engine.collect([prompt])
             wait_for_credit(engine, router, prompt, 640)
-            ChainOps(side.client).delete(side.spans().keys(prompt, KeyExtras()), 3, set())
+            ChainOps(side.client).delete(side.finder.spans().keys(prompt, KeyExtras()), 3, set())
             wait_for_credit(engine, router, prompt, 384)
             side.provenance.origins.invalidate_all()
             engine.collect([[9, 9]])

@@ -63,7 +63,7 @@ class Engine:
         while self.connector._scheduler is None:  # in a MultiConnector
             llm.llm_engine.step()
         self.scheduler = self.connector._scheduler
-        self.scheduler.break_even = FixedFetchTime()
+        self.scheduler.load_policy.break_even = FixedFetchTime()
         self.client = self.scheduler.client
         self.route = "tier" if hasattr(self.connector, "connector_scheduler") else "direct"
 
@@ -113,7 +113,7 @@ class Engine:
             self.llm.llm_engine.step()
         pool = self.core.scheduler.kv_cache_manager.block_pool
         assert pool.get_num_free_blocks() == pool.num_gpu_blocks - 1
-        assert self.scheduler._states == self.scheduler._timings == {}
+        assert self.scheduler.states == self.scheduler.meter._timings == {}
 
     def billed(self):
         """Return the requests, tokens and cost that the cluster has recorded for the namespace."""

@@ -10,7 +10,7 @@ from vllm.v1.core import kv_cache_utils
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.engine import core
 
-from kvorum.client.engines.vllm.planning import planner
+from kvorum.client.engines.vllm.planning import lookups, policies
 from kvorum.core import limits
 from tests.engines.vllm.server import kvorum_config
 
@@ -20,7 +20,7 @@ HAS_MANAGER_CONFIGS = hasattr(specs, "ManagerConfig")
 def extend_time_limits():
     """Keep a busy machine from causing a miss."""
     limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP = 30.0
-    planner._LOOKUP_WAIT_S_MAX = planner._LOAD_BASE_S = 30.0
+    lookups._LOOKUP_WAIT_S_MAX = policies._LOAD_BASE_S = 30.0
 
 
 def attention_layer(*, is_latent=False, window=0, chunk=0, **page):

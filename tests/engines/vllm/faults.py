@@ -11,7 +11,7 @@ from tests.engines.vllm.engine import sampling
 
 
 def step(engine):
-    for state in engine.scheduler._states.values():  # or most steps would only wait
+    for state in engine.scheduler.states.values():  # or most steps would only wait
         if state.pending:
             state.pending.result()
     engine.llm.llm_engine.step()

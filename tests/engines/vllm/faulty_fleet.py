@@ -44,9 +44,9 @@ class Member:
         return output.token_ids, output.cached_tokens
 
     def right_answer(self, prompt):
-        self._engine.scheduler.may_save = False
+        self._engine.scheduler.save_policy.is_enabled = False
         output = self._engine.recompute(prompt, max_tokens=2)
-        self._engine.scheduler.may_save = True
+        self._engine.scheduler.save_policy.is_enabled = True
         return output.token_ids
 
     def describe(self):

@@ -40,7 +40,7 @@ def prompt(engine):
 
 
 def stored_tokens(engine, prompt):
-    return engine.scheduler._find(prompt, KeyExtras()).tokens
+    return engine.scheduler.finder.find(prompt, KeyExtras()).tokens
 
 
 def compute_first_chunk(engine, prompt):
@@ -85,7 +85,7 @@ def test_a_withdrawn_chunk_is_computed_before_it_is_saved(engine, prompt):
 
 
 def test_a_non_finite_step_is_refused_and_counted(engine, prompt, caplog):
-    before, engine.scheduler._warn_at_s = metric(UNVERIFIED), 0.0
+    before, engine.scheduler.token_report._warn_at_s = metric(UNVERIFIED), 0.0
     compute_first_chunk(engine, prompt)
     with faults.wrong_layers(float("nan")):
         faults.step(engine)

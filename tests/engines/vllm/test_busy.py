@@ -6,8 +6,9 @@ import pytest
 import vllm
 
 from kvorum.client import Client
+from kvorum.client.engines.shared.break_even import BreakEven
 from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.engines.vllm.planning import planner
+from kvorum.client.engines.vllm.planning import lookups
 from kvorum.client.engines.vllm.request_state import Phase
 from kvorum.client.engines.vllm.tier import host_cache
 from tests.engines.vllm.engine import intercept, metric, start, unloaded
@@ -42,7 +43,7 @@ class TestQueue:
         pages, refused = engine.core.scheduler.kv_cache_manager, []
         before = metric("kvorum_client_cached_tokens_total")
         with monkeypatch.context() as patch:
-            patch.setattr(engine.scheduler._load_queue, "is_too_slow_for", lambda _: True)
+            patch.setattr(engine.scheduler.load_policy.queue, "is_too_slow_for", lambda _: True)
             patch.setattr(pages, "allocate_slots", lambda *_, **__: refused.append(1))
             engine.submit(prompt)
             engine.step_until(lambda: refused)
@@ -51,12 +52,14 @@ class TestQueue:
 
     def test_a_burst_hits_although_a_fetch_is_slower_than_a_prefill(self, engine, monkeypatch):
         prompts, cold = stored_prompts(engine, "burst", 12)
-        speeds = planner.BreakEven()
+        speeds = BreakEven()
         speeds.observe_prefill(640, 1.0)
         for _ in range(5):
             speeds.observe_fetch(640, 1.5)
         with monkeypatch.context() as patch:
-            patch.setattr(engine.scheduler.break_even, "should_fetch", speeds.should_fetch)
+            patch.setattr(
+                engine.scheduler.load_policy.break_even, "should_fetch", speeds.should_fetch
+            )
             with unloaded() as reasons:
                 warm = engine.generate_all(prompts)
             assert ([output.cached_tokens for output in warm], reasons) == ([640] * 12, {})
@@ -73,14 +76,14 @@ class TestQueue:
             monkeypatch,
             "observe_fetch",
             lambda *_: running.append(len(engine.core.scheduler.running)),
-            planner.BreakEven,
+            BreakEven,
         )
         assert engine.generate(prompt).cached_tokens == 640
         assert running == [0]
 
     def test_a_pause_keeps_requests_that_have_loaded_their_hits(self, engine):
         prompts, cold = stored_prompts(engine, "pause", 6)
-        core, states, outputs = engine.core, engine.scheduler._states.values(), {}
+        core, states, outputs = engine.core, engine.scheduler.states.values(), {}
 
         def step_until(condition):
             while not condition():
@@ -105,13 +108,13 @@ class TestQueue:
     def test_a_late_lookup_is_counted(self, engine, monkeypatch):
         (prompt,), _ = stored_prompts(engine, "late", 1)
         gate = threading.Event()
-        monkeypatch.setattr(planner, "_LOOKUP_WAIT_S_MAX", 0.0)
-        intercept(monkeypatch, "_find", lambda *_: gate.wait(60), type(engine.scheduler))
+        monkeypatch.setattr(lookups, "_LOOKUP_WAIT_S_MAX", 0.0)
+        intercept(monkeypatch, "find", lambda *_: gate.wait(60), type(engine.scheduler.finder))
         with unloaded() as reasons:
             engine.submit(prompt)
             engine.step_until(lambda: engine.core.scheduler.running)
             gate.set()
-            (state,) = engine.scheduler._states.values()
+            (state,) = engine.scheduler.states.values()
             state.pending.result()
             engine.settle()
         assert reasons == {"lookup_late": 640}
@@ -178,7 +181,7 @@ def test_requests_do_not_wait_behind_stalled_loads(cluster, tmp_path, monkeypatc
 
     with start(save_family(tmp_path, kind, seed=54), cluster) as engine:
         prompts, cold = stored_prompts(engine, "stalled", 12)
-        engine.scheduler._load_queue._base_s = 1.0  # the default
+        engine.scheduler.load_policy.queue._base_s = 1.0  # the default
         intercept(monkeypatch, "fetch", stall, Client)
         intercept(monkeypatch, "get", stall, KeyedStore)
         stored_bytes = metric("kvorum_client_stored_bytes_total")

@@ -43,7 +43,7 @@ def test_a_remote_hit_is_local_afterwards_even_if_it_was_recomputed(cluster, tmp
         warm = engine.generate(loaded)
         assert warm.cached_tokens == 640
         warm.assert_equals(cold)
-        engine.scheduler.break_even.is_slower = lambda *_: True
+        engine.scheduler.load_policy.break_even.is_slower = lambda *_: True
         assert engine.generate(declined).cached_tokens == 0
         assert holders(engine.client, loaded) == holders(engine.client, declined) == {"host-1"}
 

@@ -88,7 +88,7 @@ class TestOneEngine:
         wait_for_credit(engine, branch, 512)
         engine.generate_all([prompt])
         wait_for_credit(engine, prompt, STORED)
-        keys = engine.scheduler.spans().keys(branch, KeyExtras())
+        keys = engine.scheduler.finder.spans().keys(branch, KeyExtras())
         ChainOps(engine.client).delete(keys, 3, set())
         wait_for_credit(engine, branch, 448)
         assert engine.router.credit(prompt) == STORED
@@ -107,14 +107,14 @@ class TestOneEngine:
     def test_deleted_blocks_lose_their_credit(self, engine, prompt):
         engine.generate_all([prompt])
         wait_for_credit(engine, prompt, STORED)
-        keys = engine.scheduler.spans().keys(prompt, KeyExtras())
+        keys = engine.scheduler.finder.spans().keys(prompt, KeyExtras())
         ChainOps(engine.client).delete(keys, 3, set())
         wait_for_credit(engine, prompt, 384)
 
     def test_what_another_client_evicts_from_the_host_loses_its_credit(self, engine, prompt):
         engine.generate_all([prompt])
         wait_for_credit(engine, prompt, STORED)
-        settings = engine.scheduler._settings
+        settings = engine.scheduler.options
         neighbour = KeyedStore(settings, keyed_fingerprint("other model", "bytes"), 128)
 
         def is_evicted():
@@ -180,7 +180,7 @@ class TestOneEngine:
 
     def test_a_request_that_is_not_saved_gets_no_credit(self, engine, prompt):
         saved = tokens(700, next(NUMBERS))
-        with mock.patch.object(engine.scheduler, "may_save", False):
+        with mock.patch.object(engine.scheduler.save_policy, "is_enabled", False):
             engine.generate_all([prompt])
         engine.generate_all([saved])
         wait_for_credit(engine, saved, STORED)

@@ -93,7 +93,7 @@ class TestAdapters:
         engine.generate(prompt, lora=lora)
         engine.forget()
         submit(engine, prompt, lora)
-        states = engine.scheduler._states.values()
+        states = engine.scheduler.states.values()
         engine.step_until(lambda: any(state.phase is Phase.LOADING for state in states))
         swap(engine, lora, paths[1])
         engine.settle()
@@ -168,7 +168,7 @@ class TestAdapters:
         files = [Path(paths[0], f"adapter_{x}") for x in ("model.safetensors", "config.json")]
         engine.generate(prompt, lora=lora)
         extras = KeyExtras(adapter=weights.files_digest(files))
-        assert engine.scheduler._find(prompt, extras).tokens == HIT
+        assert engine.scheduler.finder.find(prompt, extras).tokens == HIT
 
     def test_an_engine_that_applies_only_a_part_has_other_keys(self, engine, lora, monkeypatch):
         config = engine.core.vllm_config

@@ -140,7 +140,7 @@ def test_default_audits_find_a_wrong_prefix_and_delete_it_on_all_hosts(
         eventually(lambda: link._totals.deleted_blocks)  # closing the engine would cancel that
     for host in ("host-0", "host-1"):
         with start(model, fleet.cluster, options | {"host": host}) as engine:
-            assert engine.scheduler._find(prompt, None).tokens == 0  # without the ledger
+            assert engine.scheduler.finder.find(prompt, None).tokens == 0  # without the ledger
     with start(model, fleet.cluster, options) as engine:
         assert_cached_again(engine, prompt)
 

@@ -68,12 +68,12 @@ class TestFamilies:
         first = system + tokens(500, "first")
         send(engine, first, {"pin_tokens": 600, "name": "system", "ttl_s": 600}, **salt)
         keys = pinned_keys(engine)
-        extras = engine.scheduler._keys.extras(
+        extras = engine.scheduler.lookups.keys.extras(
             SimpleNamespace(
                 prompt_embeds=None, resumable=False, mm_features=[], lora_request=None, **salt
             )
         )
-        saved = engine.scheduler.block_keys().saved(first, extras)
+        saved = engine.scheduler.finder.block_keys().saved(first, extras)
         others = [key for key in saved if key not in keys]
         assert engine.pins.chains.delete(keys + others, len(keys), set()) > 0
         assert engine.generate(system + tokens(500, "second"), **salt).cached_tokens == 512
@@ -106,7 +106,7 @@ class TestFamilies:
         provider, exporter = TracerProvider(), InMemorySpanExporter()
         provider.add_span_processor(SimpleSpanProcessor(exporter))
         monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
-        monkeypatch.setattr(engine.scheduler, "is_traced", True)
+        monkeypatch.setattr(engine.scheduler.tracer, "is_enabled", True)
         for number in (1, 2):
             engine.forget()
             headers = {"traceparent": f"00-{number:032x}-{7:016x}-01"}

@@ -11,7 +11,7 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from kvorum.client.engines.vllm.direct import scheduler
 from kvorum.client.engines.vllm.direct.messages import Save
 from kvorum.client.engines.vllm.pages import StagingBuffer
-from kvorum.client.engines.vllm.planning import planner
+from kvorum.client.engines.vllm.planning import lookups
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.errors import OverloadedError
 from kvorum.wire.connections.connection import Connection
@@ -165,7 +165,7 @@ def test_a_waiting_request_loads_the_prefix_when_the_first_one_is_aborted(engine
 
 
 def test_a_miss_is_scheduled_in_the_first_step(engine, monkeypatch):
-    monkeypatch.setattr(planner, "_FRESH_WAIT_S", 60.0)
+    monkeypatch.setattr(lookups, "_FRESH_WAIT_S", 60.0)
     entered = threading.Event()
     intercept(monkeypatch, "lookup", lambda *_, **__: entered.set())
     request_id = engine.submit(tokens(600, "no extra step"))
@@ -315,7 +315,7 @@ def test_a_block_of_the_wrong_size_is_not_loaded(engine):
 
 def test_a_request_waits_only_so_long_for_its_lookup(engine, monkeypatch):
     gate = threading.Event()
-    monkeypatch.setattr(planner, "_LOOKUP_WAIT_S_MAX", 0.05)
+    monkeypatch.setattr(lookups, "_LOOKUP_WAIT_S_MAX", 0.05)
     intercept(monkeypatch, "lookup", lambda *_, **__: gate.wait())
     try:
         assert len(engine.generate(tokens(300, "stuck")).token_ids) == 6
@@ -332,7 +332,7 @@ def test_only_requests_with_the_same_salt_share(engine):
 
 def test_a_fetch_slower_than_the_prefill_is_skipped(engine, monkeypatch):
     prompt = tokens(300, "break-even")
-    monkeypatch.setattr(engine.scheduler, "break_even", FixedFetchTime(3_600.0))
+    monkeypatch.setattr(engine.scheduler.load_policy, "break_even", FixedFetchTime(3_600.0))
     assert [engine.generate(prompt).cached_tokens for _ in range(4)] == [0, 256, 256, 256]
     before = metric("kvorum_client_skipped_fetch_tokens_total")
     billed = engine.billed()

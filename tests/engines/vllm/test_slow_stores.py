@@ -50,7 +50,7 @@ def test_the_link_is_spent_on_whole_prompts(cluster, tmp_path, monkeypatch, rout
             link.advance()
         link.advance(is_open=True)
         engine.settle()
-        stored = [engine.scheduler._find(prompt, KeyExtras()).tokens for prompt in prompts]
+        stored = [engine.scheduler.finder.find(prompt, KeyExtras()).tokens for prompt in prompts]
     whole = stored.count(BLOCKS * 128)
     assert 0.8 * PROMPTS / 3 <= whole < PROMPTS / 2
     assert whole + stored.count(0) == PROMPTS

@@ -170,7 +170,7 @@ class TestRequests:
             warm.assert_equals(cold)
         found = stored_rows(engine, prompt)
         assert found.packed(group) == 20
-        writers = engine.scheduler._list_blocks(found, 0).writers_of(
+        writers = engine.scheduler.finder.list_blocks(found, 0).writers_of(
             [found.first_block(Row(group, 0))]
         )
         assert writers != [engine.scheduler.auditor.engine]
@@ -181,7 +181,7 @@ class TestRequests:
         engine.generate(prompt)
         found = stored_rows(engine, prompt)
         assert stored_rows(engine, prompt[:330]).tokens == 320
-        blocks = engine.scheduler._list_blocks(found, 0)
+        blocks = engine.scheduler.finder.list_blocks(found, 0)
         engine.scheduler.auditor.link.delete(blocks, range(blocks.index_at(256), len(blocks.keys)))
         eventually(lambda: rows.find(prompt[:330], KeyExtras()).tokens == 256)
 
@@ -322,7 +322,7 @@ class TestRequests:
 
     def test_a_fetch_slower_than_the_prefill_is_skipped(self, engine, monkeypatch):
         prompt = tokens(300, "break-even")
-        monkeypatch.setattr(engine.scheduler, "break_even", FixedFetchTime(3_600.0))
+        monkeypatch.setattr(engine.scheduler.load_policy, "break_even", FixedFetchTime(3_600.0))
         hits = [engine.generate(prompt).cached_tokens > 0 for _ in range(5)]
         assert hits == [False, True, True, True, False]
 

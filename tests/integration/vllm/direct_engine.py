@@ -25,9 +25,10 @@ from kvorum.client.engines.vllm.direct.step_calls import StepCalls
 from kvorum.client.engines.vllm.direct.worker import Worker
 from kvorum.client.engines.vllm.identity import RequestKeys, block_tokens_of
 from kvorum.client.engines.vllm.messages import Session
-from kvorum.client.engines.vllm.planning.planner import Checks
+from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.ranks import Position
+from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.fake_scheduler import FakeScheduler, StepOutput
@@ -88,7 +89,6 @@ class Connector(StepCalls):
     def __init__(self, config):
         super().__init__()
         self._config = config
-        self._kv_transfer_config = config.kv_transfer_config
         self._options = routes.Options.of(config)
         self._scheduler = None
 
@@ -102,22 +102,22 @@ class SchedulerConnector(Connector):
     def bind_kv_cache_manager(self, cache):
         probes = Probes(Rank.checksum_weights, Rank.held_adapters)
         self._cache = cache
-        self._monitor = WeightMonitor(self._config, cache, self._options.weights_revision, probes)
+        revision = self._options.weights_revision
+        self._monitor = WeightMonitor(self._config, cache, revision, probes, lambda _: None)
 
     def start(self, session, workers):
         """Stand for the handshake, and return the scheduler side."""
         auditor = Auditor(self._options.audit, 16, is_enabled=True)
+        provenance, keys = self._monitor.provenance, RequestKeys(self._config)
         self._scheduler = Scheduler(
             self._options,
             session,
-            checks=Checks(RequestKeys(self._config), self._monitor.provenance, auditor),
+            EngineContext(keys, provenance, auditor, IdleWait(provenance.steps), lambda: False),
             pool=self._cache.block_pool,
             page_tokens=PAGE_TOKENS,
             page_bytes=PAGE_BYTES,
             workers=workers,
         )
-        options = self._options
-        self._scheduler.start_actions(options.pin_limits, accepts_params=options.request_params)
         self.on_new_request = self._scheduler.arrived
         self.before_step = self._scheduler.before_step
         self.undo_loads = self._scheduler.undo_loads
@@ -201,9 +201,7 @@ class Engine:
 
     def __init__(self, writer, *, ranks=1, replicas=1, pages=256, step_tokens=2048, **options):
         config = fake_config(has_adapters=True)
-        config.kv_transfer_config = SimpleNamespace(
-            kv_connector_extra_config=options, is_kv_consumer=True
-        )
+        config.kv_transfer_config = SimpleNamespace(kv_connector_extra_config=options)
         self.ranks = [Rank(config, pages, shard, shard // replicas) for shard in range(ranks)]
         self.model_executor = SimpleNamespace(
             collective_rpc=self.collective_rpc, add_lora=None, remove_lora=None

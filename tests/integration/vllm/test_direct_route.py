@@ -20,7 +20,7 @@ from kvorum.client import Client, Hit, KeyExtras
 from kvorum.client.engines.shared.audit import link
 from kvorum.client.engines.vllm.direct import scheduler, shared_windows, worker
 from kvorum.client.engines.vllm.direct.messages import Load, part_of
-from kvorum.client.engines.vllm.planning import planner
+from kvorum.client.engines.vllm.planning import lookups, policies
 from kvorum.client.engines.vllm.waiting import idle
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.ops.remote_hits import RemoteHits
@@ -285,7 +285,7 @@ class TestFailedLoads:
         reader.step_until(gate.is_reached.is_set)
         queued = reader.add(PROMPT)
         reader.step_until(lambda: queued.status is Status.WAITING_FOR_REMOTE_KVS)
-        monkeypatch.setattr(reader.side._load_queue, "step", lambda *_: [queued.request_id])
+        monkeypatch.setattr(reader.side.load_policy.queue, "step", lambda *_: [queued.request_id])
         reader.step_until(queued.is_finished)
         gate.open()
         reader.settle()
@@ -412,7 +412,7 @@ class TestOutages:
         engine.step_until(gate.is_reached.is_set)
         engine.step()
         assert request.status is Status.WAITING
-        monkeypatch.setattr(planner, "_LOOKUP_WAIT_S_MAX", 0.0)
+        monkeypatch.setattr(lookups, "_LOOKUP_WAIT_S_MAX", 0.0)
         engine.settle()
         assert engine.starts[request.request_id] == [0]
 
@@ -496,10 +496,10 @@ class TestRemoteHits:
         assert network.copies == [[0, 1, 2, 3, 4]]
 
     def test_a_copy_that_is_too_slow_is_recomputed_and_saved_on_this_host(self, start, monkeypatch):
-        monkeypatch.setattr(planner, "_LOAD_BASE_S", 0.0)
+        monkeypatch.setattr(policies, "_LOAD_BASE_S", 0.0)
         monkeypatch.setattr(idle, "_WAIT_S", 0.001)
         reader = stored_elsewhere(start, PROMPT)
-        reader.side._load_queue._base_s = 60.0
+        reader.side.load_policy.queue._base_s = 60.0
         assert reader.side.client.fetch(reader.side.client.lookup(PROMPT[: 2 * BLOCK])).tokens
         SlowNetwork(monkeypatch)
         assert reader.serve(PROMPT) == 2 * BLOCK
@@ -510,13 +510,13 @@ class TestRemoteHits:
         request = reader.add(PROMPT)
         eventually(lambda: network.copies)
         reader.abort(request)
-        eventually(lambda: not reader.side._prefetcher._running)
-        assert not reader.side._prefetcher._held
+        eventually(lambda: not reader.side.load_policy.prefetcher._running)
+        assert not reader.side.load_policy.prefetcher._held
         assert holders(reader, PROMPT) == ["host-0"] * 5
 
     def test_an_engine_that_only_saves_copies_nothing(self, start, monkeypatch):
         reader, network = stored_elsewhere(start, PROMPT), SlowNetwork(monkeypatch)
-        reader.side.may_load = reader.scheduler.connector._kv_transfer_config.is_kv_consumer = False
+        reader.side.load_policy.is_enabled = False
         assert reader.serve(PROMPT) == 0
         assert not network.copies
 
@@ -529,7 +529,7 @@ class TestSlowLookups:
     def test_the_budget_in_a_busy_engine_is_the_cost_of_recomputing(
         self, start, monkeypatch, prefill_s, budgets_s
     ):
-        monkeypatch.setattr(planner, "_LOOKUP_BUDGET_S_MAX", 90.0)  # the fixture's minimum is 30 s
+        monkeypatch.setattr(lookups, "_LOOKUP_BUDGET_S_MAX", 90.0)  # the fixture's minimum is 30 s
         engine, seen, lookup = start(), {}, Client.lookup
 
         def record(client, prompt, **options):
@@ -537,7 +537,7 @@ class TestSlowLookups:
             return lookup(client, prompt, **options)
 
         monkeypatch.setattr(Client, "lookup", record)
-        engine.side.break_even.observe_prefill(BLOCK, prefill_s)
+        engine.side.load_policy.break_even.observe_prefill(BLOCK, prefill_s)
         prompts = [tokens(BLOCK, f"prompt {number}") for number in range(5)]
         for prompt in prompts:
             engine.add(prompt)
@@ -554,11 +554,11 @@ class TestSlowLookups:
         eventually(lambda: network.copies)
         miss = mock.Mock(return_value=Hit(0))
         monkeypatch.setattr(Client, "lookup", miss)
-        monkeypatch.setattr(planner, "_LATE_SHARE", late_share)
-        monkeypatch.setattr(planner, "_REFRESH_S", 0.0)
+        monkeypatch.setattr(lookups, "_LATE_SHARE", late_share)
+        monkeypatch.setattr(lookups, "_REFRESH_S", 0.0)
         reader.step_until(lambda: miss.call_count >= 3 or request.is_finished())
         assert miss.called
-        monkeypatch.setattr(planner, "_REFRESH_S", 60.0)
+        monkeypatch.setattr(lookups, "_REFRESH_S", 60.0)
         network.is_open.set()
         reader.settle()
         assert reader.starts[request.request_id] == [cached]
@@ -619,8 +619,8 @@ class TestCosts:
     def test_a_hit_that_is_faster_to_compute_is_not_copied(self, start, monkeypatch):
         reader, copy = stored_elsewhere(start, PROMPT), mock.AsyncMock()
         monkeypatch.setattr(RemoteHits, "copy", copy)
-        reader.side._uses_break_even = True
-        reader.side.break_even.is_slower = lambda *_: True
+        reader.side.load_policy._uses_break_even = True
+        reader.side.load_policy.break_even.is_slower = lambda *_: True
         assert reader.serve(PROMPT) == 0
         assert not copy.called
 

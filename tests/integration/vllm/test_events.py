@@ -82,15 +82,15 @@ def test_a_hit_from_another_host_is_announced(start):
 
 def test_what_the_host_has_lost_is_withdrawn(engine):
     announce(engine, PROMPT)
-    keys = engine.scheduler.spans().keys(PROMPT, KeyExtras())
+    keys = engine.scheduler.finder.spans().keys(PROMPT, KeyExtras())
     ChainOps(engine.scheduler.client).delete(keys, 3, set())
     wait_for_credit(engine, PROMPT, 384)
 
 
 def test_a_prompt_that_was_not_saved_is_not_announced(engine):
-    engine.scheduler.may_save = False
+    engine.scheduler.save_policy.is_enabled = False
     engine.generate(PROMPT)
-    engine.scheduler.may_save = True
+    engine.scheduler.save_policy.is_enabled = True
     announce(engine, other := tokens(256, "other"))
     assert announced_tokens(engine) == [other]
 
@@ -100,7 +100,7 @@ def test_packs_that_share_pages_announce_them_once_and_keep_them(engine):
     announce(engine, branch)
     announce(engine, PROMPT)
     assert announced_tokens(engine) == [branch[:512], PROMPT[448:STORED]]
-    keys = engine.scheduler.spans().keys(branch, KeyExtras())
+    keys = engine.scheduler.finder.spans().keys(branch, KeyExtras())
     ChainOps(engine.scheduler.client).delete(keys, 3, set())
     wait_for_credit(engine, branch, 448)
     assert engine.router.credit(PROMPT) == STORED

@@ -100,8 +100,8 @@ def stored(engine, prompt):
     """Return the `HitBlocks` that the cluster has of a prompt, whatever the ledger says."""
     side = engine.side
     request = direct_engine.FakeRequest(prompt)
-    found = side._find(prompt, side._keys.extras(request, ""))
-    return side._list_blocks(found, side.auditor.link.ledger.epoch)
+    found = side.finder.find(prompt, side.lookups.keys.extras(request, ""))
+    return side.finder.list_blocks(found, side.auditor.link.ledger.epoch)
 
 
 def forget(engine):
@@ -231,9 +231,9 @@ class TestFaultyWriter:
         waiting = direct_engine.FakeRequest(CHATS[0])
         healthy.side.arrived(waiting)
         state = healthy.side.state(waiting)
-        assert eventually(lambda: healthy.side._poll(state)).suspects
+        assert eventually(lambda: healthy.side.lookups.poll(state)).suspects
         assert healthy.serve(CHATS[0]) == 0
-        assert eventually(lambda: healthy.side.match(waiting, 0, may_load=True)) == HIT
+        assert eventually(lambda: healthy.side.match(waiting, 0)) == HIT
 
     @tier_route
     def test_an_unverified_window_is_not_loaded_although_its_successor_has_matched(self, fleet):
@@ -301,7 +301,7 @@ class TestFaultyWriter:
 def store_on_wrong_prefix(engine, prompts):
     """Store wrong KV under the name of an engine that is not faulty, as a wrong prefix causes."""
     engine.fail()
-    engine.side._is_worthwhile = lambda *_: False  # the fake would refuse to load wrong KV
+    engine.side.load_policy.should_load = lambda *_: False  # the fake would refuse to load wrong KV
     for prompt in prompts:
         engine.serve(prompt)
 
@@ -361,13 +361,15 @@ class TestUnrelatedRemoval:
         engine = fleet.start()
         engine.serve(CHATS[0])
         fleet.remove_unrelated(count=3)  # that names a faulty writer
-        late, find = fleet.start(), type(engine.side)._find
+        late = fleet.start()
+        finder = late.side.finder
+        find = finder.find
 
         def find_nothing(*arguments):
-            found = find(late.side, *arguments)
-            return late.side._without(found, set(late.side._list_blocks(found, 0).keys))
+            found = find(*arguments)
+            return finder.without(found, set(finder.list_blocks(found, 0).keys))
 
-        monkeypatch.setattr(late.side, "_find", find_nothing)
+        monkeypatch.setattr(finder, "find", find_nothing)
         assert late.serve(CHATS[1]) == 0
         reader = fleet.start()
         assert [reader.serve(chat) for chat in CHATS[:2]] == [HIT, HIT]
@@ -378,8 +380,8 @@ class TestUnrelatedRemoval:
         other = fleet.start(host="host-1")
         eventually(lambda: len(stored(other, SYSTEM).keys) == 4)
         ledger = fleet.remove_unrelated(count=3)  # that names a faulty writer
-        other.side._uses_break_even = True
-        other.side.break_even.is_slower = lambda *_: True
+        other.side.load_policy._uses_break_even = True
+        other.side.load_policy.break_even.is_slower = lambda *_: True
         assert other.serve(CHATS[0]) == 0
         blocks = stored(other, CHATS[0])
         assert set(blocks.writers.tolist()) == {other.side.auditor.engine}

@@ -68,14 +68,14 @@ def test_the_tenth_similar_request_pins_all_that_a_hit_needs(start):
     assert registry(engine) == {}
     ask(engine, 1)
     keys, chains = pinned_context(engine).keys, engine.side.actions.contexts._pins.chains
-    others = set(engine.side.block_keys().saved(SYSTEM, KeyExtras())) - set(keys)
+    others = set(engine.side.finder.block_keys().saved(SYSTEM, KeyExtras())) - set(keys)
     chains.delete([*keys, *others], len(keys), set())
     assert engine.serve(chat()) >= PINNED
 
 
 def test_a_context_is_pinned_once_its_late_saves_have_ended(start):
     reader = start()
-    reader.side.may_save = False
+    reader.side.save_policy.is_enabled = False
     ask(reader)
     assert registry(reader) == {}
     writer = start(shared_contexts=False)
@@ -87,7 +87,7 @@ def test_a_context_is_pinned_once_its_late_saves_have_ended(start):
 def test_a_context_that_is_never_stored_is_given_up(start, monkeypatch, caplog):
     monkeypatch.setattr(request_contexts, "_STORED_WAIT_S", 0.0)
     engine = start()
-    engine.side.may_save = False
+    engine.side.save_policy.is_enabled = False
     ask(engine)
     assert registry(engine) == engine.side.actions.contexts._candidates == {}
     assert "did not pin a shared context: it is not stored" in caplog.text
@@ -110,7 +110,7 @@ def test_salts_stay_apart(start):
     ask(engine, 5, cache_salt="a")
     assert registry(engine) == {}
     ask(engine, 5, cache_salt="a")
-    salted = engine.side.block_keys().saved(SYSTEM, KeyExtras(digest("a")))
+    salted = engine.side.finder.block_keys().saved(SYSTEM, KeyExtras(digest("a")))
     assert set(pinned_context(engine).keys) <= set(salted)
 
 
@@ -121,7 +121,7 @@ def test_adapters_stay_apart(start):
     ask(engine, 5, lora_request=lora())
     assert registry(engine) == {}
     ask(engine, 5, lora_request=lora())
-    adapted = engine.side.block_keys().saved(SYSTEM, KeyExtras(adapter="first"))
+    adapted = engine.side.finder.block_keys().saved(SYSTEM, KeyExtras(adapter="first"))
     assert set(pinned_context(engine).keys) <= set(adapted)
 
 

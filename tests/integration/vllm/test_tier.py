@@ -14,7 +14,7 @@ from kvorum.client import Client
 from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared.keyed import KeyedStore, Value
 from kvorum.client.engines.shared.settings import process_metrics
-from kvorum.client.engines.vllm.planning import planner
+from kvorum.client.engines.vllm.planning import lookups
 from kvorum.client.engines.vllm.tier import audit, mover
 from kvorum.client.engines.vllm.tier.rows import Row
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
@@ -345,7 +345,7 @@ class TestFaults:
     def test_a_request_runs_without_a_lookup_that_hangs(self, start, block, monkeypatch):
         engine, before = start(), metric("unsaved_tokens")
         block(engine, "locate_prefix")
-        monkeypatch.setattr(planner, "_LOOKUP_WAIT_S_MAX", 0.0)
+        monkeypatch.setattr(lookups, "_LOOKUP_WAIT_S_MAX", 0.0)
         assert engine.generate(PROMPT) == 0
         assert metric("unsaved_tokens") == before + HIT
 
@@ -353,7 +353,7 @@ class TestFaults:
 def test_requests_run_while_the_cluster_is_unreachable(monkeypatch, caplog):
     monkeypatch.setattr(Client.connect, "__defaults__", (0.05,))
     monkeypatch.setattr("kvorum.client.ops.planner.requests.default_budget_s", lambda *_: 0.05)
-    monkeypatch.setattr(planner, "_LOOKUP_WAIT_S_MAX", 0.0)
+    monkeypatch.setattr(lookups, "_LOOKUP_WAIT_S_MAX", 0.0)
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         with engines(f"127.0.0.1:{refusing.getsockname()[1]}") as start:

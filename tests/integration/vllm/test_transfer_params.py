@@ -81,21 +81,16 @@ def test_it_loads_but_is_never_audited_or_announced(start, monkeypatch):
     def finished(state):
         announced.append(side.host_tokens(state))
 
-    monkeypatch.setattr(side, "announcer", SimpleNamespace(finished=finished, close=lambda: None))
+    side.announcers.append(SimpleNamespace(finished=finished, close=lambda: None))
     assert engine.serve(PROMPT, kv_transfer_params=SHIFTED) >= 1024
     assert announced == [0]
     assert engine.serve(PROMPT) == 0  # the policy does choose every other hit
 
 
 def test_it_neither_pins_nor_files(start, monkeypatch):
-    engine, calls = start(), []
-    actions = SimpleNamespace(
-        filing=SimpleNamespace(is_working=True),
-        pin=lambda *_: calls.append("pin"),
-        file=lambda *_: calls.append("file"),
-        close=lambda: None,
-    )
-    monkeypatch.setattr(engine.side, "actions", actions)
+    engine, calls = start(request_params=True), []
+    monkeypatch.setattr(engine.side.actions, "pin", lambda *_: calls.append("pin"))
+    monkeypatch.setattr(engine.side.actions, "file", lambda *_: calls.append("file"))
     params = {"kvorum": {"user": "ann", "pin_tokens": 512}}
     engine.serve(PROMPT, kv_transfer_params=params | SHIFTED)
     assert calls == []

@@ -5,6 +5,7 @@ request loads must have the right one.
 """
 
 import contextlib
+import functools
 import hashlib
 import pickle
 import random
@@ -19,10 +20,11 @@ from kvorum.client.engines.shared.audit.sampler import AuditMode
 from kvorum.client.engines.shared.floats import FORMATS
 from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.shared_files import SharedFiles
+from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
 from kvorum.client.engines.vllm.identity import RequestKeys
-from kvorum.client.engines.vllm.planning.planner import Checks
+from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
@@ -35,6 +37,7 @@ from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
 from kvorum.client.engines.vllm.tier.scheduler import TierScheduler
 from kvorum.client.engines.vllm.tier.shares import Share
 from kvorum.client.engines.vllm.tier.worker_movers import ShareWorker, WorkerMovers
+from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from tests.integration.support.prompts import Prompt
 from tests.integration.support.prompts import store as store_prompt
 from tests.integration.support.settling import eventually
@@ -53,7 +56,7 @@ _NAN_PAGE = b"\xff" * PART_BYTES
 _UNWRITTEN_PAGE = bytes(PART_BYTES)
 _FINITE = bytes(byte & 0xBF for byte in range(256))
 _TIME_LIMITS = (
-    "connector.audit_link._FIRST_LEDGER_WAIT_S",
+    "shared.audit.link._FIRST_LEDGER_WAIT_S",
     "vllm.tier.scheduler._LONGER_HIT_WAIT_S",
 )
 """A busy machine could exceed these too, like those of `long_time_limits`."""
@@ -144,6 +147,10 @@ class TierEngine:
         part_bytes = [PART_BYTES] * len(self.workers)
         self.rows = RowStore(store, groups, part_bytes, 0, dict(enumerate(windows)))
         spans = {at: [Span(f"layer {at}", 0, PART_BYTES, FORMATS["float16"])] for at in groups}
+        adapters = AdapterMonitor(config, lambda **_: [{1: Adapter(self.adapter)}])
+        forget_row_keys = functools.partial(releases.forget_row_keys, self.offloading)
+        self.provenance = Provenance(adapters, ForeignPages(None), forget_row_keys)
+        idle = IdleWait(self.provenance.steps)
         self.share_workers = []
         if shares:
             for worker in self.workers:
@@ -151,23 +158,21 @@ class TierEngine:
             self.movers = WorkerMovers(self._call_workers)
             self.movers.connect(self.rows)
         else:
-            memory = memoryview(self.workers[0].memory)
-            self.movers = Mover(self.rows, memory, Assignment(spans), settings.transfer_threads)
+            memory, threads = memoryview(self.workers[0].memory), settings.transfer_threads
+            self.movers = Mover(self.rows, memory, Assignment(spans), threads, idle.wake)
 
-        adapters = AdapterMonitor(config, lambda **_: [{1: Adapter(self.adapter)}])
-        self.provenance = Provenance(adapters, ForeignPages(None))
         auditor = Auditor(AuditMode.STOP, 16, is_enabled=True)
         self.scheduler = self.offloading.manager.scheduler = TierScheduler(
             settings,
             self.rows,
-            Checks(RequestKeys(config), self.provenance, auditor),
+            EngineContext(RequestKeys(config), self.provenance, auditor, idle, lambda: False),
             primary=self.host_cache,
             movers=self.movers,
             audited_groups=AuditedGroups(set(spans)),
         )
-        self.scheduler.break_even.is_slower = lambda *_: False  # stamps take no time to compute
+        # Stamps take no time to compute.
+        self.scheduler.load_policy.break_even.is_slower = lambda *_: False
         self._closing.callback(self.scheduler.close)
-        self.scheduler.start_actions(settings.pin_limits, accepts_params=settings.request_params)
         self.hooks = SchedulerHooks(
             self.scheduler, self.offloading, self.host_cache, workers=len(self.workers)
         )
@@ -175,8 +180,8 @@ class TierEngine:
         if has_events:
             self.cache = fake_events.FakeEventCache(windows)
             self.router = fake_events.FakeRouter(fake_events.MEDIUM_CPU)
-            self.host_pages = self.scheduler.announcer = HostPages(
-                self.scheduler, self.cache, self.scheduler.spans(), PAGE_TOKENS, fake_events
+            self.host_pages = HostPages(
+                self.scheduler, self.cache, self.scheduler.finder.spans(), PAGE_TOKENS, fake_events
             )
 
     def close(self):

@@ -8,7 +8,7 @@ import pytest
 @pytest.fixture(scope="module", autouse=True)
 def long_load_limit():
     """Like `long_time_limits`, for the limit that an engine reads at its start."""
-    with mock.patch("kvorum.client.engines.vllm.planning.planner._LOAD_BASE_S", 60.0):
+    with mock.patch("kvorum.client.engines.vllm.planning.policies._LOAD_BASE_S", 60.0):
         yield
 
 
@@ -18,8 +18,8 @@ def long_time_limits(monkeypatch):
     monkeypatch.setattr("kvorum.core.limits.LOOKUP_BUDGET_S_CAP", 30.0)
     monkeypatch.setattr("kvorum.client.ops.planner.requests.default_budget_s", lambda *_: 30.0)
     for limit in (
-        "connector.admission.BACKLOG_S_MAX",
-        "vllm.planning.planner._LOOKUP_WAIT_S_MAX",
+        "shared.admission.BACKLOG_S_MAX",
+        "vllm.planning.lookups._LOOKUP_WAIT_S_MAX",
         "vllm.direct.scheduler._SAVE_BASE_S",
         "vllm.direct.scheduler._HELD_SHARE_MAX",
         "vllm.tier.scheduler._HELD_SHARE_MAX",

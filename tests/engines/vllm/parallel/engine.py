@@ -159,7 +159,7 @@ class Engine:
     def holders(self, prompt):
         """Return the nodes of each block that a hit needs. The parts of a row are consecutive."""
         client, nodes = self._side.client, []
-        for key in self._side.block_keys().restored(prompt, KeyExtras()):
+        for key in self._side.finder.block_keys().restored(prompt, KeyExtras()):
             keys = KnownKeys((key,), client.fingerprint.block_tokens)
             (block,) = client.run_lookup(LookupCall(keys, 1, 30.0, 0.0)).blocks
             nodes.append(list(block.nodes))
@@ -172,7 +172,7 @@ class Engine:
         )
         self._scheduler.add_request(request)
         # Its steps then do not depend on the duration of the lookup.
-        futures.wait([state.pending for state in self._side._states.values() if state.pending])
+        futures.wait([state.pending for state in self._side.states.values() if state.pending])
         return request
 
     def _finish(self, requests):

@@ -42,9 +42,10 @@ from kvorum.client.engines.vllm.messages import (
     total_coverage,
 )
 from kvorum.client.engines.vllm.page_formats import page_format
-from kvorum.client.engines.vllm.planning.planner import Checks, Planner
+from kvorum.client.engines.vllm.planning.planner import EngineContext, Planner
 from kvorum.client.engines.vllm.precision import arithmetic_bits
 from kvorum.client.engines.vllm.provenance.held_adapters import held_adapters
+from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor, WeightsId
 from kvorum.client.engines.vllm.weights import digest
 from kvorum.core.errors import KvorumError
@@ -84,8 +85,11 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         super().__init__(*args, **kwargs)
 
     @abstractmethod
-    def _open(self, formats: Formats, checks: Checks) -> tuple[SchedulerSide, str]:
+    def _open(self, formats: Formats, engine: EngineContext) -> tuple[SchedulerSide, str]:
         """Connect, and return the scheduler side and its description for the log."""
+
+    def _on_rehash(self, request: Request) -> None:
+        """Discard what the route has derived from a request's earlier block hashes."""
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -109,7 +113,9 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         super().bind_kv_cache_manager(kv_cache_manager)
         revision = self._options.weights_revision
         probes = Probes(checksum_weights, held_adapters)
-        self._monitor = WeightMonitor(self._vllm_config, kv_cache_manager, revision, probes)
+        self._monitor = WeightMonitor(
+            self._vllm_config, kv_cache_manager, revision, probes, self._on_rehash
+        )
 
     def set_xfer_handshake_metadata_pp_aware(self, metadata: Formats) -> None:
         """Derive the fingerprint from the workers' page formats, and connect."""
@@ -130,24 +136,15 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         is_auditable = coverage.audit > 0
         bits = arithmetic_bits(self._vllm_config)
         auditor = Auditor(self._options.audit, bits, is_enabled=is_auditable)
-        checks = Checks(keys, self._monitor.provenance, auditor)
-        self._scheduler, details = self._open(metadata, checks)
+        side, details = self._start_scheduler(metadata, keys, auditor)
+        self._scheduler = side
         audit = f"{self._options.audit} audit_bits={bits}" if is_auditable else "unavailable"
         details += f" {coverage} audit={audit} engine={auditor.engine:06x}"
-        side = self._scheduler
         if earlier and side.client.fingerprint not in earlier:
             message = "Kvorum cannot use the KV of vLLM %s: its pages or settings differ"
             _LOG.warning(message, release)
         elif release and not earlier:
             _LOG.warning("Kvorum found no KV of vLLM %s for these weights", release)
-        side.may_save = self._kv_transfer_config.is_kv_producer
-        side.may_load = self._kv_transfer_config.is_kv_consumer
-        side.idle.is_enabled = self._vllm_config.parallel_config.data_parallel_size == 1
-        if not self._monitor.is_in_process:
-            side.idle.watch_input(self._monitor.input_queue)
-        side.is_traced = bool(self._vllm_config.observability_config.otlp_traces_endpoint)
-        side.is_paused = self._monitor.is_paused
-        self._start_actions(side)
         groups = releases.groups_of(self._vllm_config, self._kv_cache_config)
         page_tokens = [group.page_tokens for group in groups]
         self._monitor.start(self, page_tokens)
@@ -156,6 +153,30 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         _LOG.info("Kvorum connector started: namespace=%s %s; %s", namespace, details, data_path())
         if reason:
             _LOG.warning("every request bypasses Kvorum: %s", reason)
+
+    def _start_scheduler(
+        self, formats: Formats, keys: identity.RequestKeys, auditor: Auditor
+    ) -> tuple[SchedulerSide, str]:
+        config, monitor = self._vllm_config, self._monitor
+        is_alone = config.parallel_config.data_parallel_size == 1
+        idle = IdleWait(monitor.provenance.steps, is_enabled=is_alone)
+        if not monitor.is_in_process:
+            idle.watch_input(monitor.input_queue)
+        engine = EngineContext(
+            keys,
+            monitor.provenance,
+            auditor,
+            idle,
+            monitor.is_paused,
+            may_save=self._kv_transfer_config.is_kv_producer,
+            may_load=self._kv_transfer_config.is_kv_consumer,
+            is_traced=bool(config.observability_config.otlp_traces_endpoint),
+        )
+        try:
+            return self._open(formats, engine)
+        except BaseException:
+            idle.close()
+            raise
 
     def on_new_request(self, request: Request) -> None:
         """Start the request's lookup."""
@@ -227,44 +248,28 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         side.suspend("the weights have changed")
         variant = weights.variant
         is_other = weights.revision != side.client.fingerprint.weights_revision
+        is_named = self._options.namespace is not None  # such a namespace holds one fingerprint
+        if is_other and is_named:
+            variant = digest(weights.revision, variant)
         try:
-            if is_other and self._options.namespace:  # which holds one fingerprint
-                variant = digest(weights.revision, variant)
-            elif is_other:
-                self._change_namespace(side, weights.revision)
-            self._start_actions(side)
+            side.resume(variant, None if is_named else weights.revision)
         except KvorumError as error:
             self.bypass(f"the namespace of the new weights cannot be opened: {error}")
             return
-        side.resume(variant)
         if weights.is_private:
             _LOG.warning("Kvorum cannot verify the weights: this engine shares no KV with others")
         else:
             message = "Kvorum detected other weights: namespace=%s variant=%s"
             _LOG.info(message, side.client.namespace, variant[:16] or "none")
 
-    def _change_namespace(self, side: SchedulerSide, revision: str) -> None:
-        earlier = side.client
-        if side.actions:
-            side.actions.close()  # its queued work belongs to the earlier namespace
-            side.actions = None
-        side.connect(replace(earlier.fingerprint, weights_revision=revision))
-        side.auditor.connect(side.client)
-        earlier.close()
-
     def _start_events(self, side: SchedulerSide, page_tokens: list[int]) -> None:
         cache = self._kv_cache_manager
         if not cache.block_pool.enable_kv_cache_events:
             return
-        if (spans := side.spans()) and self._kv_transfer_config.is_kv_consumer:
+        if (spans := side.finder.spans()) and self._kv_transfer_config.is_kv_consumer:
             self._host_pages = HostPages(side, cache, spans, page_tokens[spans.group], kv_events)
-            side.announcer = self._host_pages
         # Only now, because `HostPages` copies the block pool, whose methods this replaces.
         OwnPages(cache, side.origin_of, side.provenance.origins.is_current, kv_events).start()
-
-    def _start_actions(self, side: SchedulerSide) -> None:
-        options = self._options
-        side.start_actions(options.pin_limits, accepts_params=options.request_params)
 
     # The workers' methods.
 

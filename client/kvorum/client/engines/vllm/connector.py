@@ -23,7 +23,7 @@ from kvorum.client.engines.vllm.direct.worker import Worker
 from kvorum.client.engines.vllm.finite import FiniteCheck, float_views
 from kvorum.client.engines.vllm.messages import Formats, Session
 from kvorum.client.engines.vllm.pages import PagedKv
-from kvorum.client.engines.vllm.planning.planner import Checks
+from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.precision import audited_layers
 from kvorum.core.errors import InvalidArgumentError
 
@@ -67,7 +67,7 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
 
     # The scheduler's methods.
 
-    def _open(self, formats: Formats, checks: Checks) -> tuple[Scheduler, str]:
+    def _open(self, formats: Formats, engine: EngineContext) -> tuple[Scheduler, str]:
         config, settings = self._vllm_config, self._process_settings(0)
         revision, release = self._monitor.revision, self._options.compatible_release
         session = identity.session_of(
@@ -84,18 +84,18 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
                 field="memory_bytes",
                 limit=f"at least {needed} for this model",
             )
+        draft = config.speculative_config
         scheduler = Scheduler(
             settings,
             session,
-            checks=checks,
+            engine,
             pool=self._kv_cache_manager.block_pool,
             page_tokens=self._page_tokens,
             page_bytes=page_bytes,
             workers=len(formats) * ranks.copies(config.parallel_config),
+            shares_pages=config.cache_config.enable_prefix_caching,
+            drops_last_page=draft is not None and releases.draft_reads_ahead(draft),
         )
-        draft = config.speculative_config
-        scheduler.shares_pages = config.cache_config.enable_prefix_caching
-        scheduler.drops_last_page = draft is not None and releases.draft_reads_ahead(draft)
         return scheduler, f"route=direct block_tokens={block_tokens}"
 
     def update_connector_output(self, connector_output: Any) -> None:

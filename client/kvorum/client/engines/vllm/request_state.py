@@ -18,8 +18,6 @@ from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch
 from kvorum.client.monitoring.metrics import Unloaded
-from kvorum.client.types.results import LocatedBlock
-from kvorum.core.status.supply import Source
 
 
 class _Prefix(Protocol):
@@ -222,27 +220,14 @@ class RequestState(Generic[Found]):
         """Save no further block."""
         self.save = SavePhase.STOPPED
 
+    def give_up_load(self) -> None:
+        """Compute the hit, whose load has waited too long to start."""
+        self.load = LoadPhase.GIVEN_UP
+        self.audit = None
+
     def drop_lookup(self) -> None:
         """Discard the request's keys, without which it neither loads nor saves."""
         if self.pending is not None:
             self.pending.cancel()
         self.pending = None
         self.lookup = None
-
-
-@dataclass(slots=True)
-class Timing:
-    """Measurements of one request, until it is first scheduled and has its first token.
-
-    Its `cached_tokens` came from the cluster, and start at position `cached_start`. The engine had
-    computed `earlier_tokens` for all requests when its prefill started.
-    """
-
-    cached_tokens: int = 0
-    cached_start: int = 0
-    cached_blocks: tuple[LocatedBlock, ...] = ()
-    cached_sources: Mapping[Source, int] = field(default_factory=dict)
-    prefill_tokens: int = 0
-    prefill_started_s: float = 0.0
-    earlier_tokens: int = 0
-    ttft_s: float | None = None

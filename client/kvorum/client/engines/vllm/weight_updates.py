@@ -104,7 +104,12 @@ class WeightMonitor:
     """
 
     def __init__(
-        self, vllm_config: Any, kv_cache_manager: Any, revision: str | None, probes: Probes
+        self,
+        vllm_config: Any,
+        kv_cache_manager: Any,
+        revision: str | None,
+        probes: Probes,
+        on_rehash: Callable[[Request], None],
     ) -> None:
         self.listener: WeightsListener | None = None
         self._config = vllm_config
@@ -127,7 +132,7 @@ class WeightMonitor:
         self._revisions[self._current] = self.revision
         read_adapters = functools.partial(self.run_in_workers, probes.held_adapters)
         self._adapters = AdapterMonitor(vllm_config, read_adapters)
-        self.provenance = Provenance(self._adapters, ForeignPages(kv_cache_manager))
+        self.provenance = Provenance(self._adapters, ForeignPages(kv_cache_manager), on_rehash)
         self._free_pages = functools.partial(releases.free_loaded_pages, self._scheduler)
         intercept(self._scheduler, "schedule", self._schedule)
         intercept(self._scheduler, "update_from_output", self._update)

@@ -22,14 +22,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvorum.client import Fingerprint, Hit, KeyExtras
+from kvorum.client import Client, Fingerprint, Hit, KeyExtras
 from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks, Placed
 from kvorum.client.engines.shared.audit.kv_distance import merge_ranks
 from kvorum.client.engines.shared.load_queue import BYTES_PER_S_MIN
 from kvorum.client.engines.shared.request_contexts import ContextBlocks, StoredPrefix
-from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.shared.sources import prompt_runs
 from kvorum.client.engines.vllm.direct.messages import (
     Load,
@@ -44,7 +43,7 @@ from kvorum.client.engines.vllm.direct.worker import finish_saves, start_saves
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import Session
 from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
-from kvorum.client.engines.vllm.planning.planner import Checks, Planner
+from kvorum.client.engines.vllm.planning.planner import EngineContext, Planner
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
@@ -54,6 +53,7 @@ from kvorum.client.engines.vllm.request_state import (
     RequestState,
     SavePhase,
 )
+from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.monitoring.metrics import Unloaded
@@ -85,35 +85,92 @@ class _RunningSave:
     started_s: float = field(default_factory=time.monotonic)
 
 
+class _BlockFinder:
+    """The direct route's `HitFinder`. No hit is loaded up to its last `dropped_tokens`."""
+
+    def __init__(self, client: Client, block_bytes: int, dropped_tokens: int) -> None:
+        self.client = client
+        self._block_tokens = client.fingerprint.block_tokens
+        self._block_bytes = block_bytes
+        self._dropped_tokens = dropped_tokens
+
+    def find(self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None) -> Hit:
+        return unmetered(self.client.lookup(tokens, extras=extras, budget_s=budget_s))
+
+    def extent(self, found: Hit, usable_tokens: int) -> tuple[int, int]:
+        end = min(usable_tokens, found.tokens - self._dropped_tokens)
+        return end, end
+
+    def list_blocks(self, found: Hit, epoch: int) -> HitBlocks:
+        starts = np.arange(0, found.tokens, self._block_tokens)
+        placed = Placed(found.blocks, starts, starts + self._block_tokens, np.ones_like(starts))
+        return HitBlocks.of(placed, epoch)
+
+    def without(self, found: Hit, keys: set[bytes]) -> Hit:
+        return part_of(found, 0, min(x.index for x in found.blocks if x.key in keys))
+
+    def at_home(self, found: Hit) -> int:
+        meta = access.metadata(self.client)
+        if meta is None or meta.home is None:
+            return found.tokens
+        remote = (block.index for block in found.blocks if meta.is_remote(block.nodes))
+        return next(remote, len(found.blocks)) * self._block_tokens
+
+    def blocks_to_load(self, found: Hit, usable_tokens: int) -> Sequence[LocatedBlock]:
+        end, _ = self.extent(found, usable_tokens)
+        return found.blocks[: -(-max(end, 0) // self._block_tokens)]
+
+    def block_keys(self) -> BlockKeys:
+        contexts = ContextBlocks(self._block_tokens, self._stored_prefix)
+        return BlockKeys(self._keys_of, self._keys_of, self._block_bytes, contexts)
+
+    def spans(self) -> Spans:
+        return Spans(0, self._block_tokens, self._keys_of)
+
+    def _stored_prefix(self, tokens: Sequence[int], extras: KeyExtras) -> StoredPrefix:
+        keys = self._keys_of(tokens, extras)
+        missing = (x.index for x in ChainOps(self.client).stat(keys) if x.reason is not None)
+        count = next(missing, len(keys))
+        return StoredPrefix(count * self._block_tokens, keys[:count], count == len(keys))
+
+    def _keys_of(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
+        return ChainOps(self.client).keys(tokens, extras) if tokens else []
+
+
 class Scheduler(Planner[Hit]):
     """Plans the transfers of one engine.
 
-    Attributes:
-        shares_pages: whether vLLM's prefix cache gives loaded pages to other requests.
-        drops_last_page: whether a page has a draft model's KV of the token after it.
+    `shares_pages` says whether vLLM's prefix cache gives loaded pages to other requests, and
+    `drops_last_page` whether a page has a draft model's KV of the token after it.
     """
+
+    finder: _BlockFinder
 
     def __init__(  # noqa: PLR0913  # keyword-only
         self,
-        settings: ConnectorSettings,
+        options: Options,
         session: Session,
+        engine: EngineContext,
         *,
-        checks: Checks,
         pool: Any,
         page_tokens: int,
         page_bytes: int,
         workers: int,
+        shares_pages: bool = True,
+        drops_last_page: bool = False,
     ) -> None:
-        super().__init__(settings, settings.open_client(session.fingerprint), checks)
-        self.shares_pages = True
-        self.drops_last_page = False
-        access.locate_parts(self.client)
+        self._block_tokens = session.fingerprint.block_tokens
+        self._block_pages = self._block_tokens // page_tokens
+        block_bytes = page_bytes * self._block_pages * session.fingerprint.parts
+        client = options.open_client(session.fingerprint)
+        access.locate_parts(client)
+        finder = _BlockFinder(client, block_bytes, page_tokens if drops_last_page else 0)
+        super().__init__(options, finder, engine)
+        self._shares_pages = shares_pages
         self._session = session._replace(wake_address=self.idle.address)
         self._pool = pool
         self._page_tokens = page_tokens
         self._page_bytes = page_bytes
-        self._block_tokens = session.fingerprint.block_tokens
-        self._block_pages = self._block_tokens // page_tokens
         self._workers = workers
         self._new_loads: list[Load] = []
         self._aborted_loads: list[str] = []
@@ -127,26 +184,26 @@ class Scheduler(Planner[Hit]):
         self._saved_pages: dict[int, tuple[object, float]] = {}
         """For the last page of each saved block: vLLM's hash of it, and when the save ended."""
 
-    def match(self, request: Request, local_tokens: int, *, may_load: bool) -> int | None:
+    def match(self, request: Request, local_tokens: int) -> int | None:
         """Return how many tokens after `local_tokens` to load; None to be asked again."""
         self._loads.pop(request.request_id, None)  # it is asked again if nothing has arrived
-        if (state := self._prepare_match(request, local_tokens)) is None:
+        if (state := self.prepare_match(request, local_tokens)) is None:
             return None
         # vLLM must compute the last token itself.
         usable = min(request.num_tokens - 1, self._whole_blocks(request.num_tokens))
-        if not self._needs_lookup(state, usable):
+        if not self.lookups.is_needed(state, usable):
             return 0
-        if self._is_waiting(state):  # also to save only: its first step may be its last
+        if self.lookups.is_waiting(state):  # also to save only: its first step may be its last
             return None
-        if state.lookup is None or not may_load:
+        if state.lookup is None or not self.load_policy.is_enabled:
             return 0
-        if self._starts_whole_audit(state, state.lookup.found.tokens):
+        if self.starts_whole_audit(state, state.lookup.found.tokens):
             return None
         return self._tokens_to_load(state, state.lookup.found, usable)
 
     def allocated(self, request: Request, pages: list[int], external_tokens: int) -> None:
         """Record that a request has `pages`, and plan the load of its `external_tokens`."""
-        state = self._allocated(request, external_tokens)
+        state = self.record_pages(request, external_tokens)
         self._loads.pop(request.request_id, None)
         if state.lookup is None:
             return
@@ -154,7 +211,7 @@ class Scheduler(Planner[Hit]):
         is_declined = state.unloaded is Unloaded.BREAK_EVEN or state.load is LoadPhase.GIVEN_UP
         if state.prefetch.is_given_up or (is_declined and not external_tokens):
             # Otherwise each later turn would find the same slow hit on another host.
-            state.saved_tokens = min(state.saved_tokens, self._at_home(found))
+            state.saved_tokens = min(state.saved_tokens, self.finder.at_home(found))
         if not external_tokens:
             return
         state.hit_tokens = state.local_tokens + external_tokens
@@ -164,7 +221,7 @@ class Scheduler(Planner[Hit]):
         hit = part_of(found, first_block, -(-end_page // self._block_pages))
         state.sources = prompt_runs(self.client, state.prefetch.as_found(hit.blocks))
         size_bytes = (end_page - first_page) * self._page_bytes
-        timeout_s = self._start_load(state, request.request_id, size_bytes)
+        timeout_s = self.load_policy.start_load(state, request.request_id, size_bytes)
         load = Load(request.request_id, hit, skipped, pages[first_page:end_page], timeout_s)
         keys = frozenset(block.key for block in hit.blocks)
         self._loads[request.request_id] = _RunningLoad(load, keys)
@@ -177,7 +234,7 @@ class Scheduler(Planner[Hit]):
         dropped = self._drop_saves(output.num_scheduled_tokens, is_engine_waiting=self.is_paused())
         saves = []
         for request_id in output.num_scheduled_tokens:
-            state = self._states[request_id]
+            state = self.states[request_id]
             if not self.provenance.is_known(state):
                 continue
             if audit := self._plan_audit(state, output):
@@ -185,7 +242,7 @@ class Scheduler(Planner[Hit]):
             saves += self._plan_saves(state, output)
         self._unsent.update({save.save_id: (self.provenance.steps.planned, save) for save in saves})
         loads, self._new_loads = self._new_loads, []
-        late = self._load_queue.step(time.monotonic(), output.total_num_scheduled_tokens)
+        late = self.load_policy.queue.step(time.monotonic(), output.total_num_scheduled_tokens)
         given_up = [*self._aborted_loads, *map(str, late)]
         self._aborted_loads = []
         if self._unsent:
@@ -219,7 +276,7 @@ class Scheduler(Planner[Hit]):
         """Record a request's metrics and forget it."""
         report = super().finished(request)
         if self._loads.pop(request.request_id, None):
-            self._load_queue.remove(request.request_id, 0.0)
+            self.load_policy.queue.remove(request.request_id, 0.0)
             self._aborted_loads.append(request.request_id)
         self.forget(request.request_id)
         return report
@@ -230,27 +287,8 @@ class Scheduler(Planner[Hit]):
         self._loads = {
             key: load
             for key, load in self._loads.items()
-            if self._states[key].phase is Phase.LOADING
+            if self.states[key].phase is Phase.LOADING
         }
-
-    def block_keys(self) -> BlockKeys:
-        """Return how tokens map to blocks."""
-        block_bytes = self._page_bytes * self._block_pages * self._session.fingerprint.parts
-        contexts = ContextBlocks(self._block_tokens, self._stored_prefix)
-        return BlockKeys(self._keys_of, self._keys_of, block_bytes, contexts)
-
-    def _stored_prefix(self, tokens: Sequence[int], extras: KeyExtras) -> StoredPrefix:
-        keys = self._keys_of(tokens, extras)
-        missing = (x.index for x in ChainOps(self.client).stat(keys) if x.reason is not None)
-        count = next(missing, len(keys))
-        return StoredPrefix(count * self._block_tokens, keys[:count], count == len(keys))
-
-    def spans(self) -> Spans:
-        """Return how full attention is stored."""
-        return Spans(0, self._block_tokens, self._keys_of)
-
-    def _keys_of(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
-        return ChainOps(self.client).keys(tokens, extras) if tokens else []
 
     def saving_requests(self) -> set[str]:
         """Return the ids of the requests whose saves have not all ended."""
@@ -258,7 +296,7 @@ class Scheduler(Planner[Hit]):
 
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace the client. The workers replace theirs in the next step."""
-        self.client = self._settings.open_client(fingerprint)
+        self.finder.client = self.options.open_client(fingerprint)
         access.locate_parts(self.client)
         self._session = self._session._replace(fingerprint=fingerprint)
 
@@ -279,7 +317,7 @@ class Scheduler(Planner[Hit]):
     @property
     def has_requests(self) -> bool:
         """Whether any request is unfinished."""
-        return bool(self._states)
+        return bool(self.states)
 
     @property
     def is_saving(self) -> bool:
@@ -298,27 +336,10 @@ class Scheduler(Planner[Hit]):
             save.holds_pages and save.pages[-1].ref_cnt == 1 for save in self._saves.values()
         )
 
-    def _drop_lookups(self) -> None:
-        super()._drop_lookups()
+    def drop_lookups(self) -> None:
+        """Also forget which pages were saved under the earlier keys."""
+        super().drop_lookups()
         self._saved_pages.clear()
-
-    def _find(self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None) -> Hit:
-        return unmetered(self.client.lookup(tokens, extras=extras, budget_s=budget_s))
-
-    def _extent(self, found: Hit, usable_tokens: int) -> tuple[int, int]:
-        end = min(usable_tokens, found.tokens - self.drops_last_page * self._page_tokens)
-        return end, end
-
-    def _at_home(self, found: Hit) -> int:
-        meta = access.metadata(self.client)
-        if meta is None or meta.home is None:
-            return found.tokens
-        remote = (block.index for block in found.blocks if meta.is_remote(block.nodes))
-        return next(remote, len(found.blocks)) * self._block_tokens
-
-    def _blocks_to_load(self, found: Hit, usable_tokens: int) -> Sequence[LocatedBlock]:
-        end, _ = self._extent(found, usable_tokens)
-        return found.blocks[: -(-max(end, 0) // self._block_tokens)]
 
     def _with_copies(self, state: RequestState[Hit], found: Hit) -> Hit:
         """Return a hit in which the home has the blocks that it has copied since the lookup."""
@@ -327,27 +348,28 @@ class Scheduler(Planner[Hit]):
             return found
         return replace(found, blocks=state.prefetch.as_copied(found.blocks, meta.home.name))
 
-    def _has_transfers(self) -> bool:
+    def has_transfers(self) -> bool:
+        """Return whether any transfer is running."""
         return self.is_saving or self.is_loading
 
     def _whole_blocks(self, tokens: int) -> int:
         return tokens - tokens % self._block_tokens
 
     def _tokens_to_load(self, state: RequestState[Hit], hit: Hit, usable: int) -> int | None:
-        local_tokens, end = state.local_tokens, self._extent(hit, usable)[0]
+        local_tokens, end = state.local_tokens, self.finder.extent(hit, usable)[0]
         if end <= local_tokens:
             return 0
         key = hit.blocks[local_tokens // self._block_tokens].key
-        is_shared = self.shares_pages and state.load is not LoadPhase.AUDITED
+        is_shared = self._shares_pages and state.load is not LoadPhase.AUDITED
         if is_shared and any(key in load.keys for load in self._loads.values()):
             return None  # it will be a hit in vLLM's own cache
-        if not self._is_worthwhile(state, end - local_tokens):
+        if not self.load_policy.should_load(state, end - local_tokens):
             return 0
         if missing := state.prefetch.missing(local_tokens // self._block_tokens):
             tokens = len(missing) * self._block_tokens
             size_bytes = sum(block.size_bytes for block in missing)
-            now_s, requests = time.monotonic(), len(self._timings)
-            if self._prefetcher.must_wait(state.prefetch, tokens, size_bytes, now_s, requests):
+            prefetcher, now_s = self.load_policy.prefetcher, time.monotonic()
+            if prefetcher.must_wait(state.prefetch, tokens, size_bytes, now_s, len(self.meter)):
                 return None
             if state.prefetch.is_given_up:
                 end = min(end, missing[0].index * self._block_tokens)
@@ -356,14 +378,6 @@ class Scheduler(Planner[Hit]):
         last_block = self._whole_blocks(end - 1)
         self.auditor.consider(state, last_block, last_block + self._block_tokens)
         return self.auditor.shorten(state, end) - local_tokens
-
-    def _list_blocks(self, found: Hit, epoch: int) -> HitBlocks:
-        starts = np.arange(0, found.tokens, self._block_tokens)
-        placed = Placed(found.blocks, starts, starts + self._block_tokens, np.ones_like(starts))
-        return HitBlocks.of(placed, epoch)
-
-    def _without(self, found: Hit, keys: set[bytes]) -> Hit:
-        return part_of(found, 0, min(x.index for x in found.blocks if x.key in keys))
 
     def _plan_audit(self, state: RequestState[Hit], output: Any) -> Save | None:
         """Return a request's audit, in the step that completes its last block."""
@@ -382,8 +396,8 @@ class Scheduler(Planner[Hit]):
 
     def _plan_saves(self, state: RequestState[Hit], output: Any) -> list[Save]:
         """Return the saves of the blocks that are complete after this step."""
-        request, lookup = state.request, self._poll(state)
-        if not self._may_save(state):
+        request, lookup = state.request, self.lookups.poll(state)
+        if not self.save_policy.allows(state):
             return []
         # `num_tokens` excludes draft tokens and those that are still being sampled.
         tokens = self._whole_blocks(min(state.end_tokens, request.num_tokens))
@@ -452,9 +466,9 @@ class Scheduler(Planner[Hit]):
         """Account for pages that were not stored, and stop their request's saves."""
         state.stop_saving()
         if self.provenance.is_known(state):
-            self._count_unsaved(len(pages) * self._page_tokens)
+            self.token_report.count_unsaved(len(pages) * self._page_tokens)
         else:
-            self._count_refused(state, len(pages) * self._page_tokens)
+            self.token_report.count_refused(state, len(pages) * self._page_tokens)
 
     def _refuse(self, save: _RunningSave, first_block: int) -> None:
         """Keep a request, and later ones that hit its non-finite pages, from saving."""
@@ -478,7 +492,8 @@ class Scheduler(Planner[Hit]):
                 by_request.setdefault(save.state.request.request_id, []).append(save_id)
         prompts = list(by_request.values())
         sizes = [sum(len(self._saves[save_id].pages) for save_id in ids) for ids in prompts]
-        kept = self._admission.count_admitted(sizes, _HELD_SHARE_MAX * len(self._pool.blocks))
+        held_max = _HELD_SHARE_MAX * len(self._pool.blocks)
+        kept = self.save_policy.admission.count_admitted(sizes, held_max)
         if kept == len(prompts):
             return []
         missing = math.inf if is_engine_waiting else self._missing_pages(scheduled) - dropped_pages
@@ -494,7 +509,7 @@ class Scheduler(Planner[Hit]):
     def _missing_pages(self, scheduled: Mapping[str, int]) -> int:
         """Return the pages that the running requests and the next one need beyond the free ones."""
         needed, has_next = 0, False
-        for request_id, state in self._states.items():
+        for request_id, state in self.states.items():
             placed = state.request.num_computed_tokens + scheduled.get(request_id, 0)
             if placed or not has_next:
                 needed += max(0, state.request.num_tokens - placed) // self._page_tokens + 1
@@ -523,7 +538,7 @@ class Scheduler(Planner[Hit]):
         if save.audit:
             distances = merge_ranks(result.distances for result in save.results)
             save.audit.add(self._parts_of(save.audit), distances)
-            self._end_audit(save.state, save.audit)
+            self.end_audit(save.state, save.audit)
             self._release(save, 0.0)
             return
         refused = [one.non_finite_block for one in save.results if one.non_finite_block is not None]
@@ -531,19 +546,20 @@ class Scheduler(Planner[Hit]):
             self._refuse(save, min(refused))
             self._release(save, 0.0)
             return
-        self._admission.observe(pages * is_stored, max(result.seconds for result in save.results))
+        seconds = max(result.seconds for result in save.results)
+        self.save_policy.admission.observe(pages * is_stored, seconds)
         if not is_stored:
             self._record_failure(save.state, save.pages)
         self._trace_transfer("save", save.state, save.started_s, pages * is_stored, pages)
         self._release(save, time.monotonic() if is_stored else 0.0)
 
-    def _end_audit(self, state: RequestState[Hit], audit: Audit) -> None:
+    def end_audit(self, state: RequestState[Hit], audit: Audit) -> None:
         """Have a request that still runs replace the blocks that its audit has deleted."""
-        super()._end_audit(state, audit)
-        if audit.has_deleted and self._states.get(state.request.request_id) is state:
+        super().end_audit(state, audit)
+        if audit.has_deleted and self.states.get(state.request.request_id) is state:
             state.drop_lookup()
             state.saved_tokens = 0
-            self._start_lookup(state)
+            self.lookups.start(state)
 
     def _parts_of(self, audit: Audit) -> dict[Part, Contents]:
         """Return the blocks of an audit. This route has one KV cache group."""
@@ -568,18 +584,19 @@ class Scheduler(Planner[Hit]):
         running.results.append(result)
         if len(running.results) < self._workers:
             return
-        state = self._states[result.request_id]
+        state = self.states[result.request_id]
         pages = min(result.pages for result in running.results)
-        self._load_queue.remove(result.request_id, pages / len(running.load.pages))
+        self.load_policy.queue.remove(result.request_id, pages / len(running.load.pages))
         if any(result.is_given_up for result in running.results):
-            self._observe_given_up(state)
+            state.give_up_load()
+            self.token_report.warn_given_up(state)
             return
         seconds = max(result.seconds for result in running.results)
-        self._observe_load(state, seconds, pages, len(running.load.pages))
+        self.load_policy.end_load(state, seconds, pages, len(running.load.pages))
         end = state.local_tokens + pages * self._page_tokens
         if pages < len(running.load.pages):  # save the recomputed blocks again
             state.saved_tokens = self._whole_blocks(end)
-        self._record_cached(state, state.local_tokens, end, running.load.hit.blocks)
+        self.meter.record_load(state, state.local_tokens, end, running.load.hit.blocks)
         self._trace_transfer("load", state, running.started_s, pages, len(running.load.pages))
 
     def _trace_transfer(
@@ -587,4 +604,4 @@ class Scheduler(Planner[Hit]):
     ) -> None:
         size_bytes = pages * self._page_bytes * self._session.fingerprint.parts
         times = started_s, time.monotonic()
-        self._trace(name, state.request, *times, bytes=size_bytes, ok=pages == wanted)
+        self.tracer.span(name, state.request, *times, bytes=size_bytes, ok=pages == wanted)

@@ -34,7 +34,6 @@ class StepCalls(ABC):
 
     _scheduler: Scheduler | None
     _monitor: WeightMonitor
-    _kv_transfer_config: Any
     _get_connector_metadata: Callable[[], Transfers]
 
     def __init__(self, *args: Any) -> None:
@@ -84,8 +83,7 @@ class StepCalls(ABC):
         """Return the tokens to load asynchronously; None while the lookup runs."""
         if not self._scheduler:
             return None, False
-        may_load = self._kv_transfer_config.is_kv_consumer
-        tokens = self._scheduler.match(request, num_computed_tokens, may_load=may_load)
+        tokens = self._scheduler.match(request, num_computed_tokens)
         return tokens, bool(tokens)
 
     def update_state_after_alloc(

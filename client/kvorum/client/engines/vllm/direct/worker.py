@@ -40,7 +40,7 @@ from kvorum.client.engines.vllm.direct.messages import (
 )
 from kvorum.client.engines.vllm.direct.shared_windows import SharedWindows
 from kvorum.client.engines.vllm.messages import Session
-from kvorum.client.engines.vllm.planning.planner import SAVE_QUEUE_S_MAX
+from kvorum.client.engines.vllm.planning.policies import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.routes import SHARED_MEMORY
 from kvorum.client.engines.vllm.waiting.idle import Waker

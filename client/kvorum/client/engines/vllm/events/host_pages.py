@@ -100,6 +100,7 @@ class HostPages:
         self._survey: futures.Future[_Survey] | None = None
         self._is_survey_outdated = False
         intercept(kv_cache_manager, "reset_prefix_cache", self._reset)
+        planner.announcers.append(self)
 
     def finished(self, state: RequestState[Any]) -> None:
         """Queue a request that has ended."""
@@ -126,7 +127,7 @@ class HostPages:
             self._advance_survey(now_s)
         elif not self.has_host:
             self._queued.clear()
-        may_load = has_home and not self._planner.is_suspended
+        may_load = has_home and not self._planner.lookups.is_suspended
         for owner in self._index.owners():
             is_visible = may_load and adapter_of(owner.name) == owner.adapter
             self._index.set_visible(owner, is_visible=is_visible)

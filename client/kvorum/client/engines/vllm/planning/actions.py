@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.request_contexts import ContextBlocks, RequestContexts
@@ -11,10 +11,19 @@ from kvorum.client.engines.shared.request_filing import RequestFiling
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.request_pins import PinBudget, PinLimits, RequestPins
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.planning.reports import OnceLog
+from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
+from kvorum.core.errors import InvalidArgumentError
 
 KeysOf: TypeAlias = Callable[[Sequence[int], KeyExtras], list[bytes]]
+
+_UNSAVED: Final = RequestParams(save=False)
+_UNKNOWN_PARAM_WARNING: Final = (
+    "Kvorum does not save or audit requests with the key %s in kv_transfer_params, "
+    "because it may change their KV"
+)
 
 
 class BlockKeys(NamedTuple):
@@ -103,3 +112,49 @@ class RequestActions:
         self._pins.close()
         self.filing.close()
         self._store.close()
+
+
+class ParamsReader:
+    """Sets the `params` and the `error` of each new state, in the scheduler's thread."""
+
+    def __init__(self, *, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
+        self._warnings = OnceLog()
+        # Callers choose these names, so they must not use up the limit of the other warnings.
+        self._unknown_names = OnceLog()
+
+    def read(
+        self,
+        state: RequestState[Any],
+        earlier: RequestState[Any] | None,
+        given: object,
+        actions: RequestActions | None,
+    ) -> None:
+        """Parse the `given` parameters, or take them from the request's `earlier` state."""
+        if earlier is not None:
+            state.params, state.error = earlier.params, earlier.error
+        elif given is not None:
+            state.params, state.error = self._parse(given, actions)
+        if name := state.unknown_param:  # such a request neither pins nor files
+            if state.params.pins or state.params.user is not None:
+                state.error = f"not saved, because of the key {name} in kv_transfer_params"
+            state.params = RequestParams(save=state.params.save)
+            self._unknown_names.warn(_UNKNOWN_PARAM_WARNING, name)
+
+    def _parse(
+        self, given: object, actions: RequestActions | None
+    ) -> tuple[RequestParams, str | None]:
+        """Return a request's parameters, and why they are ignored."""
+        if actions is None or not self._is_enabled:
+            error = "the connector's option request_params is off"
+            self._warnings.warn("Kvorum ignores a request's parameters: %s", error)
+            return RequestParams(), error
+        try:
+            params = RequestParams.parse(given)
+        except InvalidArgumentError as invalid:  # it may have been meant for a user, or not to save
+            message = "Kvorum does not save a request with an invalid %s"
+            self._warnings.warn(message, str(invalid.field))
+            return _UNSAVED, str(invalid)
+        if params.user is not None and not actions.filing.is_working:
+            return _UNSAVED, "not saved, because the conversation index is unavailable"
+        return params, None

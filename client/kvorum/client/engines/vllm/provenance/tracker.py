@@ -20,18 +20,16 @@ _RESTARTS_MAX: Final = 8
 
 
 class Provenance:
-    """The provenance of one engine's KV.
+    """The provenance of one engine's KV. `on_rehash` gets each request whose hashes change."""
 
-    Attributes:
-        on_rehash: is called with each request whose block hashes have changed.
-    """
-
-    def __init__(self, adapters: AdapterMonitor, foreign: ForeignPages) -> None:
+    def __init__(
+        self, adapters: AdapterMonitor, foreign: ForeignPages, on_rehash: Callable[[Request], None]
+    ) -> None:
         self.adapters = adapters
         self.foreign = foreign
         self.origins = Origins()
         self.steps = Steps()
-        self.on_rehash: Callable[[Request], None] = lambda _: None
+        self._on_rehash = on_rehash
         self._unsaved: weakref.WeakKeyDictionary[Origin, Origin] = weakref.WeakKeyDictionary()
         """For each origin, that of the requests which also have an unknown transfer parameter."""
 
@@ -101,5 +99,5 @@ class Provenance:
     def _set_origin(self, state: RequestState[Any], origin: Origin) -> bool:
         state.origin = origin
         if is_changed := salt_hashes(state.request, origin.salt):
-            self.on_rehash(state.request)
+            self._on_rehash(state.request)
         return is_changed

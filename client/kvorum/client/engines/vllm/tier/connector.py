@@ -39,7 +39,7 @@ from kvorum.client.engines.vllm import identity, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.messages import Formats
-from kvorum.client.engines.vllm.planning.planner import Checks
+from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.tier import cpu, specs
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups, merge_spans
 from kvorum.client.engines.vllm.tier.hooks import Hit, SchedulerHooks
@@ -108,7 +108,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
 
     # The scheduler's methods.
 
-    def _open(self, formats: Formats, checks: Checks) -> tuple[TierScheduler, str]:
+    def _open(self, formats: Formats, engine: EngineContext) -> tuple[TierScheduler, str]:
         # Every process has mapped the files. A killed engine would leave their memory allocated.
         self._files.remove()
         config, settings = self._vllm_config, self._process_settings(0)
@@ -121,7 +121,8 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             self._worker_movers.connect(rows)
             movers, size = self._worker_movers, self._worker_movers.cache_bytes
         else:
-            movers = Mover(rows, tier.memory(), Assignment(spans), settings.transfer_threads)
+            threads = settings.transfer_threads
+            movers = Mover(rows, tier.memory(), Assignment(spans), threads, engine.idle.wake)
             size = tier.spec.config.extra_config["cpu_bytes_to_use"]
         primary = VllmPrimaryTier(
             offloading.manager, tier.spec.num_chunks, offloading.config.tokens_per_hash
@@ -129,7 +130,7 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         states = spans.keys() & state_groups(config, self._kv_cache_config)
         audited = AuditedGroups(spans.keys() - states, states)
         scheduler = tier.scheduler = TierScheduler(
-            settings, rows, checks, primary=primary, movers=movers, audited_groups=audited
+            settings, rows, engine, primary=primary, movers=movers, audited_groups=audited
         )
         self._hooks = SchedulerHooks(
             scheduler,
@@ -137,7 +138,6 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
             primary,
             workers=config.parallel_config.world_size,
             chunked_groups=self._chunked_groups(),
-            may_load=self._kv_transfer_config.is_kv_consumer,
         )
         hit_tokens = min(scheduler.capacity_tokens, config.model_config.max_model_len)
         if hit_tokens < rows.hit_end(config.model_config.max_model_len - 1):
@@ -183,6 +183,9 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         row_tokens = max(group.tokens for group in groups.values())
         store = KeyedStore(self._process_settings(0), fingerprint, row_tokens)
         return RowStore(store, groups, part_bytes, releases.lookahead_tokens(config), windows)
+
+    def _on_rehash(self, request: Request) -> None:
+        releases.forget_row_keys(self.connector_scheduler, request)
 
     def _chunked_groups(self) -> set[int]:
         if self._vllm_config.cache_config.prefix_cache_retention_interval != 0:

@@ -5,12 +5,10 @@
 
 from __future__ import annotations
 
-import functools
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, TypeAlias
 
-from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.planner import RETRY_STEPS
 from kvorum.client.engines.vllm.tier.checked_copies import PendingCopies
@@ -31,7 +29,6 @@ class SchedulerHooks:
         primary: its host cache.
         workers: the number of workers, each of which reports every copy.
         chunked_groups: those of chunked attention of which only windows are copied.
-        may_load: False if the engine only saves.
     """
 
     def __init__(
@@ -42,20 +39,17 @@ class SchedulerHooks:
         *,
         workers: int,
         chunked_groups: Collection[int] = (),
-        may_load: bool = True,
     ) -> None:
         self._scheduler = scheduler
         self._offloading = offloading
         self._primary = primary
         self._workers = workers
         self._chunked_groups = chunked_groups
-        self._may_load = may_load
         self._pending = PendingCopies(scheduler.provenance.steps, workers)
         self._copying: Counter[int] = Counter()
         """For each copy from or to the host cache, the workers that have not reported its end."""
         self._copies_before_reset: set[int] = set()
-        scheduler.needs_last_boundary = _needs_last_boundary(offloading.config)
-        scheduler.provenance.on_rehash = functools.partial(releases.forget_row_keys, offloading)
+        self._adds_last = _needs_last_boundary(offloading.config)
         intercept(offloading.manager, "prepare_store", self._prepare_store)
         intercept(offloading.manager, "complete_store", self._pending.complete_store)
 
@@ -71,7 +65,7 @@ class SchedulerHooks:
         if not self._copying.keys().isdisjoint(self._copies_before_reset):
             return None, False  # vLLM has freed their rows, so they could overwrite a load
         scheduler = self._scheduler
-        if scheduler.match(request, local_tokens, may_load=self._may_load) is Match.RETRY:
+        if scheduler.match(request, local_tokens) is Match.RETRY:
             return None, False
         if scheduler.may_use_host_cache(request.request_id):
             tokens, is_async = match(request, local_tokens)
@@ -81,7 +75,7 @@ class SchedulerHooks:
             )
         if tokens is None or scheduler.check_hit(request, local_tokens + tokens) is Match.RETRY:
             return None, False
-        scheduler.plan_boundaries(request, local_tokens + tokens)
+        scheduler.plan_boundaries(request, local_tokens + tokens, adds_last=self._adds_last)
         return tokens, is_async
 
     def plan_step(self, plan_copies: Callable[[Any], Any], output: Any) -> Any:

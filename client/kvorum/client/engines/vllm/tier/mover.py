@@ -82,8 +82,8 @@ class MoveResult(NamedTuple):
 class Movers(Protocol):
     """All movers of an engine. Every move gets one result."""
 
-    def watch(self, on_end: Callable[[object], None]) -> bool:
-        """Call `on_end` in any thread when a move may have ended; False if they run elsewhere."""
+    are_local: bool
+    """False if they run in the workers, so that results arrive only with steps."""
 
     def start(self, move: Move) -> None:
         """Queue a move."""
@@ -147,10 +147,20 @@ class _Running:
 
 
 class Mover:
-    """The `Movers` of one host cache. It owns the view `memory`, and one thread calls it."""
+    """The `Movers` of one host cache. It owns the view `memory`, and one thread calls it.
+
+    `on_end` is called in any thread when a move may have ended.
+    """
+
+    are_local = True
 
     def __init__(
-        self, rows: RowStore, memory: memoryview, assignment: Assignment, threads: int
+        self,
+        rows: RowStore,
+        memory: memoryview,
+        assignment: Assignment,
+        threads: int,
+        on_end: Callable[[object], None],
     ) -> None:
         self.rows = rows
         self._memory = memory
@@ -159,12 +169,7 @@ class Mover:
         self._loader = futures.ThreadPoolExecutor(threads, "kvorum-load")
         self._saver = futures.ThreadPoolExecutor(threads, "kvorum-save")
         self._running: dict[int, _Running] = {}
-        self._on_end: Callable[[object], None] = lambda _: None
-
-    def watch(self, on_end: Callable[[object], None]) -> bool:
-        """See `Movers`."""
         self._on_end = on_end
-        return True
 
     def start(self, move: Move) -> None:
         """Queue a move. The windows of a load run in parallel."""

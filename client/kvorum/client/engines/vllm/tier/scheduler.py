@@ -23,22 +23,21 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
-from kvorum.client import Fingerprint, KeyExtras
+from kvorum.client import Client, Fingerprint, KeyExtras
 from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.shared.request_contexts import ContextBlocks
-from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.shared.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
 from kvorum.client.engines.vllm.planning.planner import (
     RETRY_STEPS,
-    SAVE_QUEUE_S_MAX,
-    Checks,
+    EngineContext,
     Planner,
 )
+from kvorum.client.engines.vllm.planning.policies import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
@@ -48,6 +47,7 @@ from kvorum.client.engines.vllm.request_state import (
     RequestState,
     SavePhase,
 )
+from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups, TierAudit
 from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier
@@ -115,35 +115,84 @@ class _Job:
     contents: dict[Part, Contents] = field(default_factory=dict)
 
 
+class _RowFinder:
+    """The tier route's `HitFinder`."""
+
+    def __init__(self, rows: RowStore, capacity_tokens: int, *, moves_here: bool) -> None:
+        self._rows = rows
+        self._capacity_tokens = capacity_tokens
+        self._moves_here = moves_here
+
+    @property
+    def client(self) -> Client:
+        return self._rows.store.client
+
+    def find(
+        self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None
+    ) -> StoredRows:
+        return self._rows.find(tokens, extras, budget_s, self._capacity_tokens)
+
+    def extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
+        return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
+
+    def list_blocks(self, found: StoredRows, epoch: int) -> HitBlocks:
+        hidden_keys = functools.partial(self._rows.hidden_keys, found.names)
+        return HitBlocks.of(found.placed(), epoch, hidden_keys)
+
+    def without(self, found: StoredRows, keys: set[bytes]) -> StoredRows:
+        found.discard_blocks(keys)
+        return found
+
+    def at_home(self, found: StoredRows) -> int:
+        meta = access.metadata(self.client)
+        return found.tokens_before(lambda block: meta is not None and meta.is_remote(block.nodes))
+
+    def blocks_to_load(self, found: StoredRows, usable_tokens: int) -> Sequence[LocatedBlock]:
+        if not self._moves_here:  # each host's mover needs only its own part
+            return ()
+        return found.blocks_until(found.restorable(min(usable_tokens, self._capacity_tokens)))
+
+    def block_keys(self) -> BlockKeys:
+        rows = self._rows
+        contexts = ContextBlocks(rows.round_up(1), rows.stored_prefix)
+        block_bytes = rows.block_bytes_max()
+        return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, contexts, last_tokens=1)
+
+    def spans(self) -> Spans | None:
+        for index, group in self._rows.groups.items():
+            if not group.is_sparse:
+                tokens = group.tokens * self._rows.pack_rows[index]
+                return Spans(index, tokens, functools.partial(self._rows.pack_keys, index))
+        return None
+
+
 class TierScheduler(Planner[StoredRows]):
     """The transfers of one engine.
 
     Attributes:
         capacity_tokens: the longest hit that the host cache can hold.
-        needs_last_boundary: whether vLLM must be told where a prompt's longest hit ends.
     """
 
     def __init__(
         self,
-        settings: ConnectorSettings,
+        options: Options,
         rows: RowStore,
-        checks: Checks,
+        engine: EngineContext,
         *,
         primary: PrimaryTier,
         movers: Movers,
         audited_groups: AuditedGroups,
     ) -> None:
-        super().__init__(settings, rows.store.client, checks)
-        self.needs_last_boundary = False
         self.capacity_tokens = rows.longest_hit(int(HIT_SHARE * primary.slots))
+        finder = _RowFinder(rows, self.capacity_tokens, moves_here=movers.are_local)
+        super().__init__(options, finder, engine)
         self._rows = rows
         self._host = HostCache(primary.slots, primary.available)
         self._host_keys = HostKeys(primary, rows)
-        self._audit = TierAudit(checks.auditor, rows, self._host_keys, audited_groups)
+        self._audit = TierAudit(engine.auditor, rows, self._host_keys, audited_groups)
         self._movers = movers
-        self._moves_here = movers.watch(self.idle.wake)
-        self.idle.must_poll = not self._moves_here
-        if self._moves_here:
+        self.idle.must_poll = not self._movers.are_local
+        if self._movers.are_local:
             access.locate_parts(self.client)
         self._move_ids = itertools.count()
         self._moves: dict[int, _Job] = {}
@@ -160,18 +209,19 @@ class TierScheduler(Planner[StoredRows]):
         self._held_rows = 0
         self._packer = Packer(rows, self._host_keys)
 
-    def match(self, request: Request, local_tokens: int, *, may_load: bool) -> Match:
+    def match(self, request: Request, local_tokens: int) -> Match:
         """Decide up to which token `has` finds rows."""
-        if (state := self._prepare_match(request, local_tokens)) is None:
+        if (state := self.prepare_match(request, local_tokens)) is None:
             return Match.RETRY
         state.hit_tokens = 0
-        if not self._needs_lookup(state, request.num_tokens - 1):
+        if not self.lookups.is_needed(state, request.num_tokens - 1):
             return Match.READY
         if self._prefers_host_cache(state):
             state.unloaded = Unloaded.LOOKUP_LATE
-        elif self._is_waiting(state):
+        elif self.lookups.is_waiting(state):
             return Match.RETRY
-        if may_load and self._starts_whole_audit(state, self._rows.round_up(state.loadable_tokens)):
+        may_load = self.load_policy.is_enabled
+        if may_load and self.starts_whole_audit(state, self._rows.round_up(state.loadable_tokens)):
             return Match.RETRY
         end = self._choose_hit(state) if may_load else 0
         return self._offer_hit(state, end) if end > local_tokens else Match.READY
@@ -183,19 +233,19 @@ class TierScheduler(Planner[StoredRows]):
 
     def may_use_host_cache(self, request_id: str) -> bool:
         """Return whether vLLM may copy a request's KV from and to the host cache."""
-        state = self._states.get(request_id)
-        if state is None or state.load is LoadPhase.REMOTE or self.is_suspended:
+        state = self.states.get(request_id)
+        if state is None or state.load is LoadPhase.REMOTE or self.lookups.is_suspended:
             return False
         return self.provenance.is_known(state)
 
     def written_tokens(self, request_id: str) -> int:
         """Return the tokens that a request's pages have once its steps have succeeded."""
-        state = self._states[request_id]
+        state = self.states[request_id]
         return state.end_tokens if state.preemptions == state.request.num_preemptions else 0
 
     def settled_ends(self, request_id: str) -> dict[int, range]:
         """Return, by group, the ends of the rows of a hit that both caches are known to have."""
-        state = self._states[request_id]
+        state = self.states[request_id]
         if state.lookup is None or state.start_tokens is None:
             return {}
         found, first = state.lookup.found, state.local_tokens + 1
@@ -206,12 +256,12 @@ class TierScheduler(Planner[StoredRows]):
 
     def refuse(self, request_id: str) -> None:
         """Record that a request's KV is not finite."""
-        if state := self._states.get(request_id):
+        if state := self.states.get(request_id):
             state.is_finite = False
 
     def observe_copy(self, request_id: str, keys: Iterable[bytes]) -> None:
         """Record that vLLM fills these rows from a request's pages."""
-        state = self._states[request_id]
+        state = self.states[request_id]
         if (
             state.audit
             and state.start_tokens is not None
@@ -233,15 +283,18 @@ class TierScheduler(Planner[StoredRows]):
 
     def has(self, key: bytes, context: Any) -> bool:
         """Return whether vLLM should load a row from the cluster."""
-        state, row = self._states.get(context.req_id), self._row(key, context)
+        state, row = self.states.get(context.req_id), self._row(key, context)
         if state is None or state.lookup is None or row is None or not state.hit_tokens:
             return False
         group = self._rows.groups[row.group]
         is_needed = (row.number - group.extra_rows) * group.tokens < state.hit_tokens
         return is_needed and row in state.lookup.found
 
-    def plan_boundaries(self, request: Request, computed_tokens: int) -> None:
-        """Choose where else vLLM keeps a window or state, which a later hit needs at its end."""
+    def plan_boundaries(self, request: Request, computed_tokens: int, *, adds_last: bool) -> None:
+        """Choose where else vLLM keeps a window or state, which a later hit needs at its end.
+
+        With `adds_last`, vLLM must also be told where the prompt's longest hit ends.
+        """
         state = self.state(request)
         if state.lookup is None:
             return
@@ -263,7 +316,7 @@ class TierScheduler(Planner[StoredRows]):
             ends.add(self._audit.boundary(state, found))
         if audited := self._audit.suspect_boundaries(state, found):
             ends = set(audited)
-        if self.needs_last_boundary:
+        if adds_last:
             ends.add(self._rows.hit_end(request.num_prompt_tokens - 1))
         later = sorted(end for end in ends if end > computed_tokens)
         # The window of vLLM's own hit is still in its pages, even if the cluster has lost it.
@@ -274,7 +327,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def ends_a_hit(self, key: bytes, context: Any) -> bool:
         """Return whether a row is in the window at the end of its prompt or at a boundary."""
-        state, row = self._states.get(context.req_id), self._row(key, context)
+        state, row = self.states.get(context.req_id), self._row(key, context)
         if state is None or row is None:
             return True
         ends = (
@@ -286,7 +339,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def lacks_first_state(self, request_id: str) -> int:
         """Return where a request starts in this step, if the cluster has all but the state."""
-        state = self._states[request_id]
+        state = self.states[request_id]
         start = state.request.num_computed_tokens
         if state.lookup is None or start != state.start_tokens:
             return 0
@@ -303,13 +356,13 @@ class TierScheduler(Planner[StoredRows]):
     def end_step(self, output: Any) -> None:
         """Act on a step for which vLLM has planned its copies."""
         for request_id, tokens in output.num_scheduled_tokens.items():
-            state = self._states[request_id]
+            state = self.states[request_id]
             request = state.request
             end = request.num_computed_tokens + tokens
             if later := [at for at in self._boundaries.pop(request_id, ()) if at > end]:
                 self._boundaries[request_id] = later
                 request.shared_prefix_boundary = later[0]
-            if self._may_save(state) and state.lookup is not None:
+            if self.save_policy.allows(state) and state.lookup is not None:
                 # To count the rows that vLLM never offers, because the host cache is full.
                 state.complete_tokens = self._rows.hit_end(min(end, request.num_prompt_tokens - 1))
         jobs, self._unallocated = self._unallocated, []
@@ -324,7 +377,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def allocated(self, request: Request, external_tokens: int) -> None:
         """Record which of a request's `external_tokens` came from the cluster."""
-        state = self._allocated(request, external_tokens)
+        state = self.record_pages(request, external_tokens)
         self._host.release(request.request_id, time.monotonic())
         state.sources = [SourceRun(0, Source.MEMORY)]  # the host cache has what was not loaded
         if loaded := self._loaded.pop(request.request_id, None):
@@ -338,7 +391,7 @@ class TierScheduler(Planner[StoredRows]):
             runs = runs or [SourceRun(0, next(iter(loaded.values())))]
             state.sources += runs
             start = max(state.local_tokens, runs[0].start)
-            self._record_cached(state, start, state.local_tokens + external_tokens, ())
+            self.meter.record_load(state, start, state.local_tokens + external_tokens, ())
 
     def load(self, job: Any) -> None:
         """Start fetching a job's rows, or else retry in each step until there is room."""
@@ -352,8 +405,8 @@ class TierScheduler(Planner[StoredRows]):
         self._jobs.append(running)
         self._host.loading_rows += len(running.rows)
         state, rows = running.state, list(running.rows)
-        if state is None and request_id in self._states:
-            self._states[request_id].unloaded = Unloaded.HOST_CACHE
+        if state is None and request_id in self.states:
+            self.states[request_id].unloaded = Unloaded.HOST_CACHE
         if state is None or state.lookup is None or state.lookup.suspects or not rows:
             return
         found = state.lookup.found
@@ -361,7 +414,7 @@ class TierScheduler(Planner[StoredRows]):
         blocks = state.prefetch.as_found([*map(found.first_block, known)])
         sources = sources_of(self.client, blocks)
         running.sources = dict(zip(known, sources, strict=True))
-        timeout_s = self._start_load(state, job.job_id, len(rows) * self._rows.row_bytes)
+        timeout_s = self.load_policy.start_load(state, job.job_id, len(rows) * self._rows.row_bytes)
         running.move_id = self._move(running, MoveKind.LOAD, rows, state.lookup, timeout_s)
 
     def save(self, job: Any) -> None:
@@ -383,13 +436,13 @@ class TierScheduler(Planner[StoredRows]):
             state = running.state
             if state is None or not running.offered:
                 continue
-            if not (may_wait and self._expects_lookup(state)):
+            if not (may_wait and self.lookups.is_expected(state)):
                 self._start_save(running, state)
 
     def _start_save(self, running: _Job, state: RequestState[StoredRows]) -> None:
         offered, running.offered = running.offered, {}
-        lookup = self._poll(state)
-        if not (self._may_save(state) and (lookup or state.pending)):
+        lookup = self.lookups.poll(state)
+        if not (self.save_policy.allows(state) and (lookup or state.pending)):
             return
         if not self.provenance.is_known(state):  # as after a removal while its lookup ran
             return
@@ -405,7 +458,7 @@ class TierScheduler(Planner[StoredRows]):
             return
         if not (is_admitted and lookup):
             state.stop_saving()  # vLLM offers a row once, and later rows need the earlier ones
-            self._count_unsaved(self._tokens_in(rows))
+            self.token_report.count_unsaved(self._tokens_in(rows))
             return
         running.rows = rows
         self._held_rows += len(rows)
@@ -417,7 +470,7 @@ class TierScheduler(Planner[StoredRows]):
         self._start_saves()
         ended, self._ended = self._ended, []
         for state in ended:
-            self._release_state(state)
+            self.release_state(state)
         self._end_moves()
         jobs, self._jobs = self._jobs, []
         for running in jobs:
@@ -446,9 +499,8 @@ class TierScheduler(Planner[StoredRows]):
 
     def connect(self, fingerprint: Fingerprint) -> None:
         """Replace the client."""
-        self._rows.store = KeyedStore(self._settings, fingerprint, self._rows.store.tokens_per_key)
-        self.client = self._rows.store.client
-        if self._moves_here:
+        self._rows.store = KeyedStore(self.options, fingerprint, self._rows.store.tokens_per_key)
+        if self._movers.are_local:
             access.locate_parts(self.client)
         self._movers.use(self._rows)
 
@@ -459,7 +511,8 @@ class TierScheduler(Planner[StoredRows]):
         list(self.take_results())
         super().close()
 
-    def _release_state(self, state: RequestState[StoredRows]) -> None:
+    def release_state(self, state: RequestState[StoredRows]) -> None:
+        """Wait until the request's offered rows have been saved or skipped."""
         waiting = {running.job.req_context.req_id for running in self._jobs if running.offered}
         if state.request.request_id in waiting:
             self._ended.append(state)
@@ -469,44 +522,21 @@ class TierScheduler(Planner[StoredRows]):
         if (audit := state.audit) and audit.blocks:  # its last rows were never offered
             state.audit = None
             audit.has_gaps = True
-            self._end_audit(state, audit)
-        super()._release_state(state)
+            self.end_audit(state, audit)
+        super().release_state(state)
 
-    def _drop_lookups(self) -> None:
-        super()._drop_lookups()
+    def drop_lookups(self) -> None:
+        """Also drop the saves that have not started."""
+        super().drop_lookups()
         self._loaded.clear()
         self._packer.forget_saves()
         self._packer.release_all()
         for running in self._jobs:
             running.offered = {}
 
-    def _find(
-        self, tokens: list[int], extras: KeyExtras, budget_s: float | None = None
-    ) -> StoredRows:
-        return self._rows.find(tokens, extras, budget_s, self.capacity_tokens)
-
-    def _extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
-        return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
-
-    def _blocks_to_load(self, found: StoredRows, usable_tokens: int) -> Sequence[LocatedBlock]:
-        if not self._moves_here:  # each host's mover needs only its own part
-            return ()
-        return found.blocks_until(found.restorable(min(usable_tokens, self.capacity_tokens)))
-
-    def _has_transfers(self) -> bool:
+    def has_transfers(self) -> bool:
+        """Return whether any move is running."""
         return bool(self._moves)
-
-    def _at_home(self, found: StoredRows) -> int:
-        meta = access.metadata(self.client)
-        return found.tokens_before(lambda block: meta is not None and meta.is_remote(block.nodes))
-
-    def _list_blocks(self, found: StoredRows, epoch: int) -> HitBlocks:
-        hidden_keys = functools.partial(self._rows.hidden_keys, found.names)
-        return HitBlocks.of(found.placed(), epoch, hidden_keys)
-
-    def _without(self, found: StoredRows, keys: set[bytes]) -> StoredRows:
-        found.discard_blocks(keys)
-        return found
 
     def _prefers_host_cache(self, state: RequestState[StoredRows]) -> bool:
         """Return whether to use a hit in the host cache, although the lookup has not ended.
@@ -515,7 +545,7 @@ class TierScheduler(Planner[StoredRows]):
         """
         request = state.request
         # The boundaries of pins depend on the lookup.
-        if self._poll(state) or state.pending is None or state.params.pins:
+        if self.lookups.poll(state) or state.pending is None or state.params.pins:
             return False
         if not self.may_use_host_cache(request.request_id):
             return False
@@ -523,7 +553,7 @@ class TierScheduler(Planner[StoredRows]):
         end = self._host_keys.cached_end(request, state.local_tokens, end_max)
         if end >= end_max:
             return end > 0
-        prefill_s = self.break_even.prefill_s(end_max - end)
+        prefill_s = self.load_policy.break_even.prefill_s(end_max - end)
         if not end or prefill_s is None:
             return False
         return time.monotonic() > state.pending_since_s + max(_LONGER_HIT_WAIT_S, prefill_s)
@@ -536,7 +566,8 @@ class TierScheduler(Planner[StoredRows]):
         end = state.lookup.found.restorable(tokens_max)
         if end < state.loadable_tokens:
             state.unloaded = Unloaded.HOST_CACHE
-        if end <= state.local_tokens or not self._is_worthwhile(state, end - state.local_tokens):
+        tokens = end - state.local_tokens
+        if tokens <= 0 or not self.load_policy.should_load(state, tokens):
             return 0
         return self._audit.shorten(state, state.lookup.found, end)
 
@@ -564,13 +595,13 @@ class TierScheduler(Planner[StoredRows]):
                 state.audit = None
             self._move(running, MoveKind.AUDIT, rows, lookup, SAVE_QUEUE_S_MAX)
 
-    def _end_audit(self, state: RequestState[StoredRows], audit: Audit) -> None:
+    def end_audit(self, state: RequestState[StoredRows], audit: Audit) -> None:
         """Wait for the last of its comparisons: vLLM offers a long prompt in several jobs."""
         if state.audit is None and not audit.running:
-            super()._end_audit(state, audit)
+            super().end_audit(state, audit)
 
     def _give_up_loads(self, step_tokens: int) -> None:
-        late = set(self._load_queue.step(time.monotonic(), step_tokens))
+        late = set(self.load_policy.queue.step(time.monotonic(), step_tokens))
         for running in self._jobs if late else ():
             if running.job.job_id in late:
                 self._cancel(running)
@@ -586,7 +617,7 @@ class TierScheduler(Planner[StoredRows]):
         room = HIT_SHARE * self._host.slots - self._host.wanted_rows
         has_room = not self._host.wanted_rows and backlog + size <= room - self._host.promised_rows
         limit = min(_HELD_SHARE_MAX * self._host.slots, room)
-        if has_room or self._admission.admits(size, backlog, limit):
+        if has_room or self.save_policy.admission.admits(size, backlog, limit):
             self._admitted[request_id] = state
             return True
         return False
@@ -605,33 +636,18 @@ class TierScheduler(Planner[StoredRows]):
                 by_request.setdefault(running.job.req_context.req_id, []).append(running)
         prompts = list(by_request.values())
         sizes = [sum(len(running.rows) for running in jobs) for jobs in prompts]
-        kept = self._admission.count_admitted(sizes, _HELD_SHARE_MAX * self._host.slots)
+        kept = self.save_policy.admission.count_admitted(sizes, _HELD_SHARE_MAX * self._host.slots)
         for jobs in prompts[kept:]:
             for running in jobs:
                 self._cancel(running)
 
-    def block_keys(self) -> BlockKeys:
-        """Return how tokens map to blocks."""
-        rows = self._rows
-        contexts = ContextBlocks(rows.round_up(1), rows.stored_prefix)
-        block_bytes = rows.block_bytes_max()
-        return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, contexts, last_tokens=1)
-
-    def spans(self) -> Spans | None:
-        """Return how the first group of full attention is stored."""
-        for index, group in self._rows.groups.items():
-            if not group.is_sparse:
-                tokens = group.tokens * self._rows.pack_rows[index]
-                return Spans(index, tokens, functools.partial(self._rows.pack_keys, index))
-        return None
-
     def saving_requests(self) -> set[str]:
         """Return the ids of the requests that have jobs, or can still get one."""
-        return {*self._states, *(running.job.req_context.req_id for running in self._jobs)}
+        return {*self.states, *(running.job.req_context.req_id for running in self._jobs)}
 
     def _row(self, key: bytes, context: Any) -> Row | None:
         """Return the row with vLLM's key; None if it must not be loaded or saved."""
-        state = self._states.get(context.req_id)
+        state = self.states.get(context.req_id)
         if state is None or state.origin is None:  # its hashes may be those of another adapter
             return None
         return self._host_keys.row(state.request, key, context)
@@ -639,7 +655,7 @@ class TierScheduler(Planner[StoredRows]):
     def _accept(self, job: Any) -> _Job:
         context, slots = job.req_context, zip(job.keys, job.chunk_ids.tolist(), strict=True)
         rows = {row: (key, slot) for key, slot in slots if (row := self._row(key, context))}
-        return _Job(job, self._states.get(context.req_id), rows, key_count=len(job.keys))
+        return _Job(job, self.states.get(context.req_id), rows, key_count=len(job.keys))
 
     def _move(
         self,
@@ -669,7 +685,7 @@ class TierScheduler(Planner[StoredRows]):
                 keeps_packs=self.auditor.marks_replacements(lookup),
             )
         self._movers.start(move)
-        if not self._moves_here:
+        if not self._movers.are_local:
             self.idle.stay_awake()  # a step takes it to the workers
         return move_id
 
@@ -697,30 +713,31 @@ class TierScheduler(Planner[StoredRows]):
         if running.audit and result.move_id != running.move_id:
             running.audit.add(running.contents, result.distances)
             running.audit.running -= 1
-            self._end_audit(state, running.audit)
+            self.end_audit(state, running.audit)
             return
         running.result = result
         if result.running_s:
             name = "load" if running.job.is_promotion else "save"
             ended_s, moved = running.queued_s + result.seconds, len(result.rows)
             values = {"bytes": moved * self._rows.row_bytes, "ok": moved == len(running.rows)}
-            self._trace(name, state.request, ended_s - result.running_s, ended_s, **values)
+            self.tracer.span(name, state.request, ended_s - result.running_s, ended_s, **values)
 
     def _end_load(self, running: _Job) -> JobEnd:
         job, state, result = running.job, running.state, running.result or _NOT_MOVED
         moved = result.rows
         self._host.loading_rows -= len(running.rows)
-        self._load_queue.remove(job.job_id, len(moved) / max(1, running.key_count))
+        self.load_policy.queue.remove(job.job_id, len(moved) / max(1, running.key_count))
         if moved:
             self._host.progress_s = time.monotonic()
         if state is not None and result.is_given_up:
-            self._observe_given_up(state)
+            state.give_up_load()
+            self.token_report.warn_given_up(state)
         elif state is not None and state.lookup is not None:
             if running.result:
-                self._observe_load(state, result.seconds, len(moved), len(running.rows))
+                self.load_policy.end_load(state, result.seconds, len(moved), len(running.rows))
             for row in running.rows.keys() - moved:  # or vLLM would load it again
                 state.lookup.found.discard(row)
-            if moved and state.phase is Phase.WAITING and job.req_context.req_id in self._states:
+            if moved and state.phase is Phase.WAITING and job.req_context.req_id in self.states:
                 sources = {row: running.sources.get(row, Source.REMOTE) for row in moved}
                 self._loaded.setdefault(job.req_context.req_id, {}).update(sources)
         if len(moved) == running.key_count:
@@ -734,14 +751,14 @@ class TierScheduler(Planner[StoredRows]):
         is_stored = len(result.rows) == len(running.rows)
         stored_s = None
         if running.rows:
-            seconds = result.running_s / self._settings.transfer_threads
-            self._admission.observe(len(result.rows), seconds)
+            seconds = result.running_s / self.options.transfer_threads
+            self.save_policy.admission.observe(len(result.rows), seconds)
             self._held_rows -= len(running.rows)
             stored_s = running.queued_s + result.seconds if is_stored else 0.0
         self._packer.end(running.selection, stored_s)
         if not is_stored and running.state is not None:
             running.state.stop_saving()
-            self._count_unsaved(self._tokens_in(running.rows))
+            self.token_report.count_unsaved(self._tokens_in(running.rows))
         return JobEnd(running.job.job_id, is_stored)
 
     def _tokens_in(self, rows: Mapping[Row, object]) -> int:

@@ -77,6 +77,8 @@ class WorkerMovers:
         InvalidArgumentError: the ranks of a share have mapped different files.
     """
 
+    are_local = False
+
     def __init__(self, call_workers: Callable[..., list[Any]]) -> None:
         self._call_workers = call_workers
         by_share: dict[Share, list[ShareFile]] = {}
@@ -123,10 +125,6 @@ class WorkerMovers:
             self.connect(rows)
         except InvalidArgumentError as error:
             _LOG.warning("Kvorum can neither load nor save: %s", error)
-
-    def watch(self, _on_end: Callable[[object], None]) -> bool:
-        """Results arrive only with steps."""
-        return False
 
     def start(self, move: Move) -> None:
         """Queue a move for the next step."""
@@ -226,7 +224,8 @@ class ShareWorker:
         rows = RowStore(store, session.groups, session.part_bytes, session.lookahead)
         memory = self._region.create_kv_memoryview().cast("B")
         assignment = session.assignments[self._rank]
-        self._mover = Mover(rows, memory, assignment, self._settings.transfer_threads)
+        threads = self._settings.transfer_threads
+        self._mover = Mover(rows, memory, assignment, threads, on_end=lambda _: None)  # steps poll
         return None
 
     def execute(self, orders: Orders) -> None:

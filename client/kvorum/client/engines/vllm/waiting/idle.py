@@ -63,9 +63,9 @@ class IdleWait:
         must_poll: set if the wake-ups of a worker do not arrive.
     """
 
-    def __init__(self, steps: Steps) -> None:
+    def __init__(self, steps: Steps, *, is_enabled: bool = True) -> None:
         self.address = b"\0kvorum-" + secrets.token_hex(16).encode()
-        self.is_enabled = True
+        self.is_enabled = is_enabled
         self.must_poll = False
         self._steps = steps
         self._awake_step = 0

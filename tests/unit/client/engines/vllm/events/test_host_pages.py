@@ -50,7 +50,8 @@ class Host:
         operations = SimpleNamespace(meta=self.meta)
         self.client = SimpleNamespace(core=SimpleNamespace(operations=operations))
         self.provenance = SimpleNamespace(origins=Origins())
-        self.is_suspended = False
+        self.lookups = SimpleNamespace(is_suspended=False)
+        self.announcers = []
         self.cache = fake_events.FakeEventCache()
         monkeypatch.setattr(host_pages, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         monkeypatch.setattr(host_pages, "ChainOps", lambda _: self)
@@ -212,7 +213,7 @@ class Sequence:
     def outage(self):
         self.host.meta.home = self.draw.choice(["host", None])
         self.host.answers = self.draw.random() < 0.7
-        self.host.is_suspended = self.draw.random() < 0.3
+        self.host.lookups.is_suspended = self.draw.random() < 0.3
 
     def swap(self):
         self.host.adapter += "'"
@@ -234,7 +235,7 @@ class Sequence:
             self.draw.choice(actions)()
             for _ in range(self.draw.randrange(3)):
                 self.host.step(self.draw.random() * 2, lambda: self.draw.random() >= loss)
-        self.host.meta.home, self.host.answers, self.host.is_suspended = "host", True, False
+        self.host.meta.home, self.host.answers, self.host.lookups.is_suspended = "host", True, False
 
     def expected(self):
         """Return for each prompt its leading tokens that are in a block on a complete path."""
