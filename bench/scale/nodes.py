@@ -95,7 +95,7 @@ class InProcessDriver:
         self.namespace = driver.namespace
         self.record = driver.engine.namespace
         self.records = driver.engine.namespaces
-        self.log = InvalidationLog(driver)
+        self.log = InvalidationLog(driver, lambda *_: None)
         self._handlers = self.log.handlers()
         self._driver = driver
 

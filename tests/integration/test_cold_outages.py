@@ -32,7 +32,7 @@ from tests.integration.cold_servers import running_redis, running_s3
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE, Time
 from tests.unit.node.tiers.blocks import payload
-from tests.unit.node.tiers.tiered_driver import EAGER, SIZE, TieredDriver, begin_restore
+from tests.unit.node.tiers.tiered_driver import EAGER, NO_HOOKS, SIZE, TieredDriver, begin_restore
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +71,7 @@ async def node(folder: Path, url: str) -> AsyncIterator[TieredDriver]:
     driver = ReadThroughDriver(Engine(EngineSettings(capacity_bytes=8 * MIB)), arena, Clock(time_))
     drives = Drives([folder], 64 * MIB, driver.clock.now_ms, driver.apply, state_dir=folder)
     remote = RemoteTier(driver, drives, open_store(url, BOUNDS), BOUNDS, folder)
-    tiers = Tiers(driver, drives, EAGER, remote)
+    tiers = Tiers(driver, drives, EAGER, NO_HOOKS, remote)
     driver.on_effect = tiers.apply_effect
     await tiers.start()
     driver.apply(ApplyNamespace(NamespaceRecord(SPACE, OPAQUE, Policy(2), 1)))

@@ -26,7 +26,6 @@ from kvorum.core.config.settings import (
     TEXT,
     check_fields,
     choice,
-    convert_fields,
     dotted_fields,
     load,
     require,
@@ -273,7 +272,6 @@ class NodeConfig:
     )
 
     def __post_init__(self) -> None:
-        convert_fields(self)
         self.validate()
 
     @property

@@ -11,7 +11,7 @@ from kvorum.consensus.machines.control.host_logs import Append, Enroll, HostLogs
 from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.member.cluster.hosts import SETTLE_S_MAX
 from kvorum.placement.hosts.changes import Action, Follower, HostChange, lease_s
-from kvorum.placement.hosts.serials import Contact, ContactState, HostProgress, Serials
+from kvorum.placement.hosts.serials import Confirmation, Contact, ContactState, Serials
 from tests.sim.hosts.oracle import LEASES_MS, Version
 
 FAILED = object()
@@ -131,7 +131,7 @@ class Member(Node):
     def _register(self, host):
         known, progress = self.registered.get(host.name, (None, None))
         if known != host:
-            progress = HostProgress(host.name)
+            progress = Confirmation(host.name)
             self.registered[host.name] = host, progress
         return progress
 

@@ -67,7 +67,7 @@ SCENARIOS = {
         "max(self.barrier_s - request.received_s, 0)",
     ),
     scenarios.member_restarts_between_polls: (
-        SERIALS + "HostProgress.on_poll",
+        SERIALS + "Confirmation.on_poll",
         "return False",
         "pass",
     ),

@@ -44,6 +44,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.keys import Chain
 from kvorum.core.structures.columns import records
+from kvorum.placement.tenancy import STRONG
 from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame
@@ -58,7 +59,6 @@ _GROUPS_MAX: Final = 4
 _WINDOW_BYTES: Final = 16 << 20
 _WINDOW_BLOCKS: Final = 16
 """Also a minimum on the eventual tier, so that a window of large blocks can be striped."""
-_STRONG: Final = 2
 """Wire number of the strong tier, where the group is the version."""
 _ACCEPTED: Final = {int(outcome): outcome for outcome in StoreOutcome if outcome != REFUSED}
 
@@ -363,7 +363,7 @@ def accepted_results(
     outcomes, _, tiers, groups, zones, replicas = zip(*results, strict=True)
     if not _ACCEPTED.keys() >= set(outcomes) or len(set(tiers)) > 1:
         return None
-    versions = groups if tiers[0] == _STRONG else repeat(0)
+    versions = groups if tiers[0] == STRONG else repeat(0)
     accepted = map(_ACCEPTED.__getitem__, outcomes)
     fields = zip(indices, accepted, repeat(None), groups, zones, replicas, versions)
     return records(StoredBlock, fields)
@@ -375,7 +375,7 @@ def accepted_result(index: int, result: PutResult) -> StoredBlock | None:
     accepted = _ACCEPTED.get(outcome)
     if accepted is None:
         return None
-    version = group if tier == _STRONG else 0
+    version = group if tier == STRONG else 0
     return StoredBlock(index, accepted, None, group, zones, replicas, version)
 
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol, TypeAlias
+from collections.abc import Sequence
+from typing import Protocol
 
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.tiers import Purpose
-
-Promote: TypeAlias = "Callable[[NamespaceId, Sequence[bytes]], Awaitable[None]]"
-"""Reads cold blocks back into the arena, skipping any that are corrupt or do not fit."""
 
 
 class Promoter(Protocol):
@@ -32,20 +29,3 @@ class ColdTier(Promoter, Protocol):
 
     def next_round(self) -> asyncio.Future[bool] | None:
         """Return a future that tells whether more blocks got a copy; None if none will."""
-
-
-class OnDemandTier:
-    """A `ColdTier` made of a `Promote` function, which neither reads ahead nor writes."""
-
-    def __init__(self, promote: Promote) -> None:
-        self._promote = promote
-
-    async def promote(self, namespace: NamespaceId, keys: Sequence[bytes], _: Purpose) -> None:
-        """See `ColdTier`."""
-        await self._promote(namespace, keys)
-
-    def read_ahead(self, *_: object) -> None:
-        """See `ColdTier`."""
-
-    def next_round(self) -> None:
-        """See `ColdTier`."""

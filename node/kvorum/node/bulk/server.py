@@ -15,13 +15,14 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.core.status.histogram import Histogram
-from kvorum.node.bulk.cold_tier import ColdTier, OnDemandTier, Promote, Promoter
+from kvorum.node.bulk.cold_tier import ColdTier, Promoter
 from kvorum.node.bulk.connections.connection import ServerConnection
 from kvorum.node.bulk.connections.listeners import limit_unsent_bytes, listen
 from kvorum.node.bulk.connections.reactor import Reactor
@@ -145,17 +146,31 @@ class Endpoints(NamedTuple):
     tls: bool
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BulkServices:
+    """The other parts of the data process that requests use; None where a node has none.
+
+    Attributes:
+        cold_tier: without one, cold blocks are reported as EVICTED.
+        promoter: reads cold and compressed blocks.
+        on_element_type: see `ServerContext`.
+        forwarder: forwards strong-tier writes.
+        relay: serves CALL.
+    """
+
+    cold_tier: ColdTier | None
+    promoter: Promoter | None
+    on_element_type: Callable[[NamespaceId, bytes, str], None]
+    forwarder: StrongPutForwarder | None
+    relay: CallRelay | None
+
+
 class BulkServer:
     """The bulk plane of one node.
 
-    `arena` must be a memory file. Without a cold tier, cold blocks are reported as EVICTED.
+    `arena` must be a memory file.
 
     Attributes:
-        cold_tier: replaces `promote`, if set before `start`.
-        promoter: reads in place of `cold_tier`, if set before `start`.
-        on_element_type: see `ServerContext`; set it before `start`.
-        forwarder: forwards strong-tier writes, if set before `start`.
-        relay: serves CALL, if set before `start`.
         tls: the node's certificates, after `start`.
     """
 
@@ -166,7 +181,7 @@ class BulkServer:
         sessions: Sessions,
         role: Role,
         settings: BulkSettings,
-        promote: Promote | None = None,
+        services: BulkServices,
     ) -> None:
         self._driver = driver
         self._arena = arena
@@ -174,11 +189,7 @@ class BulkServer:
         self._role = role
         self._settings = settings
         self.tenants = settings.tenants
-        self.cold_tier: ColdTier | None = None if promote is None else OnDemandTier(promote)
-        self.promoter: Promoter | None = None
-        self.on_element_type: Callable[[NamespaceId, bytes, str], None] = lambda *_: None
-        self.forwarder: StrongPutForwarder | None = None
-        self.relay: CallRelay | None = None
+        self._services = services
         self._context: ServerContext | None = None
         self.tls: TlsFiles | None = None
         self._registration: ArenaRegistration | None = None
@@ -210,9 +221,9 @@ class BulkServer:
             reactor=Reactor(arena.view(0, arena.capacity), arena.file, ARENA_HEAD_BYTES, threads),
             board=self._board() if settings.unix or settings.one_sided_transport else None,
             copy_threads=CopyThreads(loop, cpus or 1),
-            cold_tier=self.cold_tier,
-            promoter=self.promoter or self.cold_tier,
-            on_element_type=self.on_element_type,
+            cold_tier=self._services.cold_tier,
+            promoter=self._services.promoter,
+            on_element_type=self._services.on_element_type,
             granted=GrantLimit(settings.grant_limit(self._driver.engine.settings.capacity_bytes)),
             staged=ByteLimit("staging_bytes_max", settings.staging_bytes_max),
         )
@@ -334,7 +345,7 @@ class BulkServer:
                 "granted_bytes": context.granted.held,
                 "staged_bytes": context.staged.held,
                 "views": 0 if context.board is None else context.board.in_use,
-                "calls": 0 if self.relay is None else len(self.relay),
+                "calls": 0 if self._services.relay is None else len(self._services.relay),
                 "sessions": len(self._sessions),
                 "one_sided": int(context.one_sided),
             }
@@ -439,7 +450,12 @@ class BulkServer:
         stream = open_stream(connection, tls)
         self._connections.add(
             ServerConnection(
-                context, stream, self.forwarder, self.relay, self._closed, copies=copies
+                context,
+                stream,
+                self._services.forwarder,
+                self._services.relay,
+                self._closed,
+                copies=copies,
             )
         )
         context.counters.accepted += 1

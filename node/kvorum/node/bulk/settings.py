@@ -11,7 +11,6 @@ from kvorum.core.config.settings import (
     DURATION,
     INTEGER,
     check_fields,
-    convert_fields,
     require,
     setting,
 )
@@ -82,7 +81,6 @@ class BulkSettings:
     io_threads: int = setting(16, INTEGER, 0)
 
     def __post_init__(self) -> None:
-        convert_fields(self)
         self.validate()
 
     @property

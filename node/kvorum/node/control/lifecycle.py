@@ -28,6 +28,8 @@ class NodeIdentity:
 class Lifecycle:
     """Mutable state of a running node.
 
+    `on_rejection`, if given, is called when `rejections` has a new entry.
+
     Attributes:
         started_ms: Unix time of startup.
         draining: whether new writes are rejected.
@@ -36,7 +38,6 @@ class Lifecycle:
         rejections: for each peer or group that rejects this run, the later incarnation it knows.
         is_replaced: whether one of them had accepted this run, so that the other run is a newer
             process and not an earlier one whose clock was ahead.
-        on_rejection: called when `rejections` has a new entry.
         on_lag: called when `behind_since_ms` may have changed.
         current_ms: returns the time on `clock` up to which a member has applied all deletes of its
             shard; 0 if that is unknown.
@@ -48,6 +49,7 @@ class Lifecycle:
         identity: NodeIdentity,
         clock: Clock,
         cluster_incarnation: Callable[[], int | None] = lambda: None,
+        on_rejection: Callable[[], None] | None = None,
     ) -> None:
         self.identity = identity
         self.started_ms = clock.now_ms()
@@ -61,13 +63,14 @@ class Lifecycle:
         self.cluster_incarnation = cluster_incarnation
         self.rejections: dict[str, int] = {}
         self.is_replaced = False
-        self.on_rejection: Callable[[], None] = lambda: None
+        self._on_rejection = on_rejection
 
     def record_rejection(self, name: str, incarnation: int, *, was_accepted: bool) -> None:
         """Record that a peer or group knows a later incarnation of this node."""
         self.rejections[name] = incarnation
         self.is_replaced |= was_accepted
-        self.on_rejection()
+        if self._on_rejection is not None:
+            self._on_rejection()
 
     def require_serving(self) -> None:
         """Check that the node accepts new work."""

@@ -11,10 +11,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import compress
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -30,8 +30,8 @@ from kvorum.node.data.tombstone_log import (
     IDLE_TTL_SLOT,
     NO_KEY,
     TTL_SLOT,
+    LogWatermarks,
     TombstoneLog,
-    Watermarks,
     decode_page,
     namespace_digest,
 )
@@ -46,7 +46,6 @@ from kvorum.node.engine.events.cluster import (
     SetLastUse,
 )
 from kvorum.node.engine.events.tiers import ColdRows, RestoreColdBatch
-from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones, Tombstone
 from kvorum.node.ipc.change_messages import (
     ApplyChanges,
@@ -63,6 +62,7 @@ from kvorum.node.ipc.server import Handlers
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.tiers import Tiers
+from kvorum.placement.tenancy import EVENTUAL
 from kvorum.system import periodic
 from kvorum.system.files import read_checksummed, write_checksummed
 from kvorum.system.paths import exists
@@ -84,15 +84,37 @@ _CHECKPOINT_PAUSE_S: Final = 0.05
 _LAST_USE_MS: Final = 60_000
 
 
+class Progress(Protocol):
+    """What a checkpoint saves, so that the next start knows which changes the drives reflect."""
+
+    def cursors(self, peer_cursors: dict[str, int], /) -> dict[str, int]:
+        """Return the cursors to save, given those in the logs of the shard's members."""
+
+    async def sync(self) -> None:
+        """Make everything besides the drives durable that those cursors cover."""
+
+    def on_found(self, record: NamespaceRecord, rows: ColdRows) -> None:
+        """Receive blocks on the drives, whether or not they are restored."""
+
+
+class MemberProgress:
+    """A member's `Progress`, which is its cursors in its peers' logs and nothing else."""
+
+    def cursors(self, peer_cursors: dict[str, int], /) -> dict[str, int]:
+        """See `Progress`."""
+        return peer_cursors
+
+    async def sync(self) -> None:
+        """See `Progress`."""
+
+    def on_found(self, record: NamespaceRecord, rows: ColdRows) -> None:
+        """See `Progress`."""
+
+
 class ChangeHistory:
     """A node's logs of changes, and its cursors in those of its shard.
 
     Overwrites are logged only if this node has a disk, or another node has requested them.
-
-    Attributes:
-        cursors_to_save: returns what a checkpoint saves.
-        sync_pins: awaited by a checkpoint, if the cursors also cover unpins.
-        on_found: called with the blocks on the drives, whether or not they are restored.
     """
 
     def __init__(
@@ -102,7 +124,9 @@ class ChangeHistory:
         deletes: TombstoneLog,
         invalidations: InvalidationLog,
         tiers: Tiers | None,
+        progress: Progress,
     ) -> None:
+        self._progress = progress
         self._driver = driver
         self._invalidations = invalidations
         self._tiers = tiers
@@ -110,9 +134,6 @@ class ChangeHistory:
         self._logs = {ChangeKind.DELETE: deletes, ChangeKind.OVERWRITE: self._overwrites}
         self._path = directory / "cursors"
         self._cursors: dict[str, int] = {}
-        self.cursors_to_save: Callable[[], dict[str, int]] = lambda: self._cursors
-        self.sync_pins: Callable[[], Awaitable[None]] | None = None
-        self.on_found: Callable[[NamespaceRecord, ColdRows], None] = lambda *_: None
         self._is_checkpoint_due = asyncio.Event()
         self._last_contact_ms: int | None = None  # before this start; None without saved cursors
         self._last_use = LastUseFile(directory)
@@ -207,7 +228,7 @@ class ChangeHistory:
 
     def record_departure(self, slots: Iterable[int]) -> None:
         """Log that slots have left this shard, which does not see their further changes."""
-        watermarks, clock = Watermarks(), self._driver.clock.now_ms() << COUNTER_BITS
+        watermarks, clock = LogWatermarks(), self._driver.clock.now_ms() << COUNTER_BITS
         for slot in slots:
             watermarks.add(ALL_NAMESPACES, slot, clock)
         if self._overwrites.is_open:
@@ -226,7 +247,7 @@ class ChangeHistory:
         self._overwrites.open(self._driver.clock.now_ms(), restores=False)
         self._tasks.append(asyncio.create_task(self._sync_overwrites(), name="overwrite log"))
 
-    def _forget_overwrites(self, watermarks: Watermarks) -> None:
+    def _forget_overwrites(self, watermarks: LogWatermarks) -> None:
         self._overwrites.forget(watermarks)
         self._is_sync_due.set()
 
@@ -307,7 +328,7 @@ class ChangeHistory:
             _LOG.warning(message, len(missed.slots))
             self._filter.add_watermarks(request.kind, missed)
 
-    async def _drop_suspects(self, kind: ChangeKind, missed: Watermarks) -> None:
+    async def _drop_suspects(self, kind: ChangeKind, missed: LogWatermarks) -> None:
         """Apply changes whose keys are unknown to the blocks in the index.
 
         `ALL_NAMESPACES` does not count: it marks the peer's own loss, or slots that have moved.
@@ -371,7 +392,7 @@ class ChangeHistory:
         if missed is None or record is None or record.deleted or record.policy.tier != EVENTUAL:
             return [False] * len(rows.keys)
         now_ms = self._driver.clock.now_ms()
-        self.on_found(record, rows)
+        self._progress.on_found(record, rows)
         used_ms = self._last_use.used_ms(rows, now_ms)
         deleted = missed.deleted(record, rows)
         mask = missed.are_unchanged(record, rows)
@@ -416,8 +437,7 @@ class ChangeHistory:
         if is_last or now_ms >= self._last_use_due_ms:
             self._last_use_due_ms = now_ms + _LAST_USE_MS
             await asyncio.to_thread(self._last_use.save, *self._driver.apply(ListLastUse()))
-        body = msgspec.json.encode({**self.cursors_to_save(), _OWN: now_ms})
+        body = msgspec.json.encode({**self._progress.cursors(self._cursors), _OWN: now_ms})
         await tiers.sync()
-        if self.sync_pins is not None:
-            await self.sync_pins()
+        await self._progress.sync()
         await asyncio.to_thread(write_checksummed, self._path, _MAGIC, body)

@@ -41,12 +41,15 @@ class InvalidationLog:
 
     It stays empty until a mirror has read it.
 
-    Attributes:
+    Args:
+        driver: runs the engine.
         on_overwrite: called with the namespace, key, slot and timestamp of every overwrite.
     """
 
-    def __init__(self, driver: Driver) -> None:
-        self.on_overwrite: Callable[[NamespaceId, bytes, int, int], None] = lambda *_: None
+    def __init__(
+        self, driver: Driver, on_overwrite: Callable[[NamespaceId, bytes, int, int], None]
+    ) -> None:
+        self._on_overwrite = on_overwrite
         self._driver = driver
         self._positions = FairRecord[NamespaceId, Block, int](ENTRIES_MAX)
         self._discarded = HighWaterMarks[NamespaceId]()
@@ -113,7 +116,7 @@ class InvalidationLog:
         return Invalidations(tuple(blocks), self._end, reset=False, lost=tuple(lost))
 
     def _log_overwrite(self, write: Replicate | ReplicaBlock | DropOverwritten) -> None:
-        self.on_overwrite(write.namespace, write.key, write.slot, write.clock)
+        self._on_overwrite(write.namespace, write.key, write.slot, write.clock)
         self.append(Block(write.namespace, write.key, write.slot))
 
     def append(self, block: Block) -> None:

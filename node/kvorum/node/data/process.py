@@ -8,7 +8,7 @@ import logging
 import socket
 import time
 from array import array
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,14 +20,14 @@ from kvorum.core.status.reuse import HOST_GROWTH_MAX
 from kvorum.node.bulk.requests.calls import CallRelay
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import Role, shards_of
-from kvorum.node.bulk.server import BulkServer
+from kvorum.node.bulk.server import BulkServer, BulkServices
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
-from kvorum.node.data.change_history import ChangeHistory
+from kvorum.node.data.change_history import ChangeHistory, MemberProgress
 from kvorum.node.data.host.engine import HostEngine, LocationLog
 from kvorum.node.data.host.feed import DriveMigrationFeed, HeldChanges
 from kvorum.node.data.host.outbox import HostOutbox
-from kvorum.node.data.host.progress import HostProgress
+from kvorum.node.data.host.progress import HostChanges, HostProgress
 from kvorum.node.data.invalidations import InvalidationLog
 from kvorum.node.data.leased_engine import EdgeEngine
 from kvorum.node.data.payload_writer import pull_payloads, receive_payloads
@@ -42,6 +42,7 @@ from kvorum.node.engine.events.base import (
     Effect,
     Miss,
     NamespaceId,
+    NamespaceRecord,
     PersistTombstone,
     ReadAhead,
     Replicate,
@@ -60,7 +61,6 @@ from kvorum.node.engine.events.cluster import (
 )
 from kvorum.node.engine.events.load import SetEviction, SetSampledSlots
 from kvorum.node.engine.events.tiers import Purpose
-from kvorum.node.engine.index.namespaces import EVENTUAL
 from kvorum.node.engine.index.tombstones import RestoreTombstones
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import EngineStatus
@@ -106,9 +106,10 @@ from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.settings import TieringSettings
-from kvorum.node.tiers.tiers import ReadThroughDriver, Tiers, build_tiers
+from kvorum.node.tiers.tiers import ReadThroughDriver, TierHooks, Tiers, build_tiers
 from kvorum.node.tiers.warm import WarmTier
 from kvorum.placement.hosts.changes import Action, HostChange
+from kvorum.placement.tenancy import EVENTUAL
 from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
@@ -147,14 +148,16 @@ class DataProcess:
         self._driver = kind(engine, arena, clock)
         self._driver.on_effect = self._apply_effect
         self._driver.offloader = start_offloader(settings.offload)
-        self._invalidations = InvalidationLog(self._driver)
+        self._invalidations = InvalidationLog(self._driver, self._record_overwrite)
         self._ipc: IpcServer | None = None
         self._role = role_of(settings)
         self._sample_owned(settings.slots)
         self._has_peers = settings.has_peers
         self._sessions = Sessions(clock.now_ms)
+        self._warm_tier = self._build_warm_tier()
         self._tiers = build_tiers(
             self._driver,
+            TierHooks(recoding=self._warm_tier.lossless, on_restored=self._restore_pins),
             cold_dirs=settings.cold_dirs,
             cold_bytes_max=settings.cold_bytes_max,
             cold_store=settings.cold_store,
@@ -167,18 +170,22 @@ class DataProcess:
             else self._tiers.promoter
         )
         self._deletes = TombstoneLog(Path(settings.state_dir))
+        self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
+        self._host_outbox = HostOutbox()
+        self._host_progress = None if self._locations is None else self._build_host_progress()
         self._changes = ChangeHistory(
-            self._driver, Path(settings.state_dir), self._deletes, self._invalidations, self._tiers
+            self._driver,
+            Path(settings.state_dir),
+            self._deletes,
+            self._invalidations,
+            self._tiers,
+            self._host_progress or MemberProgress(),
         )
-        self._invalidations.on_overwrite = partial(self._changes.record, ChangeKind.OVERWRITE)
         self._held_changes = HeldChanges(self._driver)
         self._migration_feed = DriveMigrationFeed(
             self._driver, Path(settings.state_dir), self._changes
         )
-        self._host_outbox = HostOutbox()
         self._watermarks_restored = False
-        self._pin_log = None if self._tiers is None else self._build_pin_log(self._tiers)
-        self._warm_tier = self._build_warm_tier()
         self._tuning = Tuning()
         self._scrubber = Scrubber(self._driver, self._tiers, settings.scrub_bytes_per_s)
         if settings.is_edge or settings.is_host:  # they serve no strong tier
@@ -310,16 +317,15 @@ class DataProcess:
         }
 
     def _host_handlers(self) -> Handlers:
-        if self._locations is None:
+        if self._locations is None or self._host_progress is None:
             return {}
-        changes = self._changes
-        if self._pin_log is not None:
-            changes.sync_pins = partial(self._pin_log.sync, SYNC_TIMEOUT_S)
-        progress = HostProgress(self._driver, changes, self._host_outbox, self._puller.discard)
+        changes = HostChanges(
+            self._driver, self._changes, self._host_progress, self._puller.discard
+        )
         return {
             TakeLocations: self._locations.take,
             ApplyUnpins: self._migration_feed.apply_unpins,
-            **progress.handlers(),
+            **changes.handlers(),
         }
 
     def _copied(self, slots: Iterable[int]) -> set[int]:
@@ -496,21 +502,31 @@ class DataProcess:
         return _after(self._sync_deletes(), gone)
 
     def _build_warm_tier(self) -> WarmTier:
-        warm_tier = WarmTier(self._driver)
+        warm_tier = WarmTier(self._driver, on_round=self._wake_demoter)
         warm_tier.compacts_raw = self._settings.compact_raw
         if self._settings.has_peers and not self._settings.is_host:
             warm_tier.replication_s = _REPLICATION_S
-        if self._tiers is not None:
-            warm_tier.on_round = self._tiers.demoter.wake
-            self._tiers.demoter.recoding = warm_tier.lossless
         return warm_tier
+
+    def _wake_demoter(self) -> None:
+        if self._tiers is not None:
+            self._tiers.demoter.wake()
+
+    def _build_host_progress(self) -> HostProgress:
+        pin_log = self._pin_log
+        sync_pins = None if pin_log is None else partial(pin_log.sync, SYNC_TIMEOUT_S)
+        return HostProgress(self._driver, self._host_outbox, sync_pins)
+
+    def _record_overwrite(self, namespace: NamespaceId, key: bytes, slot: int, clock: int) -> None:
+        self._changes.record(ChangeKind.OVERWRITE, namespace, key, slot, clock)
 
     def _build_pin_log(self, tiers: Tiers) -> PinLog:
         promote = partial(tiers.promote, purpose=Purpose.WARM)
-        directory = Path(self._settings.state_dir)
-        pin_log = PinLog(directory, self._driver, promote)
-        tiers.on_restored = pin_log.restore
-        return pin_log
+        return PinLog(Path(self._settings.state_dir), self._driver, promote)
+
+    async def _restore_pins(self, records: Sequence[NamespaceRecord]) -> None:
+        if self._pin_log is not None:
+            await self._pin_log.restore(records)
 
     def _pin(self, request: Pin) -> object:
         """Pin or unpin immediately; with a cold tier or hosts, reply once that is durable."""
@@ -582,11 +598,14 @@ class DataProcess:
         if not is_sealed:
             _LOG.warning("kernel cannot seal the arena; shared memory is disabled")
         bulk = bulk_settings(self._settings, unix=is_sealed)
-        server = BulkServer(self._driver, arena, self._sessions, self._role, bulk)
-        server.cold_tier, server.promoter = self._tiers, self._promoter
-        server.on_element_type = self._warm_tier.set_element_type
-        server.forwarder, server.relay = self._forwarder, self._relay
-        return server
+        services = BulkServices(
+            cold_tier=self._tiers,
+            promoter=self._promoter,
+            on_element_type=self._warm_tier.set_element_type,
+            forwarder=self._forwarder,
+            relay=self._relay,
+        )
+        return BulkServer(self._driver, arena, self._sessions, self._role, bulk, services)
 
     async def _tick(self) -> None:
         while True:

@@ -17,7 +17,7 @@ from kvorum.node.data.tombstone_log import (
     IDLE_TTL_SLOT,
     NO_KEY,
     TTL_SLOT,
-    Watermarks,
+    LogWatermarks,
     namespace_digest,
 )
 from kvorum.node.engine.clock import COUNTER_BITS
@@ -40,7 +40,7 @@ class RestoreFilter:
         # By the hash of namespace and key, which saves memory; a collision costs one block.
         self._clocks: dict[ChangeKind, dict[int, int]] = {kind: {} for kind in ChangeKind}
         self._shares = {kind: FairShares[bytes](CHANGES_MAX) for kind in ChangeKind}
-        self._watermarks = {kind: Watermarks() for kind in ChangeKind}
+        self._watermarks = {kind: LogWatermarks() for kind in ChangeKind}
         self._expired_ms: dict[tuple[bytes, int], int] = {}
         self._overwritten: set[int] = set()  # only an overwrite of these can be current
 
@@ -82,9 +82,9 @@ class RestoreFilter:
     def discard(self, clocks: dict[bytes, int]) -> None:
         """Cover all blocks up to a timestamp, by namespace digest."""
         slots = dict.fromkeys(range(limits.SLOTS), ANY_CLOCK)
-        self.add_watermarks(ChangeKind.DELETE, Watermarks(slots, clocks))
+        self.add_watermarks(ChangeKind.DELETE, LogWatermarks(slots, clocks))
 
-    def add_watermarks(self, kind: ChangeKind, watermarks: Watermarks) -> None:
+    def add_watermarks(self, kind: ChangeKind, watermarks: LogWatermarks) -> None:
         """Add missed changes whose keys are unknown."""
         self._watermarks[kind].merge(watermarks)
 

@@ -69,7 +69,7 @@ _Retained: TypeAlias = tuple[int, Tombstone]
 
 
 @dataclass(slots=True)
-class Watermarks:
+class LogWatermarks:
     """The latest timestamps of some changes, by slot and by namespace digest.
 
     A block can be among them only if it is older than both of its watermarks.
@@ -86,7 +86,7 @@ class Watermarks:
         self.slots[slot] = max(clock, self.slots.get(slot, 0))
         self.namespaces[space] = max(clock, self.namespaces.get(space, 0))
 
-    def merge(self, other: Watermarks) -> None:
+    def merge(self, other: LogWatermarks) -> None:
         """Cover the changes of `other` too."""
         for slot, clock in other.slots.items():
             self.slots[slot] = max(clock, self.slots.get(slot, 0))
@@ -101,10 +101,10 @@ class Watermarks:
         """Return the watermark that applies to a namespace."""
         return max(self.namespaces.get(space, 0), self.namespaces.get(ALL_NAMESPACES, 0))
 
-    def since(self, time_ms: int) -> Watermarks:
+    def since(self, time_ms: int) -> LogWatermarks:
         """Return a copy without the watermarks from before a time."""
         oldest = time_ms << COUNTER_BITS
-        return Watermarks(
+        return LogWatermarks(
             {slot: clock for slot, clock in self.slots.items() if clock >= oldest},
             {space: clock for space, clock in self.namespaces.items() if clock >= oldest},
         )
@@ -139,15 +139,15 @@ class TombstoneLog:
         self._directory = directory
         self._records_max = records_max or RECORDS_MAX
         self._name = name
-        self._forgotten = Watermarks()
-        self._latest: dict[int, Watermarks] = {}  # of each file's changes
-        self._unretained: dict[int, Watermarks] = {}  # likewise
+        self._forgotten = LogWatermarks()
+        self._latest: dict[int, LogWatermarks] = {}  # of each file's changes
+        self._unretained: dict[int, LogWatermarks] = {}  # likewise
         self._retained = FairRecord[_Share, tuple[bytes, int], _Retained](
             min(self._records_max // 4, RETAINED_MAX)
         )
         self._restored: dict[bytes, list[Tombstone]] = {}
         self._now_ms = 0
-        self._unpersisted = Watermarks()  # of changes that may not be on disk
+        self._unpersisted = LogWatermarks()  # of changes that may not be on disk
         self._log: RecordLog | None = None
         self._length = self._count = 0  # all records, and deletes, in the current file
         self._number = 0
@@ -182,7 +182,7 @@ class TombstoneLog:
     def forgotten_since(self, time_ms: int) -> dict[bytes, int]:
         """Return the namespaces' watermarks from a time on."""
         clocks = self._forgotten.namespaces | self._unpersisted.namespaces
-        return Watermarks({}, clocks).since(time_ms).namespaces
+        return LogWatermarks({}, clocks).since(time_ms).namespaces
 
     def exists(self) -> bool:
         """Return whether the log has ever been opened in this directory."""
@@ -232,7 +232,7 @@ class TombstoneLog:
         self._count += 1
         self._index(self._number, space, one)
 
-    def forget(self, watermarks: Watermarks) -> None:
+    def forget(self, watermarks: LogWatermarks) -> None:
         """Append watermarks for changes whose keys are unknown."""
         if not watermarks:
             return
@@ -294,7 +294,7 @@ class TombstoneLog:
                 # once.
                 self._unpersisted.merge(self._forgotten)
                 for number in unsynced:
-                    self._unpersisted.merge(self._latest.get(number, Watermarks()))
+                    self._unpersisted.merge(self._latest.get(number, LogWatermarks()))
                 self._unsynced |= unsynced
                 self._obsolete += gone
                 raise UnavailableError(
@@ -335,8 +335,8 @@ class TombstoneLog:
         self.close()
         self._log, self._length, self._count, self._number = log, len(records), 0, number
         self._unsynced.add(number)
-        self._forgotten, self._unpersisted = forgotten, Watermarks()
-        self._latest[number], self._unretained[number] = Watermarks(), Watermarks()
+        self._forgotten, self._unpersisted = forgotten, LogWatermarks()
+        self._latest[number], self._unretained[number] = LogWatermarks(), LogWatermarks()
         for share, name, (file, _) in list(self._retained.items()):
             if file in discarded:
                 self._retained.pop(share, name)
@@ -346,9 +346,9 @@ class TombstoneLog:
         for space, one in carried:
             self._index(number, space, one)
 
-    def _reduce(self, numbers: list[int]) -> tuple[Watermarks, list[tuple[bytes, Tombstone]]]:
+    def _reduce(self, numbers: list[int]) -> tuple[LogWatermarks, list[tuple[bytes, Tombstone]]]:
         """Return the watermarks and the changes that replace some files."""
-        forgotten, carried = Watermarks(), []
+        forgotten, carried = LogWatermarks(), []
         for (space, _), _, (number, one) in self._retained.items():
             if number not in numbers:
                 continue
@@ -375,7 +375,7 @@ class TombstoneLog:
     def _load(self, number: int, now_ms: int, *, restores: bool) -> None:
         """Load a file and make it the current one."""
         path = self._path(number)
-        self._latest[number], self._unretained[number] = Watermarks(), Watermarks()
+        self._latest[number], self._unretained[number] = LogWatermarks(), LogWatermarks()
         is_damaged, length, count = False, 0, 0
         for end, record in enumerate(read_log(path, _BODY), 1):
             if record is None:
@@ -387,7 +387,7 @@ class TombstoneLog:
                 slots = dict.fromkeys(range(limits.SLOTS), now_ms << COUNTER_BITS)
                 # The next record dates the lost one, or every start would empty the drives.
                 lost = max(one.clock, one.noted_ms << COUNTER_BITS)
-                self._forgotten.merge(Watermarks(slots, {ALL_NAMESPACES: lost}))
+                self._forgotten.merge(LogWatermarks(slots, {ALL_NAMESPACES: lost}))
                 is_damaged = False
             if self._forgotten.load(space, one):
                 continue
@@ -426,13 +426,13 @@ def _read_page(path: Path, start: int, since_ms: int) -> tuple[bytes, int]:
     return b"", start
 
 
-def decode_page(records: bytes) -> tuple[list[tuple[bytes, Tombstone]], Watermarks]:
+def decode_page(records: bytes) -> tuple[list[tuple[bytes, Tombstone]], LogWatermarks]:
     """Return a page's changes, each with its namespace digest, and its watermarks."""
     if len(records) % _BODY.size:
         raise InvalidArgumentError(
             f"expected records of {_BODY.size} bytes, got {len(records)} bytes", field="records"
         )
-    changes, watermarks = [], Watermarks()
+    changes, watermarks = [], LogWatermarks()
     for space, *fields in _BODY.iter_unpack(records):
         one = Tombstone(*fields)
         if not watermarks.load(space, one):

@@ -13,9 +13,8 @@ import math
 import statistics
 import time
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Final, NoReturn
+from typing import Final, NoReturn, Protocol
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
@@ -60,14 +59,27 @@ class _Contact(Contact):
     other_hosts: int = 0
 
 
+class PollListener(Protocol):
+    """The host node, as its `ChangeFollower` sees it."""
+
+    async def report(self) -> host_pb2.HostReport:
+        """Return what the members should know of the host."""
+
+    def on_response(self, member: Member, response: host_pb2.SyncResponse, /) -> None:
+        """Receive each member's responses."""
+
+    def on_changes(self) -> None:
+        """Called after the follower's `state` has received changes, and before they are applied."""
+
+    def on_diverged(self) -> None:
+        """Called if the members have lost changes that this run has applied."""
+
+
 class ChangeFollower:
-    """Polls the members. `report` returns what they should know of the host.
+    """Polls the members.
 
     Attributes:
         state: the host's position and lease.
-        on_response: called with each member's responses.
-        on_changes: called after `state` has received changes, and before they are applied.
-        on_diverged: called if the members have lost changes that this run has applied.
     """
 
     def __init__(
@@ -76,18 +88,15 @@ class ChangeFollower:
         control: ControlFollower,
         channels: PeerChannels,
         links: MemberLinks,
-        report: Callable[[], Awaitable[host_pb2.HostReport]],
+        listener: PollListener,
     ) -> None:
         self.state = Follower()
-        self.on_response: Callable[[Member, host_pb2.SyncResponse], None] = lambda *_: None
-        self.on_changes: Callable[[], None] = lambda: None
-        self.on_diverged: Callable[[], None] = lambda: None
         self._node = node
         self._driver = node.driver
         self._control = control
         self._channels = channels
         self._links = links
-        self._report = report
+        self._listener = listener
         self._contacts = defaultdict[Member, _Contact](_Contact)
         self._member_cursors: dict[str, int] = {}
         self._applying = asyncio.Lock()
@@ -167,7 +176,7 @@ class ChangeFollower:
     async def send_report(self) -> None:
         """Send the report and update `other_hosts`, without waiting for the next polls."""
         with contextlib.suppress(KvorumError):
-            await self._broadcast(host_pb2.HostCall(report=await self._report()))
+            await self._broadcast(host_pb2.HostCall(report=await self._listener.report()))
 
     async def _broadcast(self, call: host_pb2.HostCall) -> None:
         async def send(member: Member) -> None:
@@ -180,7 +189,7 @@ class ChangeFollower:
 
     async def _poll(self, member: Member, contact: _Contact) -> float:
         """Apply one response, and return the pause before the next request."""
-        report = await self._report()
+        report = await self._listener.report()
         poll = self.state.poll(time.monotonic())
         needs_lease = poll.has_lapsed and member.shard == CONTROL_SHARD
         request = host_pb2.SyncRequest(
@@ -196,7 +205,7 @@ class ChangeFollower:
         contact.on_response(response.serial, reported_serving=is_serving)
         contact.other_hosts = response.other_hosts
         self._set_clock(contact, response.cluster_ms)
-        self.on_response(member, response)
+        self._listener.on_response(member, response)
         if not await self._apply(member, poll, response):
             return 0.0
         contact.on_caught_up()
@@ -252,7 +261,7 @@ class ChangeFollower:
         if poll.position != self.state.position:
             return
         if self._control.view.revision:
-            self.on_diverged()
+            self._listener.on_diverged()
             raise UnavailableError("the members have returned to an earlier state")
         _LOG.warning("discarding all blocks: the members have returned to an earlier state")
         self.state.start_at(None)
@@ -269,7 +278,7 @@ class ChangeFollower:
                     _LOG.warning("discarding a namespace, as its log requires: %s/%s", *change.name)
                 elif change.action is Action.UNPIN and not change.keys:
                     _LOG.warning("releasing pins, as unpins are not on record: %s/%s", *change.name)
-            self.on_changes()
+            self._listener.on_changes()
             await self._driver.apply(ApplyHostChanges(changes, page.position))
         if not page.more and not self._has_restored:
             await self._driver.apply(BeginRestore())
@@ -285,7 +294,7 @@ class ChangeFollower:
             await self._driver.apply(DiscardMissed(None))
             return
         context = request_context(self._node.lifecycle.identity.map_digest)
-        caller = host_pb2.PollChangesRequest(context=context, report=await self._report())
+        caller = host_pb2.PollChangesRequest(context=context, report=await self._listener.report())
         cluster_map, cursors = self._control.map, self._member_cursors
         await drive_migration.catch_up(self._driver, self._channels, cluster_map, caller, cursors)
 

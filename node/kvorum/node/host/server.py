@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Final, NoReturn
 
 import grpc
@@ -70,9 +70,7 @@ class HostNode(NonVotingNode):
         channels.one_sided_transport = self._config.one_sided_transport
         context = request_context(node.lifecycle.identity.map_digest)
         self._links = links = MemberLinks(host, context, channels)
-        self._changes = ChangeFollower(node, control, channels, links, self._report)
-        self._changes.on_response = self._on_response
-        self._changes.on_diverged = partial(self._restart, "the members have lost changes")
+        self._changes = ChangeFollower(node, control, channels, links, self)
         self._publisher = Publisher(node, control, links)
         self._outbox = OutboxSender(self._driver, self._log_changes)
         locator = Locator(lambda: control.map, links)
@@ -80,7 +78,6 @@ class HostNode(NonVotingNode):
         self._members = members = MemberBlocks(own.zone, control, links)
         self._remote = RemoteHits(host, self._driver, locator, peers, self._changes.state, members)
         self._read_ahead = ReadAhead(self._driver, self._remote.copy, self._config.capacity_bytes)
-        self._changes.on_changes = self._remote.cancel_outdated
         self._pins = PinHandoff(host, node, control, channels, members, self._changes.state)
         self._fills = FillSource(node, self._remote.may_send)
         self._drain = HostDrain(node, self._changes, self._pins, self._config.drain_s)
@@ -127,7 +124,16 @@ class HostNode(NonVotingNode):
             },
         }
 
-    async def _report(self) -> host_pb2.HostReport:
+    def on_changes(self) -> None:
+        """See `PollListener`."""
+        self._remote.cancel_outdated()
+
+    def on_diverged(self) -> None:
+        """See `PollListener`."""
+        self._restart("the members have lost changes")
+
+    async def report(self) -> host_pb2.HostReport:
+        """See `PollListener`."""
         report = await self._status.report()
         report.has_drives = bool(self._config.cold_dir)
         if self._node.lifecycle.draining:
@@ -155,7 +161,8 @@ class HostNode(NonVotingNode):
         self._control.check_incarnation(self._state.incarnation)  # the one in `state_dir`
         self._map_changed.set()
 
-    def _on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
+    def on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
+        """See `PollListener`."""
         if response.must_drain:
             self._drain.begin()
         self._publisher.check_listing(member, response)

@@ -79,6 +79,7 @@ from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.tenancy import NamespaceSpec
+from kvorum.v1 import node_health_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -131,6 +132,13 @@ class Node:
             NodeIdentity(member, incarnation, cluster.digest()),
             clock,
             lambda: self._map_store.state.incarnation,
+            self._on_rejection,
+        )
+        self._channels = PeerChannels(
+            config,
+            cluster.peer_token,
+            self.certificates.files if self.certificates else None,
+            member.zone,
         )
         self._membership = Membership(
             cluster_map,
@@ -138,28 +146,32 @@ class Node:
             clock,
             round(config.down_after_s * 1000),
             HotSlots(enabled=config.spread_max > 0),
+            self._channels.set_address,
         )
         self._arena = Arena(
             config.capacity_bytes + config.read_buffer_bytes, lazy_bytes=config.decode_buffer_bytes
         )
         self._driver = RemoteDriver(self._arena, clock)
-        self._channels = PeerChannels(
-            config,
-            cluster.peer_token,
-            self.certificates.files if self.certificates else None,
-            member.zone,
-        )
         self._reconfigurer = Reconfigurer(
             self._map_store, self._membership, self._channels, self._driver, self.stop
         )
         self._served_slots = self._reconfigurer.served_slots
         self._authenticator = self._reconfigurer.authenticator
         self._groups = Groups(
-            config, cluster, self._channels, self._driver, self._map_store, self._served_slots
+            config,
+            cluster,
+            self._channels,
+            self._driver,
+            self._map_store,
+            self._served_slots,
+            is_peer_token=self._authenticator.is_peer_token,
         )
         self._control = ControlClient(self._groups, _host_registry(config, clock))
         self._strong = StrongHost(config, cluster, self._channels, self._groups, self._driver)
         skew_estimator = ClockSkewEstimator(clock, self._driver.apply)
+        self._replicator = Replicator(
+            config, cluster_map, self._driver, self._channels, self._lifecycle, self._membership
+        )
         self._heartbeats = Heartbeats(
             self._map_store,
             self._channels,
@@ -167,9 +179,8 @@ class Node:
             self._membership,
             config.heartbeat_s,
             skew_estimator,
-        )
-        self._replicator = Replicator(
-            config, cluster_map, self._driver, self._channels, self._lifecycle, self._membership
+            on_health=self._on_health,
+            on_failure=self._replicator.probe,
         )
         self._pruner = PrefixPruner(
             self._served_slots, self._driver, self._channels, self._lifecycle, self._membership
@@ -209,7 +220,6 @@ class Node:
             self._monitor,
             self._replicator.throttle,
         )
-        self._groups.raft.is_peer_token = self._authenticator.is_peer_token
         self._routes: dict[str, Route] = {}
         access = AccessPolicy(self._authenticator.require_admin, config.metrics_token_file)
         self._http = HttpServer(config, access, self._routes)
@@ -272,13 +282,9 @@ class Node:
             self._control,
             self._map_store,
             self._cluster.namespaces,
-            self._lifecycle.identity,
+            self._lifecycle,
             self._membership,
         )
-        self._heartbeats.on_health = self.health.peers.record_heartbeat
-        self._heartbeats.on_failure = self._replicator.probe
-        self._lifecycle.on_rejection = self._on_rejection
-        housekeeper.on_stale = partial(self._lifecycle.record_rejection, "the control group")
         workers: dict[str, Worker] = {
             **({"certificates": self.certificates} if self.certificates else {}),
             "clock": self._driver.clock,
@@ -520,6 +526,11 @@ class Node:
         else:
             self.certificates.reload()
 
+    def _on_health(
+        self, name: str, outcome: node_health_pb2.GetHealthResponse | KvorumError
+    ) -> None:
+        self.health.peers.record_heartbeat(name, outcome)
+
     def _on_rejection(self) -> None:
         # A run that a newer process replaced must not take the name back.
         if self.stops_if_stale and not self._lifecycle.is_replaced:
@@ -560,6 +571,6 @@ def _host_registry(config: NodeConfig, clock: Clock) -> HostRegistry:
             _LOG.warning("%s", warning)
 
     directory_bytes = config.directory_max or config.index_bytes_max
-    registry = HostRegistry(directory_bytes, clock, is_configured=bool(config.directory_max))
-    registry.on_first_host = warn
-    return registry
+    return HostRegistry(
+        directory_bytes, clock, is_configured=bool(config.directory_max), on_first_host=warn
+    )

@@ -50,6 +50,8 @@ class ControlFollower:
     An edge runs `view`, which streams it from one member of the control group after another. A host
     node gets it with its polls, and calls `catch_up`.
 
+    `on_rebuilt` is called when the control group belongs to another incarnation of the cluster.
+
     Attributes:
         view: the node's copy of the control state.
         map: the newest map of the members.
@@ -57,11 +59,14 @@ class ControlFollower:
         refusals: how the control group has answered the node's requests for a lease.
         on_map: called with each map.
         on_tokens_changed: called after the authenticator has changed.
-        on_rebuilt: called when the control group belongs to another incarnation of the cluster.
     """
 
     def __init__(
-        self, node: NonVotingContext, cluster_map: ClusterMap, channels: PeerChannels
+        self,
+        node: NonVotingContext,
+        cluster_map: ClusterMap,
+        channels: PeerChannels,
+        on_rebuilt: Callable[[], None],
     ) -> None:
         self.view = ControlView(self._updates, node.driver, self, _ignore_move)
         self.map = cluster_map
@@ -69,7 +74,7 @@ class ControlFollower:
         self.refusals = Refusals()
         self.on_map: Callable[[ClusterMap], Awaitable[None]] | None = None
         self.on_tokens_changed: list[Callable[[], Awaitable[None]]] = []
-        self.on_rebuilt: Callable[[], None] = lambda: None
+        self._on_rebuilt = on_rebuilt
         self._cluster_incarnation: int | None = None
         self._context = request_context(node.lifecycle.identity.map_digest)
         self._node = node
@@ -127,7 +132,7 @@ class ControlFollower:
         known = self._cluster_incarnation
         if known is not None and found != known:
             if found > known or has_quorum:  # otherwise that member has outlived its cluster
-                self.on_rebuilt()
+                self._on_rebuilt()
             raise IncarnationError(f"cluster incarnation mismatch: expected {known}, got {found}")
 
     async def adopt(

@@ -137,8 +137,9 @@ class NonVotingNode(abc.ABC):
         )
         tls = self._certificates.files if self._certificates else None
         self._channels = channels = PeerChannels(config, token, tls, own.zone)
-        self._control = ControlFollower(self._node, state.map, channels)
-        self._control.on_rebuilt = partial(self._restart, _REBUILT)
+        self._control = ControlFollower(
+            self._node, state.map, channels, partial(self._restart, _REBUILT)
+        )
         self.restart_reason = ""
         self.successor: RedactedState | None = None
         self._routes: dict[str, Route] = {}

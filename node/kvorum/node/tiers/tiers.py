@@ -11,7 +11,8 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -82,14 +83,26 @@ class ReadThroughDriver(Driver):
         return reply
 
 
+@dataclass(frozen=True, slots=True)
+class TierHooks:
+    """What the tiers need from the other parts of the data process.
+
+    Attributes:
+        recoding: returns the namespaces whose new blocks are about to be compressed.
+        on_restored: awaited once the blocks of some namespaces are in the index, and before a full
+            drive evicts any.
+    """
+
+    recoding: Callable[[], Collection[NamespaceId]]
+    on_restored: Callable[[Sequence[NamespaceRecord]], Awaitable[None]]
+
+
 class Tiers:
     """Owns the drives and the demotion, promotion and remote-copy tasks.
 
     Attributes:
         promoter: reads cold blocks.
         demoter: writes blocks to the drives.
-        on_restored: awaited once the blocks of some namespaces are in the index, and before a full
-            drive evicts any.
     """
 
     def __init__(
@@ -97,19 +110,19 @@ class Tiers:
         driver: Driver,
         drives: Drives,
         settings: TieringSettings,
+        hooks: TierHooks,
         remote: RemoteTier | None = None,
     ) -> None:
         self._driver = driver
         self._settings = settings
         self._drives = drives
         self.promoter = Promoter(driver, drives, settings)
-        self.demoter = Demoter(driver, drives, settings)
-        self.on_restored: Callable[[Sequence[NamespaceRecord]], Awaitable[None]] | None = None
+        on_copied = None if remote is None else self._upload
+        self.demoter = Demoter(driver, drives, settings, hooks.recoding, on_copied)
+        self._on_restored = hooks.on_restored
         self._warmer = Warmer(driver, self.promoter)
         self._working_set = WorkingSet(driver, drives, self.promoter)
         self._remote = remote
-        if remote is not None:
-            self.demoter.on_copied = self._upload
         self._erasure = ErasureLag()
         self._requested: deque[DemoteBlocks] = deque(maxlen=_REQUESTED_MAX)
         self._offer: Callable[[ColdRows], list[bool]] | None = None
@@ -320,15 +333,15 @@ class Tiers:
                 self._remote.purge_soon(record.id)
         if is_first:
             await self._drives.restore(self._offer)
-            if self.on_restored is not None:
-                await self.on_restored(records)
+            await self._on_restored(records)
             await self._working_set.start()
             self.demoter.knows_use = True
             self.demoter.wake()
 
 
-def build_tiers(  # the node's settings
+def build_tiers(  # noqa: PLR0913  # the node's settings
     driver: Driver,
+    hooks: TierHooks,
     *,
     cold_dirs: Sequence[str],
     cold_bytes_max: int,
@@ -356,7 +369,7 @@ def build_tiers(  # the node's settings
         offloader=driver.offloader,
     )
     if not cold_store:
-        return Tiers(driver, drives, settings)
+        return Tiers(driver, drives, settings, hooks)
     bounds = RemoteSettings()
 
     def lifetime_ms(block: ReplicaBlock) -> int:
@@ -367,4 +380,4 @@ def build_tiers(  # the node's settings
 
     store = open_store(cold_store, bounds, lifetime_ms)
     remote = RemoteTier(driver, drives, store, bounds, state_dir)
-    return Tiers(driver, drives, settings, remote)
+    return Tiers(driver, drives, settings, hooks, remote)

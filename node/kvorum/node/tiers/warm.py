@@ -170,13 +170,12 @@ class _NamespaceState:
 class WarmTier:
     """Runs the encoding rounds.
 
-    `now_s` is a monotonic clock.
+    `now_s` is a monotonic clock. `on_round`, if given, is called after each round that had blocks.
 
     Attributes:
         compacts: whether compaction is on.
         compacts_raw: whether it includes the namespaces whose codec policy is `raw`.
         replication_s: how long a new block stays raw, because peers are about to copy it.
-        on_round: called after each round that has had blocks.
     """
 
     def __init__(
@@ -184,12 +183,13 @@ class WarmTier:
         driver: Driver,
         settings: WarmSettings | None = None,
         now_s: Callable[[], float] = time.monotonic,
+        on_round: Callable[[], None] | None = None,
     ) -> None:
         self.counters = WarmCounters()
         self.compacts = False
         self.compacts_raw = True
         self.replication_s = 0.0
-        self.on_round: Callable[[], None] = lambda: None
+        self._on_round = on_round
         self._driver = driver
         self._settings = settings or WarmSettings()
         self._now_s = now_s
@@ -308,7 +308,8 @@ class WarmTier:
             return 0
         jobs = [self._recode(block, self._namespaces[block.namespace]) for block in blocks]
         recoded = sum(await asyncio.gather(*jobs))
-        self.on_round()
+        if self._on_round is not None:
+            self._on_round()
         return recoded
 
     async def _recode(self, block: Recodable, state: _NamespaceState) -> bool:

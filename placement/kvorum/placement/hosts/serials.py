@@ -75,7 +75,7 @@ class Contact:
 
 
 @dataclass(slots=True, eq=False)
-class HostProgress:
+class Confirmation:
     """What one run of a host has confirmed to this run of a member.
 
     Attributes:
@@ -103,7 +103,7 @@ class HostProgress:
 class Settlement:
     """The hosts that must confirm `serial`: those that poll the member, and those on the roster."""
 
-    def __init__(self, serial: int, hosts: Collection[HostProgress], roster: Iterable[str]) -> None:
+    def __init__(self, serial: int, hosts: Collection[Confirmation], roster: Iterable[str]) -> None:
         self.serial = serial
         self._hosts = hosts
         self._names = {host.name for host in hosts}.union(roster)
@@ -128,7 +128,7 @@ class Serials:
         """Return whether a host that confirms `serial` has nothing more to apply."""
         return serial == self.current
 
-    def settle(self, hosts: Collection[HostProgress], roster: Iterable[str]) -> Settlement:
+    def settle(self, hosts: Collection[Confirmation], roster: Iterable[str]) -> Settlement:
         """Start to collect the confirmations of all changes that the member has applied."""
         if hosts:  # they may have the current serial from before those changes
             self.advance()

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from kvorum.client.buffers import shm
 from kvorum.client.buffers.destinations import PackedDestination
 from kvorum.client.buffers.shm import ShmLocations
 from kvorum.client.transport.bulk.lookup import UNUSED_LOCATIONS_MAX, receive_lookup
@@ -22,6 +21,7 @@ from kvorum.client.types.results import Hit, SharedLeases
 from kvorum.core.checksum import crc32c
 from kvorum.node.bulk.shm import shared_file
 from kvorum.system import huge_pages
+from kvorum.wire.connections import shared_memory
 from kvorum.wire.connections.shared_memory import SharedMemory
 from kvorum.wire.frames.header import DESCRIBE, LAST, LOCATE, REPLY
 from kvorum.wire.frames.lookups import BlockState, LookupResult, pack_found
@@ -200,7 +200,7 @@ def test_leases_end_before_the_first_byte_becomes_zero(monkeypatch):
             huge_pages.detach(mapping)
             states.append((made.shared.valid([(0, 1)]), made.shared.arena.any()))
 
-        monkeypatch.setattr(shm, "detach", detach)
+        monkeypatch.setattr(shared_memory, "detach", detach)
         assert made.located.copy(HookedDestination(made.shared.detach), None) == 0
         assert states == [(False, True), (False, False)]
 

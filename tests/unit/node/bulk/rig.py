@@ -22,7 +22,7 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
 from kvorum.node.bulk.role import Role, shards_of
-from kvorum.node.bulk.server import BulkServer, Endpoints
+from kvorum.node.bulk.server import BulkServer, BulkServices, Endpoints
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
 from kvorum.wire.frames.errors import parse_error
@@ -268,6 +268,22 @@ class Rig:
         arena.view(at + len(data) // 2, 1)[0] ^= 1
 
 
+class OnDemandTier:
+    """A cold tier made of one function, which neither reads ahead nor writes."""
+
+    def __init__(self, promote):
+        self._promote = promote
+
+    async def promote(self, namespace, keys, _purpose):
+        await self._promote(namespace, keys)
+
+    def read_ahead(self, *_):
+        pass
+
+    def next_round(self):
+        return None
+
+
 @asynccontextmanager
 async def running(
     memory: int = 16 * MIB, promote: Any = None, forwarder: Any = None, **settings: Any
@@ -278,8 +294,15 @@ async def running(
     sessions.open(hashlib.sha256(TOKEN).digest(), SPACE.tenant, made.driver.clock.now_ms() + 60_000)
     owners = shards_of([0] * limits.SLOTS)
     role = Role("rig-a-0", "a", 0, 7, DIGEST, owners)
-    server = BulkServer(made.driver, made.arena, sessions, role, BulkSettings(**settings), promote)
-    server.forwarder = forwarder
+    tier = promote and OnDemandTier(promote)
+    services = BulkServices(
+        cold_tier=tier,
+        promoter=tier,
+        on_element_type=lambda *_: None,
+        forwarder=forwarder,
+        relay=None,
+    )
+    server = BulkServer(made.driver, made.arena, sessions, role, BulkSettings(**settings), services)
     rig = Rig(made, sessions, role, server, await server.start())
     try:
         yield rig

@@ -271,8 +271,13 @@ async def test_a_current_senders_old_block_passes_the_watermark(is_current):
         for node in (link.source, link.target):
             node.time.pass_ms(10)
         wire = Wire()
-        encoder = ReplicationEncoder(link.source.async_driver, wire.write, Mock(), TrafficStats())
-        encoder.current_ms = clock.now_ms if is_current else lambda: 1
+        encoder = ReplicationEncoder(
+            link.source.async_driver,
+            wire.write,
+            Mock(),
+            TrafficStats(),
+            current_ms=clock.now_ms if is_current else lambda: 1,
+        )
         await encoder.send(QueueEntry(1, entries[-1], 0))
         await encoder.flush()
         await link.receive(wire.frames)

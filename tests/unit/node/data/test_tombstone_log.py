@@ -75,7 +75,7 @@ def test_a_quiet_namespace_keeps_its_records_for_a_week(tmp_path: Path) -> None:
 @pytest.mark.parametrize("keeps_up", [False, True])
 async def test_a_reader_gets_watermarks_only_for_what_it_misses(tmp_path: Path, keeps_up) -> None:
     log, numbers = log_with(tmp_path, 1), iter(range(2, 30))
-    read, watermarks, position = set(), tombstone_log.Watermarks(), None
+    read, watermarks, position = set(), tombstone_log.LogWatermarks(), None
     while position != 0:
         records, position, _ = await log.read(0, position or 0)
         changes, found = tombstone_log.decode_page(records)
@@ -91,7 +91,7 @@ async def test_a_reader_gets_watermarks_only_for_what_it_misses(tmp_path: Path, 
 
 def test_watermarks_of_a_release_without_those_of_namespaces_apply_to_all(tmp_path: Path) -> None:
     log = opened(tmp_path)
-    log.forget(tombstone_log.Watermarks({1: 77}))
+    log.forget(tombstone_log.LogWatermarks({1: 77}))
     log.close()
     assert opened(tmp_path).watermark(RECORD) == 77
 

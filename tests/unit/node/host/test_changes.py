@@ -130,10 +130,15 @@ class FakeHost:
         report = mock.AsyncMock(return_value=self.report)
         node, links = mock.Mock(driver=driver), mock.Mock(call=self._call)
         node.lifecycle.identity.map_digest = b""
-        self.control = control = ControlFollower(node, ClusterMap("t", 1, group, SLOTS), None)
+        self.on_rebuilt = mock.Mock()
+        self.control = control = ControlFollower(
+            node, ClusterMap("t", 1, group, SLOTS), None, self.on_rebuilt
+        )
         control.view, control.catch_up = self._view, self._catch_up
-        control.on_rebuilt = mock.Mock()
-        self.follower = changes.ChangeFollower(node, control, mock.Mock(tls=None), links, report)
+        self.listener = mock.Mock(report=report)
+        self.follower = changes.ChangeFollower(
+            node, control, mock.Mock(tls=None), links, self.listener
+        )
 
     async def _apply(self, event):
         self.events.append(event)
@@ -385,7 +390,7 @@ async def test_only_a_refusal_by_the_group_ends_a_long_lease(errors, reason, cap
         await asyncio.sleep(1)
         assert host.until_s > now_s()
         assert not host.sent(DiscardMissed)
-        host.control.on_rebuilt.assert_not_called()
+        host.on_rebuilt.assert_not_called()
 
 
 @pytest.mark.parametrize(
@@ -401,7 +406,7 @@ async def test_a_survivor_of_an_earlier_cluster_restarts_no_host(incarnation, ha
         await asyncio.sleep(3)
         host.incarnations[GROUP[0]] = incarnation
         await asyncio.sleep(3)
-        assert host.control.on_rebuilt.called == restarts
+        assert host.on_rebuilt.called == restarts
         assert not host.control.refusal
 
 

@@ -48,7 +48,7 @@ def search(monkeypatch):
         monkeypatch.setattr(join, "_call", call)
         node = mock.Mock()
         node.lifecycle.identity.map_digest = b""
-        control = ControlFollower(node, OWN.map, None)
+        control = ControlFollower(node, OWN.map, None, lambda: None)
         control.on_map = on_map
         for member, outcome in zip(control.group, outcomes, strict=True):
             if outcome == "granted":

@@ -10,11 +10,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvorum.client.buffers import shm
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.runtime import arena as arena_module
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.tiers.cold.io import is_aligned
+from kvorum.wire.connections import shared_memory
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 from tests.integration.support.settling import eventually
 
@@ -93,7 +93,7 @@ def test_prefault_uses_huge_pages_in_every_process_and_keeps_the_contents() -> N
     for arena in (first, second):
         arena.prefault()
         eventually(lambda arena=arena: not arena.is_prefaulting)
-    client = shm._map(first.file, ARENA_HEAD_BYTES + 9 * MIB)
+    client = shared_memory._map(first.file, ARENA_HEAD_BYTES + 9 * MIB)
     client[::PAGE].tobytes()
     huge_kib = [resident_kib(span, "ShmemPmdMapped") for span in arena_mappings() - before]
     assert bytes(second.view(3 * MIB, 4)) == b"abcd"

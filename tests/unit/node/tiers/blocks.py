@@ -15,6 +15,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
 from kvorum.node.engine.events.tiers import ColdRows
 from kvorum.node.tiers.cold.io import LOCK_FILE
+from kvorum.node.tiers.cold.retention import LossListener
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.cold.threads import IoThreads
 from kvorum.node.tiers.settings import SegmentSettings
@@ -83,7 +84,9 @@ class StoreWithThreads(SegmentStore):
     def __init__(self, settings, now_ms, on_lost):
         settings.directory.mkdir(parents=True, exist_ok=True)
         (settings.directory / LOCK_FILE).touch()
-        super().__init__(settings, now_ms, on_lost, IoThreads(4))
+        super().__init__(
+            settings, now_ms, LossListener(on_lost, on_lost, lambda _: None), IoThreads(4)
+        )
 
     async def close(self):
         await super().close()

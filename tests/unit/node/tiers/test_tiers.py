@@ -21,7 +21,7 @@ from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import payload
 from tests.unit.node.tiers.sizes import file_bytes
-from tests.unit.node.tiers.tiered_driver import SIZE, begin_restore, key, open_tiered
+from tests.unit.node.tiers.tiered_driver import NO_HOOKS, SIZE, begin_restore, key, open_tiered
 
 
 async def test_blocks_beyond_the_arena_are_read_from_the_disk(tmp_path: Path) -> None:
@@ -289,10 +289,17 @@ async def test_close_demotes_blocks_that_have_no_copy_yet(tmp_path: Path) -> Non
 
 async def test_tiers_need_a_directory_and_a_minimum_size(tmp_path: Path) -> None:
     tiered = await open_tiered(tmp_path)
-    assert build_tiers(tiered.driver, cold_dirs=[], cold_bytes_max=0, state_dir=tmp_path) is None
+    assert (
+        build_tiers(tiered.driver, NO_HOOKS, cold_dirs=[], cold_bytes_max=0, state_dir=tmp_path)
+        is None
+    )
     with pytest.raises(InvalidArgumentError) as caught:
         build_tiers(
-            tiered.driver, cold_dirs=[str(tmp_path)], cold_bytes_max=MIB - 1, state_dir=tmp_path
+            tiered.driver,
+            NO_HOOKS,
+            cold_dirs=[str(tmp_path)],
+            cold_bytes_max=MIB - 1,
+            state_dir=tmp_path,
         )
     assert caught.value.field == "cold_max"
     await tiered.tiers.close()

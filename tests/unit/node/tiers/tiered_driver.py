@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,7 +37,7 @@ from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.tiers.settings import TieringSettings
-from kvorum.node.tiers.tiers import ReadThroughDriver, Tiers, build_tiers
+from kvorum.node.tiers.tiers import ReadThroughDriver, TierHooks, Tiers, build_tiers
 from kvorum.offload import Offloader
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB, OPAQUE, ROOT, SPACE, Time
@@ -44,6 +45,7 @@ from tests.unit.node.tiers.blocks import OpenStore, crash, payload
 
 SIZE = 100_000
 EAGER = TieringSettings(period_s=0.005)
+NO_HOOKS = TierHooks(recoding=tuple, on_restored=lambda _: asyncio.sleep(0))
 
 
 def key(number: int) -> bytes:
@@ -165,6 +167,7 @@ async def open_tiered(
     driver.offloader = offloader
     tiers = build_tiers(
         driver,
+        NO_HOOKS,
         cold_dirs=list(map(str, directories)),
         cold_bytes_max=cold_bytes_max,
         settings=settings,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.placement.hosts.serials import Contact, ContactState, HostProgress, Serials
+from kvorum.placement.hosts.serials import Confirmation, Contact, ContactState, Serials
 
 
 def next_poll(contact):
@@ -27,7 +27,7 @@ def test_a_host_confirms_only_a_response_that_it_has_applied():
 
 @pytest.mark.parametrize("may_wait", [False, True])
 def test_the_first_poll_of_each_stream_confirms_nothing_and_is_not_held(may_wait):
-    host, first, second = HostProgress("gpu"), object(), object()
+    host, first, second = Confirmation("gpu"), object(), object()
     assert (host.on_poll(first, 90, may_wait=may_wait), host.serial) == (False, 0)
     assert (host.on_poll(first, 2, may_wait=may_wait), host.serial) == (may_wait, 2)
     assert (host.on_poll(second, 90, may_wait=may_wait), host.serial) == (False, 2)
@@ -35,7 +35,7 @@ def test_the_first_poll_of_each_stream_confirms_nothing_and_is_not_held(may_wait
 
 
 def test_a_change_is_unconfirmed_until_a_host_returns_a_serial_from_after_it():
-    serials, listed, unlisted = Serials(), HostProgress("listed"), HostProgress("unlisted")
+    serials, listed, unlisted = Serials(), Confirmation("listed"), Confirmation("unlisted")
     listed.confirm(serials.current)
     settlement = serials.settle([listed, unlisted], roster=["listed", "away"])
     assert not serials.is_current(listed.serial)

@@ -28,7 +28,7 @@ from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.errors import NotFoundError, UsageError
 from kvorum.tools.text import Table, format_size
 
-_RELEASED: Final = {Locality.SPREAD, Locality.WRITER}
+_SHARE_REPLICAS: Final = {Locality.SPREAD, Locality.WRITER}
 
 
 @click.group("namespace", cls=Group)
@@ -203,8 +203,8 @@ def _updated(policy: NamespacePolicy, given: Mapping[str, Any]) -> NamespacePoli
                 hint="with host nodes both set the members' copies, so give only --member-replicas",
             )
         changes["replicas"] = member_replicas
-    elif not {locality, policy.locality} <= _RELEASED:
-        # Between "writer" and "spread" the replicas stay, as they do in release 0.2.0.
+    elif not {locality, policy.locality} <= _SHARE_REPLICAS:
+        # Between "writer" and "spread" the replicas stay.
         changes.setdefault("replicas", int(locality == Locality.WRITER))
     return replace(policy, **changes)
 

@@ -263,16 +263,18 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
     """Authenticates incoming Raft streams and routes each connection to its group's replica.
 
     The server needs `SERVER_OPTIONS` or equivalent. With TLS, `peer_token` is None and the server
-    must require client certificates. Without TLS, `is_peer_token` can be replaced to follow
-    token rotation.
+    must require client certificates. Without TLS, `is_peer_token` can replace the comparison with
+    `peer_token`, to follow token rotation.
 
     Raises:
         InvalidArgumentError: the token is empty.
     """
 
-    def __init__(self, peer_token: str | None) -> None:
-        self.is_peer_token: Callable[[str], bool] = lambda token: hmac.compare_digest(
-            token.encode(), (peer_token or "").encode()
+    def __init__(
+        self, peer_token: str | None, is_peer_token: Callable[[str], bool] | None = None
+    ) -> None:
+        self._is_peer_token = is_peer_token or (
+            lambda token: hmac.compare_digest(token.encode(), (peer_token or "").encode())
         )
         if peer_token == "":
             raise InvalidArgumentError("the peer token is empty", field="peer_token")
@@ -352,7 +354,7 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
             raise PermissionDeniedError(
                 f"caller {address} is not on loopback and TLS is off", hint="enable TLS"
             )
-        if not (header.startswith(_SCHEME) and self.is_peer_token(header[len(_SCHEME) :])):
+        if not (header.startswith(_SCHEME) and self._is_peer_token(header[len(_SCHEME) :])):
             raise UnauthenticatedError(
                 "missing or invalid peer token",
                 field="authorization",

@@ -30,6 +30,7 @@ from kvorum.node.engine.events.blocks import (
     WriteSpan,
 )
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES
+from kvorum.placement.tenancy import EVENTUAL
 from kvorum.wire.frames.writes import (
     IF_ABSENT,
     IF_GROUP,
@@ -63,7 +64,6 @@ _CHECKSUMS: Final = attrgetter("frame_crc32c")
 _KEY_AND_SIZE: Final = attrgetter("key", "size")
 _PARENT: Final = attrgetter("parent")
 _NO_MEMORY: Final = (ArenaFullError, QuotaError)
-_TIER_EVENTUAL: Final = 1
 _CRC: Final = struct.Struct("<I")
 
 
@@ -372,5 +372,5 @@ def _stored_results(context: ServerContext, answers: Sequence[WriteReply]) -> li
     if _STAGED in outcomes:
         zones = [() if outcome is _STAGED else own for outcome in outcomes]
     numbers = map(_WIRE_NUMBER, outcomes)
-    fields = zip(numbers, repeat(None), repeat(_TIER_EVENTUAL), groups, zones, replicas)
+    fields = zip(numbers, repeat(None), repeat(EVENTUAL), groups, zones, replicas)
     return records(PutResult, fields)

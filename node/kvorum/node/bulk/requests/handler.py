@@ -35,7 +35,7 @@ from kvorum.node.bulk.sessions import Session
 from kvorum.node.bulk.shm import read_only
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.load import AddTally
-from kvorum.node.engine.index.namespaces import EVENTUAL
+from kvorum.placement.tenancy import EVENTUAL
 from kvorum.wire.frames.header import (
     CALLS,
     FDS,

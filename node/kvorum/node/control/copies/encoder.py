@@ -78,25 +78,32 @@ class ReplicationEncoder:
         may_pull: whether the peer pulls large uncompressed blocks.
         pulled_bytes: their payload, for the caller to reset.
         may_invalidate: whether the peer applies invalidations: a replica does, a fill does not.
-        current_ms: returns the time up to which this node has applied all deletes; 0 if unknown.
-        follows: whether that applies to a slot.
 
     Args:
         driver: reads blocks.
         write: sends a frame; the payload is no longer needed when it returns.
         on_lost: called for each block that was evicted or corrupted before it was sent.
         traffic: updated with the bytes sent.
+        current_ms: returns the time up to which this node has applied all deletes; 0 if unknown.
+        follows: whether that applies to a slot.
     """
 
     def __init__(
-        self, driver: EngineClient, write: Write, on_lost: Callable[[], None], traffic: TrafficStats
+        self,
+        driver: EngineClient,
+        write: Write,
+        on_lost: Callable[[], None],
+        traffic: TrafficStats,
+        *,
+        current_ms: Callable[[], int] = lambda: 0,
+        follows: Callable[[int], bool] = lambda _: True,
     ) -> None:
         self.compressor: Compressor | None = None
         self.may_pull = False
         self.may_invalidate = False
         self.pulled_bytes = 0
-        self.current_ms: Callable[[], int] = lambda: 0
-        self.follows: Callable[[int], bool] = lambda _: True
+        self._current_ms = current_ms
+        self._follows = follows
         self._opened_current_ms = 0
         self._driver = driver
         self._write = write
@@ -112,7 +119,7 @@ class ReplicationEncoder:
         """Open the blocks of `entries` in one batch. `send` opens any that failed."""
         effects = {one.sequence: one.effect for one in entries if isinstance(one.effect, Replicate)}
         if not self._opened:  # a later value may be due to a delete of a block that is open
-            self._opened_current_ms = self.current_ms()
+            self._opened_current_ms = self._current_ms()
         if self.may_pull and self.compressor is None:
             large = [at for at, one in effects.items() if one.size_bytes >= PULLED_BYTES_MIN]
             await self._describe({at: effects.pop(at) for at in large})
@@ -262,7 +269,7 @@ class ReplicationEncoder:
             overwrite=block.overwrite,
             created=block.created,
         )
-        if self._opened_current_ms and self.follows(block.slot):
+        if self._opened_current_ms and self._follows(block.slot):
             message.lag_ms = max(self._driver.clock.now_ms() - self._opened_current_ms, 0)
         for sizes, checksums, codec in zip(
             block.frame_sizes, block.frame_crc32c, block.codecs, strict=True

@@ -126,11 +126,13 @@ class FillSource:
             if is_sent[at - 1]
         ]
         traffic = TrafficStats()
-        encoder = ReplicationEncoder(self._driver, context.write, lambda: None, traffic)
-        encoder.may_pull = request.pulls
         is_for_host = request.blocks.HasField("after_change")
-        if is_for_host:  # the caller has checked that no change which it knows of is missing here
-            encoder.current_ms = lambda: received_ms
+        # For a host, the caller has checked that no change which it knows of is missing here.
+        current_ms = received_ms if is_for_host else 0
+        encoder = ReplicationEncoder(
+            self._driver, context.write, lambda: None, traffic, current_ms=lambda: current_ms
+        )
+        encoder.may_pull = request.pulls
         pull_bytes = _HOST_PULL_BYTES if is_for_host else _PULL_BYTES
         try:
             for batch in read_batches(entries, is_pulled=request.pulls):

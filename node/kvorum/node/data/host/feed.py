@@ -16,8 +16,8 @@ from kvorum.node.data.change_history import ChangeHistory
 from kvorum.node.data.host.engine import ApplyHostChange
 from kvorum.node.data.tombstone_log import (
     ALL_NAMESPACES,
+    LogWatermarks,
     TombstoneLog,
-    Watermarks,
     decode_page,
     namespace_digest,
 )
@@ -119,7 +119,9 @@ class DriveMigrationFeed:
             clocks[space] = deleted.get(space, 0)
             if not record.fingerprint.adapter.startswith(KEYED_ADAPTER):
                 clocks[space] = max(clocks[space], overwritten.get(space, 0))
-        return Watermarks({}, {space: clock for space, clock in clocks.items() if clock}).encode()
+        return LogWatermarks(
+            {}, {space: clock for space, clock in clocks.items() if clock}
+        ).encode()
 
     def _open_unpins(self) -> TombstoneLog:
         if not self._unpins.is_open:

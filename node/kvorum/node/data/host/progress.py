@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from itertools import compress
 from typing import Final
 
@@ -34,26 +34,89 @@ _MARKS_MAX: Final = 64
 
 
 class HostProgress:
+    """A host's `Progress`: its position in the hosts' log, and which overwrites that log has.
+
+    `sync_pins` is None on a host without drives.
+
+    Attributes:
+        position: the changes up to here are applied.
+    """
+
+    def __init__(
+        self, driver: Driver, outbox: HostOutbox, sync_pins: Callable[[], Awaitable[None]] | None
+    ) -> None:
+        self.position = Position(0, 0)
+        self._driver = driver
+        self._outbox = outbox
+        self._sync_pins = sync_pins
+        # The members' logs have this host's overwrites from before this time.
+        self._logged_ms: int | None = None
+        self._marks: deque[tuple[int, int]] = deque(maxlen=_MARKS_MAX)  # outbox numbers and times
+        self._requeued: set[tuple[bytes, int]] = set()
+
+    def load(self, cursors: dict[str, int]) -> SavedProgress:
+        """Continue from the cursors that the previous run has saved."""
+        if not cursors.get(_EPOCH):  # release 0.5.0 sets unknown cursors to 0
+            return SavedProgress(None, {name: ms for name, ms in cursors.items() if ms})
+        self._logged_ms = cursors.get(_LOGGED)
+        self.position = Position(cursors[_EPOCH], cursors[_NUMBER], cursors[_PENDING])
+        return SavedProgress(self.position, {})
+
+    def cursors(self, _peer_cursors: dict[str, int]) -> dict[str, int]:
+        """See `Progress`."""
+        self._marks.append((self._outbox.added, self._driver.clock.now_ms()))
+        self._requeued.clear()  # the restore has ended
+        while self._marks and self._marks[0][0] <= self._outbox.logged:
+            _, self._logged_ms = self._marks.popleft()
+        epoch, number, pending = self.position
+        return {_EPOCH: epoch, _NUMBER: number, _PENDING: pending, _LOGGED: self._logged_ms or 0}
+
+    async def sync(self) -> None:
+        """Sync the pins, because the position also covers unpins."""
+        if self._sync_pins is not None:
+            await self._sync_pins()
+
+    async def queue_unlogged(self, history: ChangeHistory) -> None:
+        """Queue the overwrites that the previous run may not have logged."""
+        if (since_ms := self._logged_ms) is None:
+            self._logged_ms = self._driver.clock.now_ms()
+            return
+        records = {namespace_digest(one): one for one in self._driver.engine.namespaces()}
+        log, position = history.log(ChangeKind.OVERWRITE), 0
+        while True:
+            page, position, _ = await log.read(since_ms, position)
+            overwrites, _ = decode_page(page)
+            for space, (key, slot, clock, _) in overwrites:
+                if space in records and slot < limits.SLOTS:
+                    self._outbox.add_overwrite(records[space], key, slot, clock)
+                    self._requeued.add((key, clock))
+            if not position:
+                return
+
+    def on_found(self, record: NamespaceRecord, rows: ColdRows) -> None:
+        """Queue the overwrites that only the drives have, because `state_dir` was full."""
+        if rows.created != record.created or not has_versions(record):
+            return
+        for at in compress(range(len(rows.keys)), rows.overwrites):
+            key, clock = rows.keys[at], rows.clocks[at]
+            if rows.stored_ms[at] >= (self._logged_ms or 0) and (key, clock) not in self._requeued:
+                self._outbox.add_overwrite(record, key, rows.slots[at], clock)
+
+
+class HostChanges:
     """A host's handlers of changes. `discard_pulls` is `ReplicaPuller.discard`."""
 
     def __init__(
         self,
         driver: Driver,
         history: ChangeHistory,
-        outbox: HostOutbox,
+        progress: HostProgress,
         discard_pulls: Callable[[Collection[int], Callable[[ReplicaBlock], bool]], None],
     ) -> None:
         self._driver = driver
         self._history = history
-        self._outbox = outbox
+        self._progress = progress
         self._discard_pulls = discard_pulls
-        self._position = Position(0, 0)
-        # The members' logs have this host's overwrites from before this time.
-        self._logged_ms: int | None = None
-        self._marks: deque[tuple[int, int]] = deque(maxlen=_MARKS_MAX)  # outbox numbers and times
-        self._requeued: set[tuple[bytes, int]] = set()
-        history.on_found = self._queue_found
-        history.cursors_to_save = self._cursors
 
     def handlers(self) -> Handlers:
         """Return its handlers, which replace those of `ChangeHistory`."""
@@ -64,20 +127,7 @@ class HostProgress:
         }
 
     async def _load(self, _: LoadProgress) -> SavedProgress:
-        cursors = await self._history.begin_catch_up()
-        if not cursors.get(_EPOCH):  # release 0.5.0 sets unknown cursors to 0
-            return SavedProgress(None, {name: ms for name, ms in cursors.items() if ms})
-        self._logged_ms = cursors.get(_LOGGED)
-        self._position = Position(cursors[_EPOCH], cursors[_NUMBER], cursors[_PENDING])
-        return SavedProgress(self._position, {})
-
-    def _cursors(self) -> dict[str, int]:
-        self._marks.append((self._outbox.added, self._driver.clock.now_ms()))
-        self._requeued.clear()  # the restore has ended
-        while self._marks and self._marks[0][0] <= self._outbox.logged:
-            _, self._logged_ms = self._marks.popleft()
-        epoch, number, pending = self._position
-        return {_EPOCH: epoch, _NUMBER: number, _PENDING: pending, _LOGGED: self._logged_ms or 0}
+        return self._progress.load(await self._history.begin_catch_up())
 
     async def _apply(self, request: ApplyHostChanges) -> None:
         for change in request.changes:
@@ -90,7 +140,7 @@ class HostProgress:
                 await self._discard(record.id)
             elif change.action is not Action.EXPIRE:  # blocks in the index expire by themselves
                 self._change_blocks(change)
-        self._position = request.position
+        self._progress.position = request.position
         # After a crash, a delete that is applied again would also remove a later store.
         self._history.checkpoint_soon()
 
@@ -114,31 +164,5 @@ class HostProgress:
             self._driver.apply(DiscardBlocks(name))
 
     async def _begin_restore(self, _: BeginRestore) -> None:
-        if self._logged_ms is not None:
-            await self._queue_unlogged(self._logged_ms)
-        else:
-            self._logged_ms = self._driver.clock.now_ms()
+        await self._progress.queue_unlogged(self._history)
         self._history.begin_restore()
-
-    async def _queue_unlogged(self, since_ms: int) -> None:
-        """Queue the overwrites that the previous run may not have logged."""
-        records = {namespace_digest(one): one for one in self._driver.engine.namespaces()}
-        log, position = self._history.log(ChangeKind.OVERWRITE), 0
-        while True:
-            page, position, _ = await log.read(since_ms, position)
-            overwrites, _ = decode_page(page)
-            for space, (key, slot, clock, _) in overwrites:
-                if space in records and slot < limits.SLOTS:
-                    self._outbox.add_overwrite(records[space], key, slot, clock)
-                    self._requeued.add((key, clock))
-            if not position:
-                return
-
-    def _queue_found(self, record: NamespaceRecord, rows: ColdRows) -> None:
-        """Queue those that only the drives have, because `state_dir` was full."""
-        if rows.created != record.created or not has_versions(record):
-            return
-        for at in compress(range(len(rows.keys)), rows.overwrites):
-            key, clock = rows.keys[at], rows.clocks[at]
-            if rows.stored_ms[at] >= (self._logged_ms or 0) and (key, clock) not in self._requeued:
-                self._outbox.add_overwrite(record, key, rows.slots[at], clock)

@@ -26,11 +26,12 @@ from kvorum.node.engine.events.blocks import (
 from kvorum.node.engine.handlers.validation import are_valid_single_parts
 from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index.insertion import InsertBatch
-from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
+from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import groups_of, packed_all
 from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
 from kvorum.node.engine.state import State
+from kvorum.placement.tenancy import EVENTUAL
 
 _STORED: Final = Outcome.STORED  # enum member lookups are slow
 

@@ -32,10 +32,11 @@ from kvorum.node.engine.events.load import AddTally
 from kvorum.node.engine.eviction.retention import LEASE_MS_END
 from kvorum.node.engine.eviction.segment_links import PromptPath
 from kvorum.node.engine.handlers.validation import check_keys
-from kvorum.node.engine.index.namespaces import EVENTUAL, Namespace
+from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, REACHABLE, UNREADABLE, BlockTable
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES
 from kvorum.node.engine.state import State
+from kvorum.placement.tenancy import EVENTUAL
 
 _MISSES: Final = {int(reason): reason for reason in Miss}
 _NOT_OWNED: Final = bytes([Miss.STALE_EPOCH])

@@ -26,6 +26,7 @@ from kvorum.core.keys import blocks_per_segment
 from kvorum.core.layout import BlockLayout
 from kvorum.node.engine.events.base import Condition, NamespaceId, NamespaceRecord
 from kvorum.node.engine.events.cluster import BUCKETS
+from kvorum.placement.tenancy import EVENTUAL
 
 _FACTOR: Final = 0x9E3779B97F4A7C15
 _MASK: Final = (1 << 64) - 1
@@ -34,7 +35,6 @@ _START: Final = 32
 _END: Final = _START + 8
 _VECTORIZE_MIN: Final = 32
 _KEY_WORDS: Final = limits.KEY_BYTES // 8
-EVENTUAL: Final = 1
 _DELETED_MAX: Final = 4 * limits.NAMESPACES_MAX
 
 

@@ -24,9 +24,10 @@ from kvorum.core.keys import named_slot
 from kvorum.core.validation import check_range
 from kvorum.node.control.rpc.proto_conversion import check_put
 from kvorum.node.member.strong.named_values import ValueName
-from kvorum.node.member.strong.tier import TIER_STRONG, StrongTier
+from kvorum.node.member.strong.tier import StrongTier
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement.moves import Fence
+from kvorum.placement.tenancy import STRONG
 from kvorum.v1 import cache_pb2, common_pb2
 from kvorum.v1.backup_pb2 import Entry, EntryChunk, ImportEntriesResponse
 from kvorum.v1.frames import Frame
@@ -117,7 +118,7 @@ class EntryImport:
 
     def _namespace(self, number: int) -> NamespaceEntry:
         for entry in self._tier.context.namespaces():
-            if entry.number == number and entry.policy.tier == TIER_STRONG:
+            if entry.number == number and entry.policy.tier == STRONG:
                 return entry
         raise UnavailableError(f"strong namespace number {number} is not known here yet")
 

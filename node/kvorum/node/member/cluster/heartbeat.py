@@ -138,13 +138,11 @@ class Heartbeats:
     the control group has a quorum to record it. A response lists such addresses, so that two
     members that have both moved find each other through a third.
 
-    Attributes:
-        on_health: called with the health in a response from a member of this shard, or with the
-            error of a heartbeat.
-        on_failure: called with a member whose heartbeat has failed, or that has restarted.
+    `on_health` receives the health in a response from a member of this shard, or the error of a
+    heartbeat. `on_failure` receives a member whose heartbeat has failed, or that has restarted.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # its collaborators
         self,
         map_store: ClusterMapStore,
         channels: PeerChannels,
@@ -152,10 +150,13 @@ class Heartbeats:
         membership: Membership,
         interval_s: float,
         skew_estimator: ClockSkewEstimator,
+        *,
+        on_health: OnHealth,
+        on_failure: Callable[[str], None],
     ) -> None:
         self.round_trips: defaultdict[str, LatencyWindow] = defaultdict(LatencyWindow)
-        self.on_health: OnHealth = lambda _name, _outcome: None
-        self.on_failure: Callable[[str], None] = lambda _: None
+        self._on_health = on_health
+        self._on_failure = on_failure
         self._map_store = map_store
         self._channels = channels
         self._lifecycle = lifecycle
@@ -200,8 +201,8 @@ class Heartbeats:
                 if isinstance(error, DeadlineError) and self._clock.stalled_ms() == stalled_ms:
                     self.round_trips[member.name].record(loop.time(), HEARTBEAT_DEADLINE_S)
                 self._log_change(member, error)
-                self.on_health(member.name, error)
-                self.on_failure(member.name)
+                self._on_health(member.name, error)
+                self._on_failure(member.name)
                 if latest := later_incarnation(error):
                     was_accepted = member.name in self._incarnations
                     self._lifecycle.record_rejection(member.name, latest, was_accepted=was_accepted)
@@ -230,14 +231,14 @@ class Heartbeats:
         if self._incarnations.setdefault(member.name, answerer.incarnation) != answerer.incarnation:
             self._incarnations[member.name] = answerer.incarnation
             self._channels.reopen(member.name)
-            self.on_failure(member.name)
+            self._on_failure(member.name)
         self._membership.record_response(
             member.name, answerer.incarnation, draining=response.draining
         )
         self._membership.record_level(member.name, response.protocol_level)
         self._membership.hot.record_report(member.name, response.hot_slots)
         if request.wants_health:
-            self.on_health(member.name, response.health)
+            self._on_health(member.name, response.health)
         for name, address in response.moved_members.items():
             if self._errors.get(name):  # an address that works is never replaced
                 self._channels.set_address(name, address)

@@ -22,7 +22,7 @@ from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.hosts.directory import HOSTS_MAX, Directory
-from kvorum.placement.hosts.serials import HostProgress, Serials
+from kvorum.placement.hosts.serials import Confirmation, Serials
 from kvorum.system import periodic
 from kvorum.v1 import host_pb2, load_pb2
 
@@ -62,7 +62,7 @@ class HostEntry:
     """
 
     report: host_pb2.HostReport
-    progress: HostProgress
+    progress: Confirmation
     seen_s: float
     is_up: bool = False
     listing: int = 0
@@ -92,7 +92,6 @@ class HostRegistry:
         lookups: searches of the directory.
         upkeep_calls: all other calls on the hosts' streams.
         revision: the control revision that hosts must have before they confirm `serial`.
-        on_first_host: called when the first host of this run registers.
         roster: returns the names of all hosts that may hold blocks, if this member knows them.
         absent: likewise, those that are known only from a lost cluster's backup.
         version: changes whenever a host starts or stops serving.
@@ -100,7 +99,14 @@ class HostRegistry:
         failed_searches: requests of clients that expect a host node, while none served.
     """
 
-    def __init__(self, directory_bytes: int, clock: Clock, *, is_configured: bool = False) -> None:
+    def __init__(
+        self,
+        directory_bytes: int,
+        clock: Clock,
+        *,
+        is_configured: bool = False,
+        on_first_host: Callable[[], None] | None = None,
+    ) -> None:
         self.directory = Directory(directory_bytes)
         self.hosts: dict[str, HostEntry] = {}
         self.listed: dict[int, HostEntry] = {}
@@ -110,7 +116,7 @@ class HostRegistry:
         self.revision = 0
         self.roster: Callable[[], Iterable[str]] = tuple
         self.absent: Callable[[], Iterable[str]] = tuple
-        self.on_first_host: Callable[[], None] = lambda: None
+        self._on_first_host = on_first_host
         self.version = 0
         self.serving = 0
         self.failed_searches = 0
@@ -218,10 +224,10 @@ class HostRegistry:
             raise TooLargeError("too many hosts", field="name", limit=f"{HOSTS_MAX} hosts")
         _LOG.info("host registered: name=%s address=%s", host.name, host.address)
         self.hosts[host.name] = entry = HostEntry(
-            report, HostProgress(host.name), self._running_s()
+            report, Confirmation(host.name), self._running_s()
         )
-        if not self._has_hosts.is_set():
-            self.on_first_host()
+        if not self._has_hosts.is_set() and self._on_first_host is not None:
+            self._on_first_host()
         self._has_hosts.set()
         return entry
 

@@ -39,8 +39,7 @@ class _Member:
 class Membership:
     """This node's failure detector: the health and incarnation of every other member.
 
-    Attributes:
-        on_address: called with a member's name and the address that it announced.
+    `on_address`, if given, receives a member's name and the address that it announced.
     """
 
     def __init__(
@@ -50,11 +49,12 @@ class Membership:
         clock: Clock,
         down_after_ms: int,
         hot: HotSlots | None = None,
+        on_address: Callable[[str, str], None] | None = None,
     ) -> None:
         self.hot = hot or HotSlots(enabled=False)
         self._clock = clock
         self._down_after_ms = down_after_ms
-        self.on_address: Callable[[str, str], None] = lambda _name, _address: None
+        self._on_address = on_address
         self._own_name = own_name
         self._members: dict[str, _Member] = {}
         self._moved: dict[str, str] = {}
@@ -82,7 +82,8 @@ class Membership:
     def record_address(self, name: str, address: str) -> None:
         """Record the address in a member's heartbeat."""
         self._moved.pop(name, None)
-        self.on_address(name, address)
+        if self._on_address is not None:
+            self._on_address(name, address)
         if address != self._registered.get(name):
             self._moved[name] = address
 

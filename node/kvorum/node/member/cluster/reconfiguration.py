@@ -46,7 +46,6 @@ class Reconfigurer:
         self._driver = driver
         self._stop = stop
         channels.addresses |= {one.name: one.address for one in store.map.members} | store.moved
-        membership.on_address = channels.set_address
         store.listeners.append(self)
 
     async def on_map(self, cluster_map: ClusterMap) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -145,7 +145,7 @@ class Backends:
 class Groups:
     """The consensus groups that this node is a member of.
 
-    `atlas` and `standing`, named as in 0.1.0, receive slot maps and migration state.
+    `map_store` and `served_slots` receive slot maps and migration state.
 
     Attributes:
         raft: accepts streams from other replicas; registered on the node's gRPC server.
@@ -154,17 +154,19 @@ class Groups:
         view: this node's copy of the control state.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # its collaborators
         self,
         config: NodeConfig,
         cluster: ClusterFile,
         channels: PeerChannels,
         driver: EngineClient,
-        atlas: ClusterMapStore,
-        standing: ServedSlots,
+        map_store: ClusterMapStore,
+        served_slots: ServedSlots,
+        *,
+        is_peer_token: Callable[[str], bool],
     ) -> None:
-        self.raft = RaftService(None if config.tls else cluster.peer_token)
-        self.map_store = map_store = atlas
+        self.raft = RaftService(None if config.tls else cluster.peer_token, is_peer_token)
+        self.map_store = map_store
         self.client = GroupClient(map_store, channels, cluster.digest())
         self._backends = Backends(config, map_store.map, channels, self.raft)
         self._member = map_store.member
@@ -173,7 +175,7 @@ class Groups:
         self._control: ReplicaGroup[ControlMachine] | None = None
         self._feed: ControlFeed | None = None
         self._controllers = [one.name for one in members_of(map_store.map, CONTROL_SHARD)]
-        self.view = ControlView(self._updates, driver, map_store, standing.update_move)
+        self.view = ControlView(self._updates, driver, map_store, served_slots.update_move)
 
     @property
     def shard(self) -> ReplicaGroup[ShardMachine]:

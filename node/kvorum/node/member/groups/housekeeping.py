@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn
 
 from kvorum.consensus.interface import Event, LeaderChanged
 from kvorum.consensus.machines.command import NO_SESSION, Kind, Outcome
@@ -46,7 +46,7 @@ from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.node.control.cluster.group import Group
 from kvorum.node.control.cluster.incarnation import CLUSTER_POLICY, encode_incarnation
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
-from kvorum.node.control.lifecycle import NodeIdentity
+from kvorum.node.control.lifecycle import Lifecycle
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.groups.control_client import ControlClient
 from kvorum.node.member.groups.groups import Groups
@@ -82,17 +82,8 @@ class _Progress:
     barrier_terms: dict[str, int] = field(default_factory=dict)
 
 
-class _OnStale(Protocol):
-    def __call__(self, incarnation: int, /, *, was_accepted: bool) -> None: ...
-
-
 class Housekeeper:
-    """Runs the maintenance steps. `namespaces` are created when the cluster bootstraps.
-
-    Attributes:
-        on_stale: called with the later incarnation for which the control group rejects this run.
-            `was_accepted` says that another process has replaced this one.
-    """
+    """Runs the maintenance steps. `namespaces` are created when the cluster bootstraps."""
 
     def __init__(
         self,
@@ -100,18 +91,18 @@ class Housekeeper:
         control: ControlClient,
         map_store: ClusterMapStore,
         namespaces: Sequence[NamespaceSpec],
-        own: NodeIdentity,
+        lifecycle: Lifecycle,
         membership: Membership,
     ) -> None:
         self._groups = groups
         self._control = control
         self._map_store = map_store
         self._namespaces = namespaces
-        self._own = own
+        self._lifecycle = lifecycle
+        self._own = own = lifecycle.identity
         self._membership = membership
         self._progress = _Progress()
         self._had_address = map_store.is_confirmed and own.member in map_store.state.map.members
-        self.on_stale: _OnStale = lambda *_, **__: None
         self._failed: dict[str, str] = {}
         self._wakes: list[asyncio.Event] = []
 
@@ -199,7 +190,11 @@ class Housekeeper:
         elif result.outcome is not Outcome.OK:
             _LOG.error("control group rejected this node: %s", result.outcome.name)
         if result.outcome is Outcome.STALE_INCARNATION:
-            self.on_stale(Reader(result.body).u64(), was_accepted=await self._is_replaced(revision))
+            self._lifecycle.record_rejection(
+                "the control group",
+                Reader(result.body).u64(),
+                was_accepted=await self._is_replaced(revision),
+            )
 
     async def _is_replaced(self, revision: int) -> bool:
         """Return whether the name had this node's address at its start, but not at `revision`."""

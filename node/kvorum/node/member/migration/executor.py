@@ -160,6 +160,7 @@ class MigrationStreams:
         stream = self._streams.get(member.name)
         if stream is None:
             context = self._context
+            shard = context.lifecycle.identity.member.shard
             stream = self._streams[member.name] = ReplicationStream(
                 member,
                 new_queue(context.config),
@@ -167,9 +168,8 @@ class MigrationStreams:
                 context.driver,
                 context.lifecycle,
                 context.membership,
+                follows=lambda slot: self._served_slots.map.shard_of(slot) == shard,
             )
-            shard = context.lifecycle.identity.member.shard
-            stream.follows = lambda slot: self._served_slots.map.shard_of(slot) == shard
         return stream
 
     async def run(self) -> None:

@@ -30,6 +30,7 @@ from kvorum.node.member.migration.context import MigrationContext
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.pin_room import PINNED_MAX, PinUsage, Shortfall, shortfalls
 from kvorum.placement.plan import Move, apply
+from kvorum.placement.tenancy import EVENTUAL
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import shard_pb2
 
@@ -41,12 +42,11 @@ _DEADLINE_SHARE: Final = 0.5
 _QUOTA_SLOTS_MAX: Final = 1 << 18
 """Entries that fit in one response. Further quotas are left to the confirmation."""
 _SHOWN_MAX: Final = 3
-_EVENTUAL: Final = 1
 
 
 def eventual_records(driver: EngineClient) -> list[NamespaceRecord]:
     """Return the namespaces that can have pins."""
-    return [one for one in driver.records() if not one.deleted and one.policy.tier == _EVENTUAL]
+    return [one for one in driver.records() if not one.deleted and one.policy.tier == EVENTUAL]
 
 
 async def marked_records(driver: EngineClient) -> list[NamespaceRecord]:

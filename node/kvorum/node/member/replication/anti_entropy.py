@@ -35,11 +35,11 @@ from kvorum.node.member.replication.throttle import BackfillThrottle
 from kvorum.node.member.replication.zone_copies import ZoneCopies
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.process import wait_for_event
+from kvorum.placement.tenancy import EVENTUAL
 from kvorum.system import periodic
 
 _LOG: Final = logging.getLogger(__name__)
 
-_EVENTUAL: Final = 1
 _ABSENCE_CHECK_S: Final = 0.5
 """Longest interval between checks for absent members."""
 _DELIVERY_POLL_S: Final = 0.05
@@ -331,4 +331,4 @@ def _lost(stream: ReplicationStream) -> int:
 def is_spread(record: NamespaceRecord) -> bool:
     """Whether a namespace is live and its replicas are placed by slot alone."""
     policy = record.policy
-    return not record.deleted and policy.tier == _EVENTUAL and not policy.at_writer
+    return not record.deleted and policy.tier == EVENTUAL and not policy.at_writer

@@ -14,7 +14,6 @@ import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from kvorum.core.errors import KvorumError
@@ -243,13 +242,18 @@ class Replicator:
         self._clock = driver.clock
         self.streams = {
             peer.name: ReplicationStream(
-                peer, new_queue(config), channels, driver, lifecycle, membership
+                peer,
+                new_queue(config),
+                channels,
+                driver,
+                lifecycle,
+                membership,
+                follows=lambda _: True,
+                on_disconnect=self._share_overwrites,
             )
             for peer in cluster_map.shard_members(own.shard)
             if peer != own
         }
-        for stream in self.streams.values():
-            stream.on_disconnect = partial(self._share_overwrites, stream)
         peers = [stream.peer for stream in self.streams.values()]
         self.delete_gate = DeleteGate(self.streams.values())
         self.absences = AbsenceTracker(peers, membership, config.heal_after_s)

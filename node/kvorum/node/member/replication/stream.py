@@ -63,14 +63,15 @@ _POLL_S: Final = 0.01
 class ReplicationStream:
     """The replication stream to one peer, on a dedicated channel.
 
+    `follows` says whether this node receives all deletes of a slot that the peer does.
+    `on_disconnect`, if given, is called when `connected` has become false.
+
     Attributes:
         queue: entries that the peer has not acknowledged.
         connected: whether the peer has responded on the current connection.
-        follows: whether this node receives all deletes of a slot that the peer does.
-        on_disconnect: called when `connected` has become false.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # its collaborators
         self,
         peer: Member,
         queue: ReplicationQueue,
@@ -78,6 +79,9 @@ class ReplicationStream:
         driver: EngineClient,
         lifecycle: Lifecycle,
         membership: Membership,
+        *,
+        follows: Callable[[int], bool],
+        on_disconnect: Callable[[ReplicationStream], None] | None = None,
     ) -> None:
         self.peer = peer
         self.queue = queue
@@ -93,8 +97,8 @@ class ReplicationStream:
         self._channels = channels
         self._metadata = channels.metadata
         own = lifecycle.identity.member
-        self.follows: Callable[[int], bool] = lambda _: peer.shard == own.shard
-        self.on_disconnect: Callable[[], None] = lambda: None
+        self._follows = follows
+        self._on_disconnect = on_disconnect
         self._compressor = (
             channels.compressor if channels.compressor.applies_to(own, peer) else None
         )
@@ -155,7 +159,8 @@ class ReplicationStream:
         while True:
             if self.is_up:
                 if await self._run_connection():
-                    self.on_disconnect()
+                    if self._on_disconnect is not None:
+                        self._on_disconnect(self)
                     backoff.reset()
                 delay_s = backoff.next_s()
             self._reconnect.clear()
@@ -180,9 +185,13 @@ class ReplicationStream:
             await self._method.bulk.renew()
         call = PeerCall(self._method, lambda: self._replicate(metadata=self._metadata))
         writer = ReplicationEncoder(
-            self._driver, lambda frame: _write(call, frame), self._on_lost, self.traffic
+            self._driver,
+            lambda frame: _write(call, frame),
+            self._on_lost,
+            self.traffic,
+            current_ms=self._lifecycle.current_ms,
+            follows=self._follows,
         )
-        writer.current_ms, writer.follows = self._lifecycle.current_ms, self.follows
         try:
             async with asyncio.TaskGroup() as group:
                 halves = [

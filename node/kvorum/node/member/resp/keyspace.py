@@ -43,7 +43,7 @@ from kvorum.node.member.resp.operations import (
     Result,
 )
 from kvorum.node.member.resp.store import KeyStore
-from kvorum.node.member.strong.tier import TIER_STRONG
+from kvorum.placement.tenancy import STRONG
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import namespace_pb2
 
@@ -194,7 +194,7 @@ class Keyspace:
             await self._create(name)
             record = self._node.driver.namespace(name)
         policy = record.policy
-        if record.fingerprint != FINGERPRINT or policy.tier == TIER_STRONG or policy.at_writer:
+        if record.fingerprint != FINGERPRINT or policy.tier == STRONG or policy.at_writer:
             raise NamespaceConflictError(
                 f"namespace {name.name} exists with another fingerprint, tier or locality",
                 hint="delete it, or SELECT another database",

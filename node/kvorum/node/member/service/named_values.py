@@ -52,8 +52,9 @@ from kvorum.node.member.strong.named_values import (
     WriteResult,
     decode_change,
 )
-from kvorum.node.member.strong.tier import TIER_STRONG, StrongHost
+from kvorum.node.member.strong.tier import StrongHost
 from kvorum.node.runtime.driver import EngineClient
+from kvorum.placement.tenancy import STRONG
 from kvorum.v1 import common_pb2, named_pb2, named_pb2_grpc
 
 _ROOT: Final = bytes(limits.KEY_BYTES)
@@ -371,7 +372,7 @@ class NamedService(named_pb2_grpc.NamedServiceServicer):
         record = self._node.driver.record(identity)
         if record is None or record.deleted:
             raise NamespaceNotFoundError(f"namespace {identity.name!r} not found", field=field)
-        if record.policy.tier != TIER_STRONG:
+        if record.policy.tier != STRONG:
             raise InvalidArgumentError(
                 f"namespace {identity.name!r} is on the eventual tier",
                 field=field,

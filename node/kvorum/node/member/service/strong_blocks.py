@@ -25,9 +25,10 @@ from kvorum.node.engine.events.base import Miss, NamespaceId, NamespaceRecord
 from kvorum.node.ipc.forwarded_put import ForwardedPut, ForwardedPutResult
 from kvorum.node.member.strong import manifest_ops
 from kvorum.node.member.strong.manifest_ops import fingerprint_digest
-from kvorum.node.member.strong.tier import TIER_STRONG, StrongHost
+from kvorum.node.member.strong.tier import StrongHost
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.request_counts import CallStats
+from kvorum.placement.tenancy import STRONG
 from kvorum.v1 import cache_pb2, common_pb2, status
 from kvorum.v1.frames import Frame
 from kvorum.v1.put_chunking import pack
@@ -56,7 +57,7 @@ class StrongBlocks:
 
     def is_strong(self, record: NamespaceRecord) -> bool:
         """Whether a namespace is on the strong tier."""
-        return record.policy.tier == TIER_STRONG
+        return record.policy.tier == STRONG
 
     def entry(self, record: NamespaceRecord) -> NamespaceEntry:
         """Return a namespace's control group entry."""

@@ -46,11 +46,11 @@ from kvorum.node.member.strong.store.payload_store import PayloadStore
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.tenancy import STRONG
 from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2, status
 from kvorum.v1.frames import Frame
 
-TIER_STRONG: Final = 2
 BACKGROUND_PUTS_MAX: Final = 16
 """Completed stores that may still be waiting for zones outside the quorum."""
 BARRIER_SHARE: Final = 0.8
@@ -133,7 +133,7 @@ class StrongTier:
     def namespace(self, identity: NamespaceId) -> NamespaceEntry | None:
         """Return a live strong-tier namespace, or None."""
         entry = self.context.find(identity)
-        if entry is None or entry.deleted or entry.policy.tier != TIER_STRONG:
+        if entry is None or entry.deleted or entry.policy.tier != STRONG:
             return None
         return entry
 

@@ -88,18 +88,26 @@ class WriteBudget:
 class Demoter:
     """Runs one writer per drive. Each copies the unwritten blocks of its slots in rounds.
 
+    `on_copied`, if given, receives each copied block and its handle.
+
     Attributes:
-        on_copied: if set, receives each copied block and its handle.
         knows_use: whether the blocks in use before the restart are known. Until then a full drive
             takes no writes, because it might evict them.
         recoding: returns the namespaces whose new blocks are about to be compressed.
     """
 
-    def __init__(self, driver: Driver, drives: Drives, settings: TieringSettings) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        drives: Drives,
+        settings: TieringSettings,
+        recoding: Callable[[], Collection[NamespaceId]],
+        on_copied: Callable[[ReplicaBlock, int], None] | None,
+    ) -> None:
         self.counters = DemotionCounters()
-        self.on_copied: Callable[[ReplicaBlock, int], None] | None = None
+        self._on_copied = on_copied
         self.knows_use = False
-        self.recoding: Callable[[], Collection[NamespaceId]] = tuple
+        self.recoding = recoding
         self._driver = driver
         self._drives = drives
         self._settings = settings
@@ -315,8 +323,8 @@ class Demoter:
             return 0
         self.counters.copied_blocks += 1
         self.counters.copied_bytes += size_bytes
-        if self.on_copied is not None:
-            self.on_copied(block, handle)
+        if self._on_copied is not None:
+            self._on_copied(block, handle)
         return 1
 
     async def _report(self, one: Demotion) -> None:

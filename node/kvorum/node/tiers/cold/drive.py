@@ -15,6 +15,7 @@ from kvorum.node.engine.events.tiers import ForgetCold
 from kvorum.node.tiers.cold.drive_list import create_id, read_id
 from kvorum.node.tiers.cold.health import DriveHealth, condition_of
 from kvorum.node.tiers.cold.recovery import DirectoryLock, remove_segments
+from kvorum.node.tiers.cold.retention import LossListener
 from kvorum.node.tiers.cold.space import FileSystem, file_system
 from kvorum.node.tiers.cold.store import SegmentStore
 from kvorum.node.tiers.cold.threads import IoThreads
@@ -68,7 +69,11 @@ class Drive:
         self._new_store = partial(
             SegmentStore,
             now_ms=now_ms,
-            on_lost=self._lost,
+            listener=LossListener(
+                on_lost=self._lost,
+                on_displaced=partial(self._lost, is_displaced=True),
+                on_failed=partial(self._fail, "record a delete"),
+            ),
             threads=self.threads,
             offloader=offloader,
         )
@@ -123,8 +128,6 @@ class Drive:
         Raises:
             DirectoryInUseError: another process has locked it.
         """
-        self.store.retention.on_displaced = partial(self._lost, is_displaced=True)
-        self.store.retention.on_failed = partial(self._fail, "record a delete")
         try:
             self._lock = await self.threads.run(DirectoryLock, self.directory)
             if not is_current:

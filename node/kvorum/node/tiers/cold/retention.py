@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvorum.core.errors import KvorumError
@@ -24,14 +25,25 @@ class Dropped(NamedTuple):
     since_s: float
 
 
+@dataclass(frozen=True, slots=True)
+class LossListener:
+    """Learns of what a store cannot keep, or cannot remove.
+
+    Attributes:
+        on_lost: receives the handles of records that disappear without a `drop`.
+        on_displaced: receives instead those that are removed to make room.
+        on_failed: called if dropped records may remain on the drive.
+    """
+
+    on_lost: Callable[[Sequence[int]], None]
+    on_displaced: Callable[[Sequence[int]], None]
+    on_failed: Callable[[OSError], None]
+
+
 class SegmentRetention:
     """Deletes records and segment files, and enforces the quota. Used on the event loop only.
 
-    `on_lost` receives the records that disappear without a `drop`.
-
     Attributes:
-        on_displaced: receives instead those that are removed to make room.
-        on_failed: called if dropped records may remain on the drive.
         unerased: the dead records of each segment that has any left to erase, oldest first.
         unerased_bytes: their size.
         writing_to: number of the active file; 0 for none.
@@ -47,7 +59,7 @@ class SegmentRetention:
         self,
         settings: SegmentSettings,
         now_ms: Callable[[], int],
-        on_lost: Callable[[Sequence[int]], None],
+        listener: LossListener,
         threads: IoThreads,
     ) -> None:
         self.catalog = Catalog()
@@ -65,8 +77,7 @@ class SegmentRetention:
         self.wake_compactor = asyncio.Event()
         self._settings = settings
         self._now_ms = now_ms
-        self._on_lost = self.on_displaced = on_lost
-        self.on_failed: Callable[[OSError], None] = lambda _: None
+        self._listener = listener
 
     @property
     def used_bytes(self) -> int:
@@ -89,7 +100,7 @@ class SegmentRetention:
         if sequence in self.catalog:
             self.counters.corrupt_records += 1
             self.drop(sequence)
-            self._on_lost([sequence])
+            self._listener.on_lost([sequence])
 
     def discard(self, sequence: int, place: RecordLocation) -> None:
         """Queue the tombstone and the erasure of a record that is not in the catalog."""
@@ -135,7 +146,7 @@ class SegmentRetention:
         lost = self.catalog.close(segment)
         if lost:
             self.counters.lost_records += len(lost)
-            (self.on_displaced if is_displaced else self._on_lost)(lost)
+            (self._listener.on_displaced if is_displaced else self._listener.on_lost)(lost)
 
     def make_room(self, size: int) -> None:
         """Evict segments until `size` more bytes fit the quota, or raise `ColdSpaceError`."""
@@ -205,4 +216,4 @@ class SegmentRetention:
 
     def _on_unremovable(self, error: OSError) -> None:
         self.count_error(disk_error(error, "remove a segment"))
-        self.on_failed(error)
+        self._listener.on_failed(error)

@@ -33,7 +33,7 @@ from kvorum.node.tiers.cold.recovery import (
     existing_segments,
     read_segment,
 )
-from kvorum.node.tiers.cold.retention import SegmentRetention
+from kvorum.node.tiers.cold.retention import LossListener, SegmentRetention
 from kvorum.node.tiers.cold.space import SpaceLimit
 from kvorum.node.tiers.cold.threads import IoThreads
 from kvorum.node.tiers.cold.writer import SegmentLog, WriteJob, WriteQueue
@@ -57,8 +57,7 @@ _SEQUENCE_BITS: Final = 32
 class SegmentStore:
     """Stores blocks in the segment files of one directory, which its caller has locked.
 
-    `on_lost` receives the handles of records lost to the quota or to disk errors. `offloader`
-    verifies the records that are written and read.
+    `offloader` verifies the records that are written and read.
 
     Attributes:
         is_restoring: whether files from before the restart wait for `restore`.
@@ -68,7 +67,7 @@ class SegmentStore:
         self,
         settings: SegmentSettings,
         now_ms: Callable[[], int],
-        on_lost: Callable[[Sequence[int]], None],
+        listener: LossListener,
         threads: IoThreads,
         offloader: Offloader | None = None,
     ) -> None:
@@ -76,7 +75,7 @@ class SegmentStore:
         self._offloader = offloader
         self._now_ms = now_ms
         self._threads = threads
-        self.retention = SegmentRetention(settings, now_ms, on_lost, threads)
+        self.retention = SegmentRetention(settings, now_ms, listener, threads)
         self.eraser = Eraser(self.retention, threads)
         self._log = SegmentLog(settings, self.retention, self._threads)
         self._queue = WriteQueue(settings, self._log.append)

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli import options
 from kvorum.cli.commands.admin import shards
 from kvorum.cli.main import run
 from kvorum.client.admin.shards import MoveBatch, Moves, PlannedMove, ShardInfo
 from kvorum.core.errors import UnavailableError
+from kvorum.tools import connection
 from kvorum.tools.errors import ExitCode
 
 TOKEN = ("--admin-token", "secret")
@@ -55,7 +55,7 @@ class FakeAdmin:
 @pytest.fixture
 def called(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
     def call(cluster: FakeAdmin, *args: str, code: int = ExitCode.OK) -> str:
-        monkeypatch.setattr(options, "AsyncAdmin", lambda *_, **__: cluster)
+        monkeypatch.setattr(connection, "AsyncAdmin", lambda *_, **__: cluster)
         monkeypatch.setattr(shards, "POLL_S", 0.0)
         assert run(["shards", *args]) == code
         return capsys.readouterr().out

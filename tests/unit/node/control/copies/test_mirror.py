@@ -52,7 +52,7 @@ class Core(DirectDriver):
     def __init__(self) -> None:
         self.fake_node = fake_node()
         super().__init__(self.fake_node.driver)
-        self.log = invalidations.InvalidationLog(self._driver)
+        self.log = invalidations.InvalidationLog(self._driver, lambda *_: None)
         self._driver.on_effect = self.log.apply_effect
         self.identity = SimpleNamespace(incarnation=1)
         node: Any = SimpleNamespace(

@@ -20,7 +20,7 @@ from kvorum.consensus.machines.control.commands import delete_namespace
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.shard.machine import ShardMachine
 from kvorum.consensus.machines.shard.manifests import PARTS
-from kvorum.node.control.lifecycle import NodeIdentity
+from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.member.cluster.membership import Membership
 from kvorum.node.member.groups import housekeeping
 from kvorum.node.member.groups.housekeeping import Housekeeper
@@ -96,9 +96,13 @@ async def _housekeeping(leader: Leader, view: object) -> AsyncIterator[None]:
     )
     map_store.state = SimpleNamespace(map=map_store.map)
     housekeeper = Housekeeper(
-        cast("Any", groups), cast("Any", FakeControlClient()), cast("Any", map_store), (),
-        NodeIdentity(MEMBER, 1, b""), cast("Any", None),
-    )  # fmt: skip
+        cast("Any", groups),
+        cast("Any", FakeControlClient()),
+        cast("Any", map_store),
+        (),
+        Lifecycle(NodeIdentity(MEMBER, 1, b""), Clock()),
+        cast("Any", None),
+    )
     task = asyncio.create_task(housekeeper.run())
     try:
         yield
@@ -183,10 +187,13 @@ async def test_new_leader_does_not_create_a_namespace_whose_tombstone_may_be_pur
         is_confirmed=False,
     )
     housekeeper = Housekeeper(
-        cast("Any", groups), cast("Any", None), cast("Any", map_store),
+        cast("Any", groups),
+        cast("Any", None),
+        cast("Any", map_store),
         (NamespaceSpec("default", "ns", OPAQUE, 1),),
-        NodeIdentity(MEMBER, 1, b""), Membership(map_store.map, MEMBER.name, Clock(), 3_000),
-    )  # fmt: skip
+        Lifecycle(NodeIdentity(MEMBER, 1, b""), Clock()),
+        Membership(map_store.map, MEMBER.name, Clock(), 3_000),
+    )
     await housekeeper._bootstrap()
     assert (Kind.CREATE_NAMESPACE in kinds) != is_purged
 

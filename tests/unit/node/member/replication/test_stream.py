@@ -42,6 +42,7 @@ async def stream() -> AsyncIterator[ReplicationStream]:
         fake_node().async_driver,
         lifecycle,
         membership,
+        follows=lambda _: True,
     )
     for number in range(6):
         made.offer(Replicate(SPACE, bytes([number]) * 64, 0, 2, 1, 10, overwrite=False))
