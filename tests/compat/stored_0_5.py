@@ -90,7 +90,7 @@ def write(cluster):
 def check_files(directory, release):
     """Read the files whose loss a running node would not show. A start replaces them."""
     state_dir = directory / HOST / "state"
-    cursors = ChangeHistory(None, state_dir, None, None, None)._load_cursors()
+    cursors = ChangeHistory(None, state_dir, None, None, None, None)._load_cursors()
     position = ("/epoch", "/number", "/pending", "/logged")  # in the hosts' log, from 0.6.0 on
     assert cursors.keys() == {"", *(PORTS if release == "0.5.0" else position)}
     last_use = LastUseFile(state_dir)
