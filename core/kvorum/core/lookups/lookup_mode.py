@@ -18,7 +18,7 @@ class LookupMode(enum.IntEnum):
     PEEK = 1
     """Report the blocks without refreshing them, and lease those before the first miss.
 
-    A node may decline the lease, and those of 0.2.0 and 0.3.0 always do.
+    A node may decline the lease.
     """
     RETAIN = 2
     """Refresh and lease the blocks and record the order of their segments; count no hit or miss."""

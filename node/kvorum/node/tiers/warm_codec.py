@@ -135,7 +135,7 @@ def decode_part(
 ) -> tuple[memoryview, tuple[int, ...], tuple[int, ...]] | None:
     """Return the raw bytes, sizes and checksums of encoded frames; None if they do not decode.
 
-    Nodes up to 0.6.0 compress a block by replacing its frames, as a client would.
+    Blocks that 0.6.0 or earlier compressed and stored have their frames replaced, as by a client.
     """
     if (shape := shape_of(fingerprint)) is None:
         return None

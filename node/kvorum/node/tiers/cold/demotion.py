@@ -298,7 +298,7 @@ class Demoter:
     def _recoded(self, one: Demotion) -> tuple[int, ...]:
         """Return `Record.recoded` for a block's copy. The warm tier makes one frame of each part.
 
-        Release 0.6.0 cannot read a compressed record, so only the codec `lossless` gets them.
+        Each read of a compressed record costs a decoding, so only the codec `lossless` gets them.
         """
         record = self._driver.engine.namespace(one.block.namespace) if one.is_recoded else None
         if record is None or record.policy.codec != CodecPolicy.LOSSLESS.number:
