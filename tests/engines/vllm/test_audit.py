@@ -16,11 +16,11 @@ import vllm
 
 from kvorum.client import Client
 from kvorum.client.engines.shared.audit import sampler
-from kvorum.client.engines.shared.audit.calls import AuditCalls
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.engines.vllm.tier import audit as tier_audit
+from kvorum.client.lowlevel.audit_calls import AuditCalls
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import ROOT

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum.cli import LocalCluster
 from kvorum.client import ClientSettings
-from kvorum.client.engines.shared.audit import calls
+from kvorum.client.lowlevel import audit_calls
 from kvorum.core.audit.ledger import MATCHES_MAX, Ledger
 from kvorum.core.errors import InvalidArgumentError, NamespaceNotFoundError, UnauthenticatedError
 from kvorum.tools.bench.certificates import Certificates
@@ -99,7 +99,7 @@ def test_invalid_reports_and_tokens_are_refused(connect):
 
 
 def test_matches_are_shared_within_a_namespace_and_a_limit(connect, monkeypatch):
-    monkeypatch.setattr(calls, "SHARE_S", 30.0)
+    monkeypatch.setattr(audit_calls, "SHARE_S", 30.0)
 
     def share(engines, matched=(), unknown=()):
         return engines.client.run(engines.calls.share_matches(matched, [WRITER], unknown))
@@ -110,7 +110,7 @@ def test_matches_are_shared_within_a_namespace_and_a_limit(connect, monkeypatch)
         second.report(WRITER)
         eventually(lambda: share(second, unknown=[5, MATCHES_MAX]) == {5})
         assert not share(other, unknown=[5])
-        monkeypatch.setattr(calls, "MATCHES_MAX", MATCHES_MAX + 1)
+        monkeypatch.setattr(audit_calls, "MATCHES_MAX", MATCHES_MAX + 1)
         assert not share(second, unknown=range(MATCHES_MAX + 1))  # the members refuse that
         second.client.core.operations.rpc.metadata = ()
         assert not share(second, unknown=[5])

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kvorum.cli import LocalCluster
-from kvorum.client.engines.shared.audit import calls
+from kvorum.client.lowlevel import audit_calls
 from kvorum.core.errors import KvorumError, UnavailableError
 from tests.integration.billing.test_durability import FREQUENT_SNAPSHOTS
 from tests.integration.cli.commands import SMALL
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def test_calls_fail_over_and_reads_need_no_quorum(monkeypatch):
-    monkeypatch.setattr(calls, "WAIT_S", 60.0)
+    monkeypatch.setattr(audit_calls, "WAIT_S", 60.0)
     with LocalCluster(SMALL) as cluster, auditor(cluster) as reporter:
         first, second, last = (member.name for member in cluster.members)
         version, _ = reporter.report(1, 11)

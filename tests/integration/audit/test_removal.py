@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
-from kvorum.client.engines.shared.audit.calls import AuditCalls
 from kvorum.client.engines.shared.audit.evidence import Evidence, Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks, Placed
 from kvorum.client.engines.shared.audit.link import AuditLink
+from kvorum.client.lowlevel.audit_calls import AuditCalls
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.audit.ledger import Ledger, Report
 from kvorum.core.audit.stamps import Stamp

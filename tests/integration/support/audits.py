@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 
 from kvorum.client import Client
-from kvorum.client.engines.shared.audit.calls import AuditCalls
+from kvorum.client.lowlevel.audit_calls import AuditCalls
 from kvorum.core.audit.ledger import Comparison, Opinion, Report
 from kvorum.core.errors import KvorumError
 from tests.integration.support.prompts import TIMEOUT_S

@@ -10,8 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.client.engines.shared.audit import calls, quarantine
 from kvorum.client.engines.shared.audit import link as audit_link
+from kvorum.client.engines.shared.audit import quarantine
+from kvorum.client.lowlevel import audit_calls
 from kvorum.core.audit.ledger import Comparison, Opinion, Report
 from tests.integration.support.audits import Auditor
 from tests.integration.support.settling import eventually
@@ -113,7 +114,7 @@ def forget(engine):
 def fleet(request, shared_cluster, monkeypatch):
     monkeypatch.setattr(audit_link, "_FIRST_LEDGER_WAIT_S", 60.0)
     monkeypatch.setattr(audit_link, "_DELETE_WAIT_S", 60.0)
-    for module in (calls, audit_link):
+    for module in (audit_calls, audit_link):
         monkeypatch.setattr(module, "SHARE_S", 30.0)
     monkeypatch.setattr(quarantine, "RETRY_S", 60.0)
     options = {"endpoints": shared_cluster.endpoints, "host": "host-0", "break_even": False}

@@ -14,9 +14,9 @@ from dataclasses import replace
 from typing import Final
 
 from kvorum.client.api.sync import Client
-from kvorum.client.engines.shared.audit.calls import SHARE_S, AuditCalls
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.lowlevel import access
+from kvorum.client.lowlevel.audit_calls import SHARE_S, AuditCalls
 from kvorum.core.audit.ledger import HEARTBEAT_S, OPINIONS_MAX, Ledger, Opinion, Report
 from kvorum.core.audit.rules import DISPUTES_MAX, awaits_report
 from kvorum.core.errors import KvorumError, UnavailableError

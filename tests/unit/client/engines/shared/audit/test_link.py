@@ -3,10 +3,10 @@
 import asyncio
 from collections import Counter
 
-from kvorum.client.engines.shared.audit.calls import WAIT_S
 from kvorum.client.engines.shared.audit.link import AuditLink
+from kvorum.client.lowlevel.audit_calls import WAIT_S
 from kvorum.core.audit.ledger import HEARTBEAT_S, Report
-from tests.unit.client.engines.shared.audit.test_calls import FakeClient, at
+from tests.unit.client.lowlevel.test_audit_calls import FakeClient, at
 from tests.unit.client.virtual import timed
 
 HOUR_S = 3_600

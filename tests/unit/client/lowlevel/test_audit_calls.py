@@ -3,7 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
-from kvorum.client.engines.shared.audit import calls
+from kvorum.client.lowlevel import audit_calls
 from kvorum.core.audit.ledger import Ledger
 from kvorum.core.errors import UnavailableError
 from kvorum.v1.audit_pb2 import WatchAuditResponse
@@ -28,7 +28,7 @@ class FakeClient:
         self.core = self.operations = self.rpc = self.audit = self
         self.use = self.link = self.on_error = lambda *_: self
         self.responses, self.called, self.meta = list(responses), [], FakeMetadata()
-        self.calls = calls.AuditCalls(self)
+        self.calls = audit_calls.AuditCalls(self)
 
     async def begin(self):
         return self.meta, 0.0
