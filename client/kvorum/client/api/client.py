@@ -13,7 +13,6 @@ from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.cluster.discovery import ClientTarget
 from kvorum.client.config import environment
 from kvorum.client.config.policy import (
-    DEFAULT_POLICY,
     Consistency,
     NamespacePolicy,
     check_consistency,
@@ -92,7 +91,7 @@ class AsyncClient:
         zone: str | None = None,
         token: str | Path | None = None,
         tls: Tls | None = None,
-        policy: NamespacePolicy = DEFAULT_POLICY,
+        policy: NamespacePolicy | None = None,
         create: bool = True,
         part: int = 0,
         writer: str | None = None,
@@ -107,8 +106,8 @@ class AsyncClient:
         if endpoints is None and zone is None:
             zone = environment.preferred_zone()
         endpoints, token, tls = environment.complete(endpoints, token, tls)
-        if policy is DEFAULT_POLICY and fingerprint.layout != "opaque":
-            policy = NamespacePolicy(locality="auto")
+        if policy is None:
+            policy = NamespacePolicy(locality=None if fingerprint.layout == "opaque" else "auto")
         target = ClientTarget(
             endpoints=calls.check_endpoints(
                 endpoints, token=None if token is None else str(token), tls=tls

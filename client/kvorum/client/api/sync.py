@@ -18,7 +18,7 @@ from typing import Any, Final, Self, TypeVar
 
 from kvorum.client.api.client import AsyncClient
 from kvorum.client.buffers.tensors import Into, Kv
-from kvorum.client.config.policy import DEFAULT_POLICY, Consistency, NamespacePolicy
+from kvorum.client.config.policy import Consistency, NamespacePolicy
 from kvorum.client.config.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.blocking.fetch import BlockingFetches
@@ -145,7 +145,7 @@ class Client:
         zone: str | None = None,
         token: str | Path | None = None,
         tls: Tls | None = None,
-        policy: NamespacePolicy = DEFAULT_POLICY,
+        policy: NamespacePolicy | None = None,
         create: bool = True,
         part: int = 0,
         writer: str | None = None,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, fields
-from functools import partial
+from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Final, Self, TypeVar
 
 from kvorum.core import limits
@@ -43,18 +42,6 @@ class Locality(enum.StrEnum):
     """The host node of each GPU host that uses it; see docs/design/hosts.md."""
 
 
-class _Unnamed(enum.StrEnum):
-    """The default of `locality`, which a policy then reports as `Locality.SPREAD`."""
-
-    SPREAD = "spread"
-
-
-class _PolicyBase:
-    """Holds what is not a field, so that `asdict`, `==` and `repr` stay as released."""
-
-    __slots__ = ("_is_unnamed",)
-
-
 _AT_WRITER: Final = (Locality.WRITER, Locality.LOCAL)
 _WRITER: Final = namespace_pb2.LOCALITY_WRITER
 _TIERS: Final = {
@@ -64,7 +51,7 @@ _TIERS: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamespacePolicy(_PolicyBase):
+class NamespacePolicy:
     """Storage policy, applied when a namespace is created. An existing namespace keeps its own.
 
     Attributes:
@@ -82,9 +69,9 @@ class NamespacePolicy(_PolicyBase):
         locality: "spread", "local", "writer", "host" or "auto"; see docs/design/zones.md. "local"
             and "writer" keep blocks in the zone that stored them, and need one replica on the
             eventual tier. "host" keeps them on host nodes. "auto" selects "host" if the cluster
-            has those, or else "local" if it has a cross-zone price. If it is not given, a new
-            namespace with a tensor layout gets "host" in a cluster with host nodes, and an update
-            keeps "host". Otherwise, and after `dataclasses.replace`, it is "spread".
+            has those, or else "local" if it has a cross-zone price. With None, a new namespace
+            with a tensor layout gets "host" in a cluster with host nodes, and an update keeps
+            "host". Otherwise None means "spread".
         prefer_latency: with "local" or "host", fetch hits from other zones even if recomputing is
             cheaper.
         host_lease_s: seconds for which a host node serves the namespace without the members, and so
@@ -103,14 +90,14 @@ class NamespacePolicy(_PolicyBase):
     codec: CodecPolicy | str = CodecPolicy.RAW
     adaptive_ttl: bool = False
     tier: Tier | str = "eventual"
-    locality: Locality | str = _Unnamed.SPREAD
+    locality: Locality | str | None = None
     prefer_latency: bool = False
     host_lease_s: float = setting(0.0, DURATION, 0, limits.HOST_LEASE_S_MAX)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tier", _one_of(Tier, self.tier, "tier"))
-        object.__setattr__(self, "_is_unnamed", self.locality is _Unnamed.SPREAD)
-        object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
+        if self.locality is not None:
+            object.__setattr__(self, "locality", _one_of(Locality, self.locality, "locality"))
         object.__setattr__(self, "codec", codec_policy_of(self.codec, "policy.codec"))
         check_fields(self, "policy.")
         if self.host_lease_s:
@@ -122,18 +109,6 @@ class NamespacePolicy(_PolicyBase):
         if self.locality in _AT_WRITER:
             replicas = self.replicas or int(self.locality is Locality.LOCAL)
             check_at_writer(replicas, is_strong=self.tier is Tier.STRONG, field="policy.locality")
-
-    @property
-    def names_locality(self) -> bool:
-        """Internal: whether `locality` was given."""
-        return not getattr(self, "_is_unnamed", False)
-
-    def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
-        # The default would copy only the fields, and so name the locality.
-        given = {one.name: getattr(self, one.name) for one in fields(self) if one.init}
-        if not self.names_locality:
-            del given["locality"]
-        return partial(type(self), **given), ()
 
     def to_message(self) -> namespace_pb2.NamespacePolicy:
         """Convert to the protobuf message."""
@@ -147,7 +122,7 @@ class NamespacePolicy(_PolicyBase):
             quota_bytes=self.quota_bytes,
             codec=namespace_pb2.CodecPolicy.Value(f"CODEC_POLICY_{codec.name}"),
             adaptive_ttl=self.adaptive_ttl,
-            locality=locality if self.names_locality else namespace_pb2.LOCALITY_UNSPECIFIED,
+            locality=locality if self.locality else namespace_pb2.LOCALITY_UNSPECIFIED,
             local=self.locality is Locality.LOCAL,
             prefer_latency=self.prefer_latency,
             auto_locality=self.locality is Locality.AUTO,
@@ -231,9 +206,6 @@ def _one_of(kind: type[OneT], value: str, name: str) -> OneT:
             field=f"policy.{name}",
             limit=" or ".join(one.value for one in kind),
         ) from error
-
-
-DEFAULT_POLICY: Final = NamespacePolicy()
 
 
 class Consistency(enum.StrEnum):

@@ -15,7 +15,7 @@ import msgspec
 from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins
 from kvorum.client.prompts.records import short_name
 from kvorum.client.prompts.similarity import Ids, SimilarRun, TfIdfIndex, terms_of
-from kvorum.core.config.settings import NUMBER, check_fields, convert_fields, setting
+from kvorum.core.config.settings import INTEGER, NUMBER, check_fields, setting
 from kvorum.core.errors import KvorumError
 from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.tokens import Tokens, token_array
@@ -42,15 +42,14 @@ class ContextSettings:
         idle_s: seconds without a request for its prefix after which a context is released.
     """
 
-    requests: int = setting(10, NUMBER, above=0, high=1 << 20)
+    requests: int = setting(10, INTEGER, 1, 1 << 20)
     jaccard: float = setting(0.85, NUMBER, above=0, high=1)
     cosine: float = setting(0.5, NUMBER, above=0, high=1)
-    quota_tokens: int = setting(32_768, NUMBER, above=0, high=1 << 20)
+    quota_tokens: int = setting(32_768, INTEGER, 1, 1 << 20)
     idle_s: float = 600.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "idle_s", check_duration(self.idle_s, "idle_s"))
-        convert_fields(self)
         check_fields(self)
 
 

@@ -7,10 +7,8 @@ reference and the Helm chart describe it. A class itself checks only relations, 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import MISSING, Field, field, fields, is_dataclass
-from decimal import Decimal
 from numbers import Real
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -187,27 +185,6 @@ def check_fields(settings: Any, prefix: str = "") -> None:  # noqa: ANN401  # a 
         is_unset = value is None and _is_optional(entry)
         if declared and not is_unset:
             object.__setattr__(settings, entry.name, _checked(value, declared, prefix + entry.name))
-
-
-def convert_fields(settings: Any) -> None:  # noqa: ANN401  # a dataclass
-    """Convert the arguments of numeric fields, for a class that was released without type checks.
-
-    None selects the default, a `Decimal` becomes a number, and a count is rounded down. A boolean
-    becomes a number too, but not a count. Call it before `check_fields`, which refuses all these.
-    """
-    for entry in fields(settings):
-        declared = entry.metadata.get(Declaration)
-        if declared is None or declared.kind.type not in (int, float):
-            continue
-        value = getattr(settings, entry.name)
-        if value is None and not _is_optional(entry):
-            value = entry.default
-        is_count = declared.kind.type is int
-        if isinstance(value, Decimal) or (isinstance(value, bool) and not is_count):
-            value = float(value)
-        if is_count and isinstance(value, float) and math.isfinite(value):
-            value = math.floor(value)
-        object.__setattr__(settings, entry.name, value)
 
 
 def require(settings: object, field: str, holds: object, limit: str) -> None:

@@ -1,7 +1,6 @@
 """Every setting is classified, and one that does not apply is named in a warning."""
 
-import pickle
-from dataclasses import fields, replace
+from dataclasses import fields
 
 import pytest
 
@@ -53,11 +52,3 @@ def test_a_node_warns_once_about_each_changed_setting_that_it_ignores(role, name
 def test_what_releases_rejected_is_still_rejected(kind, settings, field):
     with pytest.raises(InvalidArgumentError, match=f"have no {field}"):
         kind.member(NodeConfig(name="n", address="127.0.0.1:1", **settings))
-
-
-def test_a_policy_without_a_locality_stays_so_and_equals_a_spread_one():
-    copied = pickle.loads(pickle.dumps(NamespacePolicy(ttl_s=1)))  # noqa: S301  # our own
-    named = replace(copied, locality="spread")
-    assert (copied.names_locality, named.names_locality) == (False, True)
-    assert {copied} == {named}
-    assert copied.locality is named.locality

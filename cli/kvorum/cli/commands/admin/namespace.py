@@ -186,7 +186,7 @@ def update(
 def _updated(policy: NamespacePolicy, given: Mapping[str, Any]) -> NamespacePolicy:
     """Apply the flags of `update`; raises `UsageError` for one that would have no effect."""
     changes = dict(given)
-    locality = changes.get("locality", policy.locality)
+    locality: str = changes.get("locality", policy.locality or Locality.SPREAD)
     _check_flags(changes, locality)
     was_on_hosts = policy.locality == Locality.HOST
     replicas = changes.get("replicas", 0)

@@ -9,7 +9,6 @@ from kvorum.core.config.settings import (
     DURATION,
     NUMBER,
     check_fields,
-    convert_fields,
     require_order,
     setting,
 )
@@ -55,7 +54,6 @@ class GeneratorSettings:
     break_even: bool = True
 
     def __post_init__(self) -> None:
-        convert_fields(self)
         check_fields(self, "settings.")
         if self.fetch_min_s is not None:
             require_order(self, "settings.fetch_min_s", "fetch_deadline_s")
