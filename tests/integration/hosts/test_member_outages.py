@@ -121,5 +121,5 @@ def test_the_first_namespace_is_on_the_hosts_although_a_member_has_never_been_se
 
         eventually(create)
         cluster.restart(c.name)
-        namespace = administer(cluster, lambda admin: admin.get("first"))
+        namespace = administer(cluster, lambda admin: admin.namespace("first", tenant="default"))
     assert namespace.policy.locality == "host"

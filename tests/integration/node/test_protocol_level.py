@@ -112,5 +112,5 @@ async def test_a_new_member_below_the_level_cannot_join():
             patch.object(join, "PROTOCOL_LEVEL", 0),
             pytest.raises(ProtocolVersionError, match="new supports protocol level 0"),
         ):
-            await admit(file, nodes[0].address)
+            await admit(file, nodes[0])
         assert not nodes[0]._map_store.map.has_member("new")
