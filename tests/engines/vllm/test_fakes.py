@@ -15,6 +15,7 @@ from vllm.lora.request import LoRARequest
 
 from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.vllm import messages
+from kvorum.client.engines.vllm.direct.messages import Results, Transfers
 from kvorum.client.engines.vllm.finite import FiniteCheck
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.pages import PagedKv
@@ -258,9 +259,9 @@ def test_vllm_accepts_the_messages_of_a_connector(originals):
     page = messages.PageFormat("cpu", "LBNHC", [], [], 1, 1, "host", prefix_caching=True)
     for message, kind in (
         (page, base.KVConnectorHandshakeMetadata),
-        (messages.Transfers(None, [], []), base.KVConnectorMetadata),
+        (Transfers(None, [], []), base.KVConnectorMetadata),
         (messages.Handshake({(0, 0): page}), base.KVConnectorWorkerMetadata),
-        (messages.Results(), base.KVConnectorWorkerMetadata),
+        (Results(), base.KVConnectorWorkerMetadata),
     ):
         assert isinstance(pickle.loads(pickle.dumps(message)), kind)  # noqa: S301  # our own
         assert not [name for name in vars(kind) if name[0] != "_" and not hasattr(message, name)]

@@ -8,7 +8,6 @@ import pytest
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.transport.bulk import put
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
-from kvorum.wire.connections import connection
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S, load
 from tests.integration.support.values import OPAQUE, draw_bytes, draw_tokens
@@ -61,8 +60,7 @@ def test_blocks_go_straight_to_the_staging_area(site, count, block_bytes, copies
     assert pages.copies == copies
 
 
-@pytest.mark.parametrize("has_node_checksums", [True, False], ids=["current node", "older node"])
-def test_only_one_side_computes_the_checksums(site, monkeypatch, has_node_checksums):
+def test_only_the_node_computes_the_checksums(site, monkeypatch):
     sent, pack_put = [], put.pack_put
 
     def record(items, *arguments):
@@ -70,13 +68,11 @@ def test_only_one_side_computes_the_checksums(site, monkeypatch, has_node_checks
         return pack_put(items, *arguments)
 
     monkeypatch.setattr(put, "pack_put", record)
-    if not has_node_checksums:
-        monkeypatch.setattr(connection, "NODE_CHECKSUMS", 0)
     pages = Pages(3, MIB)
     with connected(site) as client:
         pages.check_store(client)  # whose fetch verifies them
         assert client.store(pages.tokens, pages.deferred()).already_stored == 3
-    assert [one == bytes(4) for one in sent] == [has_node_checksums] * 6
+    assert sent == [bytes(4)] * 6
 
 
 def test_the_ranks_of_an_engine_store_their_parts(site):
