@@ -277,7 +277,7 @@ def check_new_origin(model, endpoint, kinds):
     side = engine.scheduler.connector._scheduler
     side.provenance.adapters.is_enabled = True
     side.provenance.adapters.refresh = lambda **_: None
-    start_load = side._start_load
+    start_load = side.load_policy.start_load
 
     def invalidate_once(*arguments):
         if not loads:
@@ -285,7 +285,7 @@ def check_new_origin(model, endpoint, kinds):
         loads.append(arguments)
         return start_load(*arguments)
 
-    side._start_load = invalidate_once
+    side.load_policy.start_load = invalidate_once
     return engine.serve(prompt) == 640 and len(loads) == 2
 
 

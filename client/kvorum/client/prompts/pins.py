@@ -51,8 +51,7 @@ class Pin(msgspec.Struct, frozen=True):
         external: leading blocks that were already pinned by other means, and stay pinned.
         used_at: Unix time of a shared context's last use; None for a permanent pin.
         terms: a shared context's hashed terms.
-        staged_at: `_STAGED_S` before the entry expires, as a Unix time; 0 for never. Workers of
-            0.2.0 expire such an entry too, whereas they would drop a new field.
+        staged_at: `_STAGED_S` before the entry expires, as a Unix time; 0 for never.
     """
 
     keys: list[bytes]
