@@ -103,6 +103,7 @@ def test_the_status_page_is_the_members_although_its_default_port_is_taken():
             assert b"kvorum_" in connection.getresponse().read()
 
 
+@pytest.mark.slow
 def test_nodes_that_die_are_restarted_and_a_running_client_continues():
     with up(*FIRST) as running, connect(running) as client:
         fill(running)
