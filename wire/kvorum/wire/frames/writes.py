@@ -180,7 +180,7 @@ def with_store_bytes(body: bytes, size: int) -> bytes:
 
 
 def store_bytes_of(body: bytes) -> int:
-    """Invert `with_store_bytes` for a valid response; 0 from nodes up to release 0.3."""
+    """Invert `with_store_bytes` for a valid response."""
     return int.from_bytes(body[_STORE_BYTES], "little")
 
 
