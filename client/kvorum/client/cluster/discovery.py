@@ -218,7 +218,7 @@ class ClientTarget:
         """Whether a new namespace goes to the host nodes if there are any."""
         if self.policy.tier is Tier.STRONG:
             return False
-        if self.policy.locality is not None:
+        if self.policy.names_locality:
             return self.policy.locality is Locality.AUTO
         return self.fingerprint.layout != "opaque"
 

@@ -110,6 +110,11 @@ class NamespacePolicy:
             replicas = self.replicas or int(self.locality is Locality.LOCAL)
             check_at_writer(replicas, is_strong=self.tier is Tier.STRONG, field="policy.locality")
 
+    @property
+    def names_locality(self) -> bool:
+        """Internal: whether it sets the locality, instead of leaving that to the cluster."""
+        return self.locality is not None
+
     def to_message(self) -> namespace_pb2.NamespacePolicy:
         """Convert to the protobuf message."""
         codec = codec_policy_of(self.codec, "policy.codec")
@@ -122,7 +127,7 @@ class NamespacePolicy:
             quota_bytes=self.quota_bytes,
             codec=namespace_pb2.CodecPolicy.Value(f"CODEC_POLICY_{codec.name}"),
             adaptive_ttl=self.adaptive_ttl,
-            locality=locality if self.locality else namespace_pb2.LOCALITY_UNSPECIFIED,
+            locality=locality if self.names_locality else namespace_pb2.LOCALITY_UNSPECIFIED,
             local=self.locality is Locality.LOCAL,
             prefer_latency=self.prefer_latency,
             auto_locality=self.locality is Locality.AUTO,
