@@ -130,7 +130,7 @@ def check_compressed_blocks(cluster, single):
             )
             fetched = client.fetch(hit, deadline_s=TIMEOUT_S)
             assert list(map(bytes, fetched.blocks)) == _blocks(element_type)
-    assert _disk_saved_bytes(cluster, single)
+    eventually(lambda: _disk_saved_bytes(cluster, single), "the host's next report")
 
 
 def check_blocks_and_pins(_cluster, single):
