@@ -8,7 +8,9 @@ pytest.importorskip("vllm")
 
 from vllm.config import MultiModalConfig
 
+from kvorum.client import MediaHash
 from kvorum.client.engines.vllm import identity
+from kvorum.client.engines.vllm.provenance.request_keys import request_keys
 from kvorum.client.engines.vllm.weights import digest
 
 
@@ -34,12 +36,12 @@ def media_hash(**options):
     request = SimpleNamespace(
         prompt_embeds=None, resumable=False, cache_salt=None, mm_features=[video]
     )
-    return identity.request_keys(config_of(**options)).extras(request).media[0]
+    return request_keys(config_of(**options)).extras(request).media[0]
 
 
 def test_defaults_add_nothing():
     assert not identity._encoder_settings(MultiModalConfig(video_pruning_rate=0.5))
-    assert media_hash(media_io_kwargs={"video": {}}) == identity.MediaHash(0, 9, digest("video"))
+    assert media_hash(media_io_kwargs={"video": {}}) == MediaHash(0, 9, digest("video"))
 
 
 def test_the_pruning_method_counts_only_if_videos_are_pruned():

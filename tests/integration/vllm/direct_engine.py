@@ -23,10 +23,11 @@ from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.direct.scheduler import Scheduler
 from kvorum.client.engines.vllm.direct.step_calls import StepCalls
 from kvorum.client.engines.vllm.direct.worker import Worker
-from kvorum.client.engines.vllm.identity import RequestKeys, block_tokens_of
+from kvorum.client.engines.vllm.identity import block_tokens_of
 from kvorum.client.engines.vllm.messages import Session
 from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.provenance import adapter_files
+from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor

@@ -23,11 +23,11 @@ from kvorum.client.engines.shared.shared_files import SharedFiles
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
-from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
+from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups

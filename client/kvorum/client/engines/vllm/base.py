@@ -45,6 +45,7 @@ from kvorum.client.engines.vllm.page_formats import page_format
 from kvorum.client.engines.vllm.planning.planner import EngineContext, Planner
 from kvorum.client.engines.vllm.precision import arithmetic_bits
 from kvorum.client.engines.vllm.provenance.held_adapters import held_adapters
+from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys, request_keys
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor, WeightsId
 from kvorum.client.engines.vllm.weights import digest
@@ -127,7 +128,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         is_off = not all(page.prefix_caching for page in metadata.values())
         if is_off and vllm.envs.VLLM_BATCH_INVARIANT:
             reason = "vLLM turns prefix caching off for batch invariance"
-        keys = identity.request_keys(self._vllm_config, reason)
+        keys = request_keys(self._vllm_config, reason)
         release = self._options.compatible_release
         earlier = release and identity.stored_fingerprints(
             self._vllm_config, self._options, self._monitor.revision, release
@@ -155,7 +156,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
             _LOG.warning("every request bypasses Kvorum: %s", reason)
 
     def _start_scheduler(
-        self, formats: Formats, keys: identity.RequestKeys, auditor: Auditor
+        self, formats: Formats, keys: RequestKeys, auditor: Auditor
     ) -> tuple[SchedulerSide, str]:
         config, monitor = self._vllm_config, self._monitor
         is_alone = config.parallel_config.data_parallel_size == 1

@@ -13,11 +13,11 @@ from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy
 from kvorum.client.engines.vllm.planning.reports import OnceLog, Tracer
+from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
 from kvorum.client.engines.vllm.request_state import Found, LoadPhase, Lookup, Phase, RequestState
 from kvorum.client.engines.vllm.waiting.prefetch import DELAYED_REQUESTS_MAX
 from kvorum.client.monitoring.metrics import Unloaded

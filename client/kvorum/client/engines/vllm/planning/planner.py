@@ -24,13 +24,13 @@ from typing import Any, Final, Generic, NamedTuple, Protocol
 from kvorum.client import Client, Fingerprint
 from kvorum.client.engines.shared.sources import count_by_source
 from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.identity import RequestKeys
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.actions import ParamsReader, RequestActions
 from kvorum.client.engines.vllm.planning.lookups import BackgroundLookups, HitFinder
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy, SavePolicy
 from kvorum.client.engines.vllm.planning.reports import RequestMeter, TokenReport, Tracer
 from kvorum.client.engines.vllm.provenance.origins import Origin
+from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.provenance.transfer_params import unknown_param
 from kvorum.client.engines.vllm.request_state import Audit, Found, LoadPhase, Phase, RequestState
