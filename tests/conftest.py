@@ -25,6 +25,7 @@ SERIAL_GROUPS = {
     "share clusters": ("tests/integration/classes/",),
     "share a cluster with host nodes": (
         "tests/integration/localities/",
+        "tests/integration/resp/test_transactions.py",
         "tests/integration/vllm/",
     ),
     "share a billing cluster": ("tests/integration/billing/",),

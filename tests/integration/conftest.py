@@ -10,7 +10,7 @@ from tests.integration.support.usage import with_admin
 
 @pytest.fixture(scope="session")
 def shared_nodes():
-    settings = LocalSettings(hosts=2, drain_s=0.1, node_flags={"memory": "256MiB"})
+    settings = LocalSettings(hosts=2, resp=True, drain_s=0.1, node_flags={"memory": "256MiB"})
     with LocalCluster(settings) as running:
         yield running
 

@@ -78,6 +78,7 @@ class KeyOperation(_message.Message):
     CURSOR_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     FIRST_CHUNK_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
     action: Global___KeyAction.ValueType
     """What it does."""
     key: _builtins.bytes
@@ -94,6 +95,8 @@ class KeyOperation(_message.Message):
     """Size of the value, up to 64 MiB."""
     first_chunk: _builtins.bytes
     """First chunk of the value, up to 1 MiB."""
+    expires_ms: _builtins.int
+    """The new expiry time in Unix ms, if the command gave one. It takes precedence over `ttl_ms`."""
     def __init__(
         self,
         *,
@@ -105,20 +108,72 @@ class KeyOperation(_message.Message):
         cursor: _builtins.int = ...,
         size_bytes: _builtins.int = ...,
         first_chunk: _builtins.bytes = ...,
+        expires_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_ttl_ms", b"_ttl_ms", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_ms", b"_expires_ms", "_ttl_ms", b"_ttl_ms", "expires_ms", b"expires_ms", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ttl_ms", b"_ttl_ms", "action", b"action", "cursor", b"cursor", "first_chunk", b"first_chunk", "key", b"key", "options", b"options", "size_bytes", b"size_bytes", "slot", b"slot", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_ms", b"_expires_ms", "_ttl_ms", b"_ttl_ms", "action", b"action", "cursor", b"cursor", "expires_ms", b"expires_ms", "first_chunk", b"first_chunk", "key", b"key", "options", b"options", "size_bytes", b"size_bytes", "slot", b"slot", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expires_ms: _TypeAlias = _typing.Literal["expires_ms"]  # noqa: Y015
+    _WhichOneofArgType__expires_ms: _TypeAlias = _typing.Literal["_expires_ms", b"_expires_ms"]  # noqa: Y015
     _WhichOneofReturnType__ttl_ms: _TypeAlias = _typing.Literal["ttl_ms"]  # noqa: Y015
     _WhichOneofArgType__ttl_ms: _TypeAlias = _typing.Literal["_ttl_ms", b"_ttl_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_ms) -> _WhichOneofReturnType__expires_ms | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_ms) -> _WhichOneofReturnType__ttl_ms | None: ...
 
 Global___KeyOperation: _TypeAlias = KeyOperation  # noqa: Y015
 
 @_typing.final
+class DatabaseLocks(_message.Message):
+    """The locks that a transaction needs in one database."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    READ_SLOTS_FIELD_NUMBER: _builtins.int
+    WRITTEN_SLOTS_FIELD_NUMBER: _builtins.int
+    WHOLE_FIELD_NUMBER: _builtins.int
+    LARGEST_BYTES_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """Name of the namespace."""
+    created: _builtins.int
+    """As in `ForwardRequest`."""
+    whole: _builtins.bool
+    """Lock the whole database exclusively."""
+    largest_bytes: _builtins.int
+    """Size of the largest key and value to be stored. If that cannot fit, the locks are refused."""
+    @_builtins.property
+    def read_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Slots to share with other readers."""
+
+    @_builtins.property
+    def written_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Slots to lock exclusively."""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        created: _builtins.int = ...,
+        read_slots: _abc.Iterable[_builtins.int] | None = ...,
+        written_slots: _abc.Iterable[_builtins.int] | None = ...,
+        whole: _builtins.bool = ...,
+        largest_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "largest_bytes", b"largest_bytes", "namespace", b"namespace", "read_slots", b"read_slots", "whole", b"whole", "written_slots", b"written_slots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DatabaseLocks: _TypeAlias = DatabaseLocks  # noqa: Y015
+
+@_typing.final
 class ForwardRequest(_message.Message):
-    """A batch of operations, or only `payload`."""
+    """A batch of operations, a request for locks, or only `payload`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -129,6 +184,9 @@ class ForwardRequest(_message.Message):
     OPERATIONS_FIELD_NUMBER: _builtins.int
     INLINE_BYTES_FIELD_NUMBER: _builtins.int
     LAST_RESORT_FIELD_NUMBER: _builtins.int
+    LOCKS_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
+    UNLOCK_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Name of the tenant."""
@@ -140,6 +198,12 @@ class ForwardRequest(_message.Message):
     """Size of the largest value to return, up to 64 MiB."""
     last_resort: _builtins.bool
     """Execute the batch even while draining or refilling, because no other member does."""
+    sender: _builtins.str
+    """With `locks`: the name of the member that sends them."""
+    unlock: _builtins.bool
+    """Release the stream's locks after this batch, which may be empty. They are kept if a value was
+    too large to return.
+    """
     payload: _builtins.bytes
     """Next chunk of a value, up to 1 MiB."""
     @_builtins.property
@@ -149,6 +213,10 @@ class ForwardRequest(_message.Message):
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyOperation]:
         """Up to 128 operations. Those on one key are executed in order."""
+
+    @_builtins.property
+    def locks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatabaseLocks]:
+        """In place of a batch: the locks to take for this stream, in up to 16 databases."""
 
     def __init__(
         self,
@@ -160,11 +228,14 @@ class ForwardRequest(_message.Message):
         operations: _abc.Iterable[Global___KeyOperation] | None = ...,
         inline_bytes: _builtins.int = ...,
         last_resort: _builtins.bool = ...,
+        locks: _abc.Iterable[Global___DatabaseLocks] | None = ...,
+        sender: _builtins.str = ...,
+        unlock: _builtins.bool = ...,
         payload: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "created", b"created", "inline_bytes", b"inline_bytes", "last_resort", b"last_resort", "namespace", b"namespace", "operations", b"operations", "payload", b"payload", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "created", b"created", "inline_bytes", b"inline_bytes", "last_resort", b"last_resort", "locks", b"locks", "namespace", b"namespace", "operations", b"operations", "payload", b"payload", "sender", b"sender", "tenant", b"tenant", "unlock", b"unlock"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -243,7 +314,7 @@ class ForwardResponse(_message.Message):
 
     @_builtins.property
     def refusal(self) -> _common_pb2.ErrorDetail:
-        """Why no operation was executed."""
+        """Why no operation was executed, or no lock was taken."""
 
     def __init__(
         self,

@@ -49,6 +49,9 @@ class RespServiceServicer(object):
     def Forward(self, request_iterator, context):
         """Executes batches, one at a time. A batch and its response are each one message, followed by a
         message for each further chunk of their values. Needs the peer token.
+
+        A transaction sends `locks` and then its batches. The locks end with `unlock`, with the stream,
+        or when `sender` is marked down. Transactions need protocol level 1.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -36,6 +36,9 @@ class RespServiceStub:
     Forward: _grpc.StreamStreamMultiCallable[_resp_pb2.ForwardRequest, _resp_pb2.ForwardResponse]
     """Executes batches, one at a time. A batch and its response are each one message, followed by a
     message for each further chunk of their values. Needs the peer token.
+
+    A transaction sends `locks` and then its batches. The locks end with `unlock`, with the stream,
+    or when `sender` is marked down. Transactions need protocol level 1.
     """
 
 @_typing.type_check_only
@@ -46,6 +49,9 @@ class RespServiceAsyncStub(RespServiceStub):
     Forward: _aio.StreamStreamMultiCallable[_resp_pb2.ForwardRequest, _resp_pb2.ForwardResponse]  # type: ignore[assignment]
     """Executes batches, one at a time. A batch and its response are each one message, followed by a
     message for each further chunk of their values. Needs the peer token.
+
+    A transaction sends `locks` and then its batches. The locks end with `unlock`, with the stream,
+    or when `sender` is marked down. Transactions need protocol level 1.
     """
 
 class RespServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -59,6 +65,9 @@ class RespServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_resp_pb2.ForwardResponse], _abc.AsyncIterator[_resp_pb2.ForwardResponse]]:
         """Executes batches, one at a time. A batch and its response are each one message, followed by a
         message for each further chunk of their values. Needs the peer token.
+
+        A transaction sends `locks` and then its batches. The locks end with `unlock`, with the stream,
+        or when `sender` is marked down. Transactions need protocol level 1.
         """
 
 def add_RespServiceServicer_to_server(servicer: RespServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

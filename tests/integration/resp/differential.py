@@ -123,6 +123,7 @@ class Commands:
     def pipeline(self):
         commands = [self.one() for _ in range(self.random.choice([1, 1, 1, 3, 10, 30]))]
         if self.random.random() < 0.15:
+            commands = [one for one in commands if one[0] != "AUTH"]  # only Redis queues it
             commands = [["MULTI"], *commands, [self.random.choice(["EXEC"] * 3 + ["DISCARD"])]]
         return commands + self.random.choice([[]] * 30 + [[["EXEC"]], [["DISCARD"]]])
 

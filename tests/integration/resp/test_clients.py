@@ -195,6 +195,7 @@ def test_oversize_requests_are_refused_and_the_connection_stays_usable(wire):
     assert "request is too large" in wire.call("SET", "k", bytes(REQUEST_BYTES_MAX)).text
     assert "part_max" in wire.call("SET", "k", bytes(16 * MIB)).text
     assert "key is too long" in wire.call("MSET", "k", "new", bytes(4097), "v").text
+    assert "part_max" in wire.call("MSET", "k", "new", "large", bytes(16 * MIB)).text
     assert wire.call("GET", "k") == b"old"
 
 

@@ -6,6 +6,7 @@ import csv
 import os
 import random
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -146,6 +147,51 @@ def test_a_graceful_restart_hides_no_write(cluster):
             write_and_check(wire, b"%d" % number)
         restart.result()
         check_all(wire, b"%d" % number)
+
+
+def swap_all(wire, value):
+    """Write all keys in one transaction, and return their one previous value."""
+    commands = [("MULTI",), ("MGET", *KEYS), *(("SET", key, value) for key in KEYS), ("EXEC",)]
+    previous, *written = wire.pipeline(commands)[-1]
+    assert written == ["OK"] * len(KEYS)
+    (found,) = set(previous)
+    return found
+
+
+def test_a_graceful_restart_fails_and_splits_no_transaction(cluster):
+    """Also the node that restarts has a client, which loses its connection."""
+
+    def swap_until_closed():
+        with suppress(ConnectionError), Wire(cluster.resp_endpoints[0]) as wire:
+            while not restart.done():
+                swap_all(wire, b"restarting")
+
+    with Wire(cluster.resp_endpoints[3]) as wire, ThreadPoolExecutor(2) as pool:
+        swap_all(wire, b"before")
+        name = cluster.members[0].name
+        restart = pool.submit(lambda: (cluster.restart(name), wait_ready(cluster)))
+        other = pool.submit(swap_until_closed)
+        while not other.done():
+            swap_all(wire, b"staying")
+        other.result()
+        restart.result()
+        assert swap_all(wire, b"after") in (b"restarting", b"staying")
+
+
+@in_ci
+def test_the_locks_of_a_hung_node_are_released(cluster):
+    """Its transaction waits for a client that does not receive."""
+    with Wire(cluster.resp_endpoints[0]) as wire, Wire(cluster.resp_endpoints[3]) as slow:
+        assert wire.call("SET", "large", bytes(4 * MIB)) == "OK"
+        slow.socket.sendall(request("MGET", *["large"] * 200, *KEYS))
+        slow.socket.recv(1)
+        cluster.pause(cluster.members[3].name)
+        try:
+            write_and_check(wire, b"during")
+        finally:
+            cluster.resume(cluster.members[3].name)
+    wait_ready(cluster)
+    wait_replicated(cluster)
 
 
 def test_keys_are_served_while_their_slots_migrate(cluster):

@@ -188,7 +188,7 @@ def make_server(
     server.add_generic_rpc_handlers(
         [grpc.method_handlers_generic_handler("kvorum.v1.HostService", pins)]
     )
-    resp = RespService(deps.node.authorizer, deps.keys)
+    resp = RespService(deps.node.authorizer, deps.keys, deps.membership)
     resp.add_to(server)
     usage_pb2_grpc.add_UsageServiceServicer_to_server(usage, server)
     audit = AuditService(deps.node, deps.audit)

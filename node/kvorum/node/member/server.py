@@ -381,7 +381,7 @@ class Node:
             _LOG.info("node serving: name=%s address=%s", name, self.address)
             if ready is not None:
                 ready(name, self.address)
-            await self._run(child)
+            await self._run(child, deps.keys)
         finally:
             self._http.close()
             resp.close()
@@ -391,13 +391,13 @@ class Node:
             await self._strong.close()
             await server.stop(STOP_GRACE_S)
 
-    async def _run(self, child: DataProcessHandle) -> None:
+    async def _run(self, child: DataProcessHandle, keys: KeyStore) -> None:
         """Run the background tasks until the node stops or the data process fails."""
         async with asyncio.TaskGroup() as group:
             tasks = [
                 group.create_task(worker.run(), name=name) for name, worker in self._workers.items()
             ]
-            tasks.append(group.create_task(self._drain_and_stop(), name="end"))
+            tasks.append(group.create_task(self._drain_and_stop(keys), name="end"))
             watching = asyncio.ensure_future(child.watch())
             stopping = asyncio.ensure_future(self._stopping.wait())
             try:
@@ -548,9 +548,10 @@ class Node:
             self.stop()
         self._draining.set()
 
-    async def _drain_and_stop(self) -> None:
+    async def _drain_and_stop(self, keys: KeyStore) -> None:
         await self._draining.wait()
         await self.drain()
+        await keys.finish_transactions()
         self.stop()
 
     def stop(self) -> None:

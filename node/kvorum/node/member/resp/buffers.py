@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
 from kvorum.node.member.resp.protocol import REQUEST_BYTES_MAX
@@ -19,6 +19,8 @@ SMALL_BYTES_MAX: Final = 128 << 10
 """A RESP request or reply that does not count against the node's limits."""
 SEND_S_MAX: Final = 30.0
 """Time for a RESP client to receive 1 MiB, after which it is disconnected."""
+TRANSACTION_SEND_S_MAX: Final = 60.0
+"""Time for which a RESP transaction waits for its client to receive, while it locks its keys."""
 
 _QUEUE_ENTRY_BYTES: Final = 256
 
@@ -119,20 +121,61 @@ class Outbox:
         self._own_budget = MemoryBudget(UNSENT_BYTES_MAX)
         self._reserved_bytes = 0  # of the node's budget
         self._queue: asyncio.Queue[tuple[list[bytes], int]] = asyncio.Queue()
+        self._deferred_until_s: float | None = None
+        self._deferred_error: OSError | None = None
+        self._reserving: asyncio.Timeout | None = None
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether replies are discarded; see `deferring_errors`."""
+        return self._deferred_error is not None
 
     @property
     def is_idle(self) -> bool:
         """Whether the socket has accepted all replies so far."""
         return not self._reserved_bytes and not self._writer.transport.get_write_buffer_size()
 
+    @contextlib.contextmanager
+    def deferring_errors(self) -> Iterator[None]:
+        """Let a transaction finish without a client that is gone or too slow.
+
+        Raises:
+            OSError: at the exit, if replies were discarded. The connection must be closed.
+        """
+        self._deferred_until_s = asyncio.get_running_loop().time() + TRANSACTION_SEND_S_MAX
+        try:
+            yield
+        finally:
+            self._deferred_until_s = None
+        if self._deferred_error is not None:
+            raise self._deferred_error
+
+    def abort(self, error: OSError) -> None:
+        """Raise `error`. Within `deferring_errors`, discard all further replies instead."""
+        if self._deferred_until_s is None:
+            raise error
+        self._deferred_error = self._deferred_error or error
+        if self._reserving is not None and not self._reserving.expired():
+            self._reserving.reschedule(0)
+
     async def reserve(self, size: int) -> None:
         """Wait for memory for a reply. Pass it on to `send`, or `release` it."""
-        await self._own_budget.acquire(size)
-        await self._node_budget.acquire(size)
-        self._reserved_bytes += size
+        if self.is_aborted:
+            return
+        try:
+            async with asyncio.timeout_at(self._deferred_until_s) as self._reserving:
+                await self._own_budget.acquire(size)
+                await self._node_budget.acquire(size)
+                self._reserved_bytes += size
+        except TimeoutError as error:
+            self.abort(error)
+        finally:
+            self._reserving = None
 
     def release(self, size: int) -> None:
         """Release reserved memory."""
+        if self.is_aborted:  # it may not have been reserved, so it is left to `close`
+            return
         self._reserved_bytes -= size
         self._own_budget.release(size)
         self._node_budget.release(size)
@@ -142,14 +185,15 @@ class Outbox:
         if not reserved_bytes:
             size, transport = sum(map(len, pieces)), self._writer.transport
             if transport.is_closing():
-                raise ConnectionResetError
+                self.abort(ConnectionResetError())
             if size <= 2 * SMALL_BYTES_MAX:
                 pieces = [b"".join(pieces)]
-                if self.is_idle:
+                if self.is_idle and not self.is_aborted:
                     transport.write(pieces[0])
                     return
             await self.reserve(reserved_bytes := size + _QUEUE_ENTRY_BYTES)
-        self._queue.put_nowait((pieces, reserved_bytes))
+        if not self.is_aborted:
+            self._queue.put_nowait((pieces, reserved_bytes))
 
     async def run(self) -> None:
         """Send the queued replies until cancelled.
@@ -176,4 +220,5 @@ class Outbox:
 
     def close(self) -> None:
         """Release all memory. Call it after `run` has ended."""
-        self.release(self._reserved_bytes)
+        self._node_budget.release(self._reserved_bytes)
+        self._reserved_bytes = 0

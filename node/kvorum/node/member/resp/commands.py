@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import slot_of
+from kvorum.node.member.resp.buffers import SMALL_BYTES_MAX
 from kvorum.node.member.resp.operations import (
     KEY_BYTES_MAX,
     NO_EXPIRY,
@@ -37,6 +38,8 @@ PATTERN_BYTES_MAX: Final = 1 << 10
 """A pattern of SCAN or CONFIG GET."""
 
 SYNTAX_ERROR: Final = "ERR syntax error"
+_REPLY_BYTES: Final = 64
+"""Memory of a reply, besides its value."""
 _UNITS_MS: Final = {b"EX": 1_000, b"PX": 1, b"EXAT": 1_000, b"PXAT": 1}
 _GLOB_TOKEN: Final = re.compile(rb"\\.|\[\^?(?:\\.|[^]]-.|[^]])*+]?|.", re.DOTALL)
 _GLOB_MEMBER: Final = re.compile(rb"\\(.)|([^]])-(.)|([^]])", re.DOTALL)
@@ -66,10 +69,13 @@ class KeyCommand(NamedTuple):
     writes: bool = False
     key_step: int = 0
 
+    def keys(self, request: Request) -> list[bytes]:
+        """Return the keys that a request names."""
+        return request.words[1 :: self.key_step] if self.key_step else request.words[1:2]
+
     def steps(self, request: Request, now_ms: int) -> Iterator[Step]:
         """Check the keys and translate the request."""
-        keys = request.words[1 :: self.key_step] if self.key_step else request.words[1:2]
-        if max(map(len, keys)) > KEY_BYTES_MAX:
+        if max(map(len, self.keys(request))) > KEY_BYTES_MAX:
             raise CommandError(f"ERR key is too long; limit: {KEY_BYTES_MAX} bytes")
         return self.translate(request, now_ms)
 
@@ -142,9 +148,28 @@ def _each(action: Action) -> Translate:
 
 
 def _mget(request: Request, _: int) -> Iterator[Step]:
-    yield constant(ArrayStart(len(request.words) - 1))
+    """Hold back the start of the array, so that a failure is an error and not one of its values."""
+    held: list[Reply] = [ArrayStart(len(request.words) - 1)]
+    held_bytes = 0
+    error: KvorumError | None = None
+
+    def add(result: Result) -> list[Reply]:
+        nonlocal held, held_bytes, error
+        if held_bytes > SMALL_BYTES_MAX:  # the array has started
+            return [result.error or _value(result)]
+        error = error or result.error
+        if error is not None:
+            return []
+        held.append(_value(result))
+        held_bytes += result.size + _REPLY_BYTES
+        if held_bytes <= SMALL_BYTES_MAX:
+            return []
+        start, held = held, []
+        return start
+
     for key in request.words[1:]:
-        yield _step(_operation(Action.GET, key), _value)
+        yield Step(_operation(Action.GET, key), add)
+    yield Step(None, lambda _: [error] if error else held)
 
 
 def _mset(request: Request, _: int) -> Iterator[Step]:
@@ -183,7 +208,10 @@ def _set(request: Request, now_ms: int) -> Iterator[Step]:
     ttl_ms = _ttl_ms(request, amount, unit, now_ms) if unit else None
     key, value = request.words[1], request.value(2)
     reply = _value if Option.GET in options else _stored
-    yield _step(_operation(Action.SET, key, options, ttl_ms, value), reply)
+    write = _operation(Action.SET, key, options, ttl_ms, value)
+    if ttl_ms is not None and unit.endswith(b"AT"):  # a delay on its way must not move that time
+        write = write._replace(expires_ms=now_ms + ttl_ms)
+    yield _step(write, reply)
 
 
 def _setex(unit: bytes, request: Request, now_ms: int) -> Iterator[Step]:

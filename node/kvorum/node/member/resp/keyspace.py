@@ -11,17 +11,19 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.consensus.machines.command import Kind, Outcome
 from kvorum.consensus.machines.control.commands import bump_generation, create_namespace
 from kvorum.core import limits
 from kvorum.core.errors import (
+    DeadlineError,
     DrainingError,
     KvorumError,
     NamespaceConflictError,
     OutcomeUnknownError,
+    QuotaError,
     TooLargeError,
     UnavailableError,
 )
@@ -38,23 +40,26 @@ from kvorum.node.member.resp.operations import (
     WRITES,
     Action,
     Batch,
+    DatabaseLocks,
     Operation,
     Option,
     Result,
 )
 from kvorum.node.member.resp.store import KeyStore
+from kvorum.node.member.resp.transaction import Access, Footprint, Transaction
+from kvorum.node.runtime.clock import Clock
 from kvorum.placement.tenancy import STRONG
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import namespace_pb2
 
-DATABASES_MAX: Final = 16
-"""Redis databases per tenant."""
 RETRY_S_MAX: Final = 10.0
 """How long a RESP command is retried while no member accepts it."""
 
 FINGERPRINT: Final = opaque_fingerprint("resp")
 
 _PAUSE_S: Final = 0.1
+_LOCKS_LEVEL: Final = 1
+"""The protocol level from which every member can lock keys for a transaction."""
 
 
 class _Candidate(NamedTuple):
@@ -62,6 +67,35 @@ class _Candidate(NamedTuple):
 
     member: Member
     position: int
+
+
+class _Search:
+    """The rounds over the replica order in which a command looks for its primaries.
+
+    Attributes:
+        failed: the candidates that have refused or failed in this round.
+        last_resort: whether this round accepts members that are draining or refilling.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self.failed: dict[_Candidate, KvorumError] = {}
+        self.last_resort = False
+        self._clock = clock
+        self._ends_ms = clock.running_ms() + RETRY_S_MAX * 1000
+
+    @property
+    def is_late(self) -> bool:
+        return self._clock.running_ms() > self._ends_ms
+
+    async def next_round(self) -> None:
+        """Start again with all members, or raise if that cannot succeed in time."""
+        if not self.failed or (self.last_resort and self.is_late):
+            messages = sorted({error.message for error in self.failed.values()})
+            reasons = "; ".join(messages) or "all are down"
+            raise UnavailableError(f"no member of the key's shard is available: {reasons}")
+        await asyncio.sleep(_PAUSE_S if self.last_resort else 0)
+        self.failed.clear()
+        self.last_resort = not self.last_resort  # a member with all copies may have returned
 
 
 def namespace_of(tenant: str, database: int) -> NamespaceId:
@@ -93,99 +127,221 @@ class Keyspace:
                 if self._membership.state(name) is MemberState.DOWN:
                     forwarder.abort()
 
+    async def begin(self, footprint: Footprint) -> Transaction | None:
+        """Lock a footprint. The caller passes the result to the other methods, and closes it.
+
+        Returns:
+            None if it needs no locks, or if a rolling upgrade has not given them to all members.
+        """
+        if not footprint.needs_locks:
+            return None
+        transaction = Transaction(footprint)
+        await self._open_databases(transaction)  # first: a new member learns the level with them
+        if self._node.map_store.protocol_level < _LOCKS_LEVEL:
+            return None
+        await self._lock(transaction, _Search(self._node.driver.clock))
+        return transaction
+
     async def execute(
-        self, name: NamespaceId, operations: Sequence[Operation], inline_bytes: int = 0
+        self,
+        name: NamespaceId,
+        operations: Sequence[Operation],
+        inline_bytes: int = 0,
+        transaction: Transaction | None = None,
+        *,
+        unlock: bool = False,
     ) -> list[Result]:
-        """Execute operations, in order for each key. Failures are returned as results."""
+        """Execute operations, in order for each key. Failures are returned as results.
+
+        With `unlock`, they are the transaction's last.
+        """
+        search = _Search(self._node.driver.clock)
+        if transaction is None:
+            return await self._execute_unlocked(name, operations, inline_bytes, search)
+        may_restart = not transaction.footprint.has_writes and not transaction.has_results
+        transaction.has_results = True
+        while True:
+            results = await transaction.execute(name, operations, inline_bytes, unlock=unlock)
+            if transaction.error is None or not may_restart or search.is_late:
+                return results
+            transaction.close()
+            await asyncio.sleep(_PAUSE_S)
+            try:
+                await self._lock(transaction, search)
+            except KvorumError as error:
+                return [Result(error=error)] * len(operations)
+            transaction.error = None
+
+    async def _execute_unlocked(
+        self, name: NamespaceId, operations: Sequence[Operation], inline_bytes: int, search: _Search
+    ) -> list[Result]:
         results: dict[int, Result] = {}
-        failed: dict[_Candidate, KvorumError] = {}
-        clock = self._node.driver.clock
-        ends_ms = clock.running_ms() + RETRY_S_MAX * 1000
-        last_resort = False
+        unsure: dict[int, KvorumError] = {}  # operations that a failed member may have executed
 
         async def attempt(candidate: _Candidate, positions: list[int], created: int) -> None:
-            batch = Batch(
-                name, created, [operations[at] for at in positions], inline_bytes, last_resort
-            )
+            own = [operations[at] for at in positions]
+            batch = Batch(name, created, own, inline_bytes, search.last_resort)
             found, error = await _attempt(self._executor(candidate.member), batch)
-            results.update((at, one) for at, one in zip(positions, found, strict=True) if one)
+            for at, result in zip(positions, found, strict=True):
+                if result is not None:
+                    results[at] = _after_repeat(operations[at], result, unsure.get(at))
+                elif isinstance(error, OutcomeUnknownError):
+                    unsure[at] = error
             if error is not None:
-                failed[candidate] = error
+                search.failed[candidate] = error
 
         try:
-            if not await self._is_needed(name, operations):
+            if not await self._is_needed(name, (one.action for one in operations)):
                 return [Result()] * len(operations)
             while len(results) < len(operations):
                 created = (await self._record(name)).created
-                groups: defaultdict[_Candidate | None, list[int]] = defaultdict(list)
-                for at, operation in enumerate(operations):
-                    if at not in results:
-                        groups[self._primary(operation.slot, failed)].append(at)
-                calls = [attempt(one, group, created) for one, group in groups.items() if one]
+                left = {at: one.slot for at, one in enumerate(operations) if at not in results}
+                groups = self._group_by_primary(left, search)
+                calls = [attempt(one, group, created) for one, group in groups.items()]
                 if calls:
                     await (calls[0] if len(calls) == 1 else asyncio.gather(*calls))
-                    continue
-                _check_retry(failed, is_late=last_resort and clock.running_ms() > ends_ms)
-                await asyncio.sleep(_PAUSE_S if last_resort else 0)
-                failed.clear()
-                last_resort = not last_resort  # a member with all copies may have returned
+                else:
+                    await search.next_round()
         except KvorumError as error:
-            return [results.get(at, Result(error=error)) for at in range(len(operations))]
+            return [
+                results.get(at) or Result(error=_failure(one, error, unsure.get(at)))
+                for at, one in enumerate(operations)
+            ]
         return [results[at] for at in range(len(operations))]
 
-    async def read_large(self, name: NamespaceId, operation: Operation, found: Result) -> Result:
-        """Repeat an operation whose value was too large for its batch; a GET locally if it can."""
-        if operation.action is not Action.GET:
-            return (await self.execute(name, [operation], found.size))[0]
-        try:
-            record = await self._record(name)
-            value = await self._store.read_copy(record, operation.key, found.version)
-        except KvorumError:
-            value = None
-        if value is not None:
-            return found._replace(value=value)
-        return (await self.execute(name, [operation], found.size))[0]
+    def _group_by_primary(
+        self, slots: dict[int, int], search: _Search
+    ) -> dict[_Candidate, list[int]]:
+        """Group positions by the primary of their slot, leaving out those that have none."""
+        groups: defaultdict[_Candidate, list[int]] = defaultdict(list)
+        for at, slot in slots.items():
+            if (candidate := self._primary(slot, search.failed)) is not None:
+                groups[candidate].append(at)
+        return groups
 
-    async def page(self, name: NamespaceId, cursor: int, action: Action) -> Result:
+    async def read_large(
+        self,
+        name: NamespaceId,
+        operation: Operation,
+        found: Result,
+        transaction: Transaction | None,
+    ) -> Result:
+        """Repeat an operation whose value was too large for its batch; a GET locally if it can."""
+        if operation.action is Action.GET:
+            try:
+                record = await self._record(name)
+                value = await self._store.read_copy(record, operation.key, found.version)
+            except KvorumError:
+                value = None
+            if value is not None:
+                return found._replace(value=value)
+        return (await self.execute(name, [operation], found.size, transaction))[0]
+
+    async def page(
+        self, name: NamespaceId, cursor: int, action: Action, transaction: Transaction | None
+    ) -> Result:
         """List or count the next keys. The result's cursor is 0 after the last page."""
+        if not await self._exists(name, transaction):
+            return Result()
         slot, position = divmod(cursor, 1 << CURSOR_BITS)
         slots = [one for one in self._first_slots() if one >= slot]
         if not slots:
             return Result()
         operation = Operation(action, b"", slots[0], cursor=position if slots[0] == slot else 0)
-        (result,) = await self.execute(name, [operation])
+        (result,) = await self.execute(name, [operation], 0, transaction)
         if result.error is not None:
             raise result.error
         if result.cursor:
             return result._replace(cursor=slots[0] << CURSOR_BITS | result.cursor)
         return result._replace(cursor=slots[1] << CURSOR_BITS if slots[1:] else 0)
 
-    async def flush(self, name: NamespaceId) -> None:
+    async def flush(self, name: NamespaceId, transaction: Transaction | None = None) -> None:
         """Remove all keys of a database."""
-        if await self.exists(name):
-            await self._record(name)
-            await self._submit(Kind.BUMP_GENERATION, bump_generation(name.tenant, name.name, 0))
+        if not await self._exists(name, transaction):
+            return
+        await self._record(name)
+        body = bump_generation(name.tenant, name.name, 0)
+        if transaction is None:
+            await self._submit(Kind.BUMP_GENERATION, body)
+        elif transaction.error is not None:
+            raise transaction.error
+        else:
+            try:
+                # A primary that is behind would serve old keys, and later remove new ones.
+                await self._submit(Kind.BUMP_GENERATION, body, transaction.leases)
+            except OutcomeUnknownError as error:
+                raise transaction.fail(error.message) from None
 
-    async def exists(self, name: NamespaceId) -> bool:
+    async def _exists(self, name: NamespaceId, transaction: Transaction | None = None) -> bool:
         """Return whether a database has been used. Only "no" needs a quorum."""
+        if transaction is not None:
+            return name in transaction.created
         if not self._is_known(name):
             await self._node.control.require_current(RETRY_S_MAX)
         return self._is_known(name)
+
+    async def _open_databases(self, transaction: Transaction) -> None:
+        for name, access in transaction.footprint.databases.items():
+            is_needed = bool(access.actions) and await self._is_needed(name, access.actions)
+            if is_needed or (access.is_whole and await self._exists(name)):
+                transaction.created[name] = (await self._record(name)).created
+
+    async def _lock(self, transaction: Transaction, search: _Search) -> None:
+        """Take a lease on each primary. If one fails, release all and start again without it."""
+        databases = transaction.footprint.databases
+        slots = {name: self._slots(databases[name]) for name in transaction.created}
+        try:
+            while not await self._try_lock(transaction, slots, search):
+                transaction.close()
+        except BaseException:
+            transaction.close()
+            raise
+
+    async def _try_lock(
+        self, transaction: Transaction, slots: dict[NamespaceId, dict[int, bool]], search: _Search
+    ) -> bool:
+        # A member refuses all slots or none, and most likely those for which it comes last.
+        candidates: dict[str, _Candidate] = {}
+        transaction.last_resort = search.last_resort
+        for slot in set[int]().union(*slots.values()):
+            if (candidate := self._primary(slot, search.failed)) is None:
+                await search.next_round()
+                return False
+            transaction.primaries[slot] = member = candidate.member.name
+            if candidate.position >= candidates.get(member, candidate).position:
+                candidates[member] = candidate
+        locks = _locks_by_member(transaction, slots)
+        for member, candidate in sorted(candidates.items()):
+            transaction.leases[member] = lease = self._executor(candidate.member).lease()
+            try:
+                await lease.lock(locks[member], last_resort=search.last_resort)
+            except (DeadlineError, TooLargeError, QuotaError):
+                raise
+            except KvorumError as error:
+                search.failed[candidate] = error
+                return False
+        return True
+
+    def _slots(self, access: Access) -> dict[int, bool]:
+        """Return `access.slots`, and for a whole database at least one slot of every primary."""
+        if not access.is_whole:
+            return access.slots
+        return dict.fromkeys(self._first_slots(), False) | access.slots
 
     def _is_known(self, name: NamespaceId) -> bool:
         record = self._node.driver.record(name)
         return record is not None and not record.deleted
 
-    async def _is_needed(self, name: NamespaceId, operations: Sequence[Operation]) -> bool:
+    async def _is_needed(self, name: NamespaceId, actions: Iterable[Action]) -> bool:
         """Return False if the database was deleted and no operation would store a key in it."""
         record = self._node.driver.record(name)
         if record is None or not record.deleted:
             return True
-        actions = {one.action for one in operations}
+        actions = set(actions)
         if Action.SET in actions:
             return True
         # A read may miss, but a delete must not be skipped if the database exists again.
-        return not actions.isdisjoint(WRITES) and await self.exists(name)
+        return not actions.isdisjoint(WRITES) and await self._exists(name)
 
     async def _record(self, name: NamespaceId) -> NamespaceRecord:
         """Return a database's namespace, which is created at its first use."""
@@ -206,12 +362,13 @@ class Keyspace:
         body = create_namespace(*name, FINGERPRINT.canonical(), entry_policy(policy))
         try:
             async with asyncio.timeout(2 * RETRY_S_MAX), self._creating:
-                if not await self.exists(name):
+                if not await self._exists(name):
                     await self._submit(Kind.CREATE_NAMESPACE, body)
         except TimeoutError:
             raise UnavailableError(f"timed out creating namespace {name.name}") from None
 
-    async def _submit(self, kind: Kind, body: bytes) -> None:
+    async def _submit(self, kind: Kind, body: bytes, members: Collection[str] = ()) -> None:
+        """Submit a command, and wait until this node and `members` have applied it."""
         control = self._node.control
         result, revision = await control.submit(kind, body, RETRY_S_MAX)
         if result.outcome is Outcome.CAPACITY:
@@ -219,7 +376,11 @@ class Keyspace:
                 "the cluster has reached its namespace limit",
                 limit=f"{limits.NAMESPACES_MAX} namespaces",
             )
-        await control.wait_applied(revision, RETRY_S_MAX)
+        search = _Search(self._node.driver.clock)
+        while behind := set(await control.wait_applied(revision, RETRY_S_MAX)) & set(members):
+            if search.is_late:
+                raise OutcomeUnknownError(f"{min(behind)} has not applied the change yet")
+            await asyncio.sleep(_PAUSE_S)
 
     def _primary(self, slot: int, failed: dict[_Candidate, KvorumError]) -> _Candidate | None:
         for position, member in enumerate(
@@ -235,8 +396,8 @@ class Keyspace:
         if member.name == self._identity.member.name:
             return self._store
         if member.name not in self._forwarders:
-            digest = self._identity.map_digest
-            self._forwarders[member.name] = Forwarder(member, self._channels, digest)
+            own, digest = self._identity.member.name, self._identity.map_digest
+            self._forwarders[member.name] = Forwarder(own, member, self._channels, digest)
         return self._forwarders[member.name]
 
     def _first_slots(self) -> list[int]:
@@ -251,6 +412,24 @@ class Keyspace:
         return self._partitions[1]
 
 
+def _locks_by_member(
+    transaction: Transaction, slots: dict[NamespaceId, dict[int, bool]]
+) -> dict[str, list[DatabaseLocks]]:
+    found: defaultdict[str, list[DatabaseLocks]] = defaultdict(list)
+    for name, created in transaction.created.items():
+        access = transaction.footprint.databases[name]
+        by_member: defaultdict[str, tuple[list[int], list[int]]] = defaultdict(lambda: ([], []))
+        for slot, is_written in slots[name].items():
+            read, written = by_member[transaction.primaries[slot]]
+            (written if is_written else read).append(slot)
+        for member, (read, written) in by_member.items():
+            largest_bytes = access.largest_bytes if written else 0
+            found[member].append(
+                DatabaseLocks(name, created, read, written, access.is_whole, largest_bytes)
+            )
+    return found
+
+
 async def _attempt(
     executor: KeyStore | Forwarder, batch: Batch
 ) -> tuple[list[Result | None], KvorumError | None]:
@@ -259,8 +438,7 @@ async def _attempt(
     try:
         results = await executor.execute(batch)
     except OutcomeUnknownError as error:
-        # Repeated, a conditional write could fail because of its own first attempt.
-        unsure = {one.key for one in operations if one.options & ~Option.KEEPTTL}
+        unsure = _unrepeatable_keys(operations)
         return [Result(error=error) if one.key in unsure else None for one in operations], error
     except KvorumError as error:
         return [None] * len(operations), error
@@ -274,8 +452,28 @@ async def _attempt(
     return final, next(iter(stopped.values()), None)
 
 
-def _check_retry(failed: dict[_Candidate, KvorumError], *, is_late: bool) -> None:
-    """Raise unless another round over the members could succeed in time."""
-    if not failed or is_late:
-        reasons = "; ".join(sorted({error.message for error in failed.values()})) or "all are down"
-        raise UnavailableError(f"no member of the key's shard is available: {reasons}")
+def _unrepeatable_keys(operations: Sequence[Operation]) -> set[bytes]:
+    """Return the keys whose results could show the batch's own first attempt if it is repeated."""
+    found: set[bytes] = set()
+    observed: set[bytes] = set()
+    for one in operations:
+        is_conditional = one.options & ~Option.KEEPTTL
+        if is_conditional or (one.action in WRITES and one.key in observed):
+            found.add(one.key)
+        if one.action is not Action.SET:
+            observed.add(one.key)
+    return found
+
+
+def _failure(
+    operation: Operation, error: KvorumError, first_error: KvorumError | None
+) -> KvorumError:
+    """Return `first_error` for a write that may have been applied: TRYAGAIN would deny that."""
+    return first_error if first_error is not None and operation.action in WRITES else error
+
+
+def _after_repeat(operation: Operation, result: Result, first_error: KvorumError | None) -> Result:
+    """Return `first_error` for a delete that finds no key: its first attempt may be the reason."""
+    if first_error is not None and operation.deletes and not result.ok:
+        return Result(error=first_error)
+    return result

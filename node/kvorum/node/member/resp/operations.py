@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.core.errors import KvorumError
@@ -15,6 +15,9 @@ KEY_BYTES_MAX: Final = 4 << 10
 """A Redis key."""
 BATCH_OPERATIONS_MAX: Final = 128
 """Keys of one RESP connection that are in progress at once."""
+
+DATABASES_MAX: Final = 16
+"""Redis databases per tenant."""
 
 NO_EXPIRY: Final = -1
 ABSENT: Final = -2
@@ -60,11 +63,19 @@ class Operation(NamedTuple):
     ttl_ms: int | None = None
     cursor: int = 0
     value: Chunks = ()
+    expires_ms: int | None = None
 
     @property
     def reads_value(self) -> bool:
         """Whether its result has a value. If that is too large, the operation has no effect."""
         return self.action is Action.GET or Option.GET in self.options
+
+    @property
+    def deletes(self) -> bool:
+        """Whether it removes its key."""
+        if self.action is Action.EXPIRE:
+            return self.ttl_ms is not None and self.ttl_ms <= 0
+        return self.action is Action.DELETE
 
 
 class Result(NamedTuple):
@@ -79,6 +90,10 @@ class Result(NamedTuple):
     cursor: int = 0
     error: KvorumError | None = None
 
+    def lacks_value(self, operation: Operation) -> bool:
+        """Return whether the operation must be repeated, because its value was too large."""
+        return self.value is None and self.size > 0 and operation.reads_value
+
 
 class Batch(NamedTuple):
     """Operations for one member; see `kvorum.v1.ForwardRequest`."""
@@ -88,6 +103,17 @@ class Batch(NamedTuple):
     operations: Sequence[Operation]
     inline_bytes: int
     last_resort: bool
+
+
+class DatabaseLocks(NamedTuple):
+    """See `kvorum.v1.DatabaseLocks`."""
+
+    namespace: NamespaceId
+    created: int
+    read_slots: Collection[int]
+    written_slots: Collection[int]
+    is_whole: bool
+    largest_bytes: int
 
 
 def block_key(key: bytes) -> bytes:

@@ -2,6 +2,9 @@
 
 Consecutive commands on keys are collected and executed together. Any other command first waits for
 them, so it may change the tenant, the database or the protocol.
+
+EXEC, a flush and a command on several keys each run as a `Transaction`. A small command on several
+keys makes one of the batch that it joins, so that a pipeline of them shares the cost of locking.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import contextlib
 import os
 import re
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -29,9 +32,10 @@ from kvorum.node.member.resp.commands import (
     compile_glob,
     constant,
 )
-from kvorum.node.member.resp.keyspace import DATABASES_MAX, FINGERPRINT, Keyspace, namespace_of
+from kvorum.node.member.resp.keyspace import FINGERPRINT, Keyspace, namespace_of
 from kvorum.node.member.resp.operations import (
     BATCH_OPERATIONS_MAX,
+    DATABASES_MAX,
     WRITES,
     Action,
     Operation,
@@ -55,6 +59,7 @@ from kvorum.node.member.resp.protocol import (
     keyword,
     quoted,
 )
+from kvorum.node.member.resp.transaction import Footprint, Transaction
 from kvorum.node.runtime.request_counts import RespStats
 
 AUTHENTICATION_S_MAX: Final = 60.0
@@ -77,6 +82,7 @@ _SUBCOMMANDS: Final = {
 }
 _BEFORE_AUTH: Final = frozenset({"auth", "hello", "quit"})
 _NOT_QUEUED: Final = frozenset({"multi", "exec", "discard", "quit"})
+_FLUSHES: Final = frozenset({"flushdb", "flushall"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +96,9 @@ class Shared:
 
 
 @dataclass(slots=True)
-class _Transaction:
+class _Queue:
+    """The commands since MULTI."""
+
     requests: list[Request]
     size_bytes: int = 0
     is_failed: bool = False
@@ -119,9 +127,12 @@ class Session:
         self._version = 2
         self._database = 0
         self._name = b""
-        self._transaction: _Transaction | None = None
+        self._library = {b"lib-name": b"", b"lib-ver": b""}
+        self._queue: _Queue | None = None
+        self._transaction: Transaction | None = None
         self._is_closing = False
         self._steps: list[Step] = []
+        self._has_multi_key_steps = False
         self._read_keys: set[bytes] = set()
         self._written_bytes = 0
         self._replies: list[bytes] = []
@@ -144,7 +155,7 @@ class Session:
     # The pipeline
 
     async def _receive(self) -> None:
-        queued_bytes = self._transaction.size_bytes if self._transaction else 0
+        queued_bytes = self._queue.size_bytes if self._queue else 0
         size = queued_bytes + self._parser.declared_bytes
         if size <= SMALL_BYTES_MAX:
             self._release_memory()
@@ -159,7 +170,7 @@ class Session:
         self._is_closing = not data
         self._parser.feed(data)
         if self.tenant is not None and self._tenant_of(self._token) != self.tenant:
-            self.tenant = self._transaction = None
+            self.tenant = self._queue = None
             self._login.reschedule(asyncio.get_running_loop().time() + AUTHENTICATION_S_MAX)
 
     def _release_memory(self) -> None:
@@ -173,7 +184,7 @@ class Session:
                 request := self._parser.take(authenticated=self.tenant is not None)
             ):
                 await self._serve(request)
-                if self._memory and self._transaction is None:
+                if self._memory and self._queue is None:
                     await self._execute_steps()
                     self._release_memory()
                 if (count := count + 1) % BATCH_OPERATIONS_MAX == 0:
@@ -187,31 +198,42 @@ class Session:
     async def _serve(self, request: Request) -> None:
         if not request.words and request.size_bytes <= REQUEST_BYTES_MAX:
             return  # Redis ignores empty requests
-        transaction = self._transaction
+        queue = self._queue
         try:
             name = self._check(request)
         except CommandError as error:
-            if transaction is not None:
-                self._transaction = _Transaction([], is_failed=True)
-            await self._add(constant(error))
+            await self._add(constant(self._fail_queue(request, error)))
             return
-        if transaction is None or name in _NOT_QUEUED:
+        if queue is None or name in _NOT_QUEUED:
             await self._dispatch(name, request)
             return
-        if not transaction.is_failed:
-            transaction.requests.append(request)
-            transaction.size_bytes += request.size_bytes + _QUEUED_REQUEST_BYTES
+        if not queue.is_failed:
+            queue.requests.append(request)
+            queue.size_bytes += request.size_bytes + _QUEUED_REQUEST_BYTES
         await self._add(constant("QUEUED"))
+
+    def _fail_queue(self, request: Request, error: CommandError) -> CommandError:
+        """Make EXEC fail because of an invalid request, and return the reply to that request."""
+        if self._queue is None:
+            return error
+        if request.words and keyword(request.words[0]) == "exec":
+            # Left in MULTI, the connection would give its next user QUEUED for every value.
+            self._queue = None
+            reason = str(error).removeprefix("ERR ")
+            return CommandError(f"EXECABORT Transaction discarded because of: {reason}")
+        self._queue = _Queue([], is_failed=True)
+        return error
 
     def _check(self, request: Request) -> str:
         """Return the name of a request's command if it may be executed or queued."""
-        size = request.size_bytes + (self._transaction.size_bytes if self._transaction else 0)
+        words, size = request.words, request.size_bytes
+        name = keyword(words[0]) if words else ""  # a request that is too large has no words
+        if self._queue is not None and name not in _NOT_QUEUED:
+            size += self._queue.size_bytes
         if size > REQUEST_BYTES_MAX:
             raise CommandError(
                 f"ERR request is too large: {size} bytes; limit: {REQUEST_BYTES_MAX} bytes"
             )
-        words = request.words
-        name = keyword(words[0])
         if name in ("post", "host:"):  # a web page can make a browser send HTTP to this port
             self._is_closing = True
         command = KEY_COMMANDS.get(name) or _COMMANDS.get(name)
@@ -225,9 +247,31 @@ class Session:
         _check_arity(name, command.arity, words)
         if self.tenant is None and name not in _BEFORE_AUTH:
             raise CommandError("NOAUTH Authentication required.")
+        if self._queue is not None and _authenticates(name, words):  # locks are of one tenant
+            raise CommandError("ERR Command not allowed inside a transaction")
         return name
 
     async def _dispatch(self, name: str, request: Request) -> None:
+        """Execute a command that is not part of an EXEC, in isolation if it has several keys."""
+        command = KEY_COMMANDS.get(name)
+        if name in _FLUSHES:
+            await self._run_transaction([request])
+        elif command is None or not command.key_step or len(keys := command.keys(request)) == 1:
+            await self._run_command(name, request)
+        elif len(keys) >= BATCH_OPERATIONS_MAX or request.size_bytes > SMALL_BYTES_MAX:
+            await self._run_transaction([request])
+        else:
+            # `_add` must find no reason to end the batch within the command.
+            if (
+                len(self._steps) + len(keys) >= BATCH_OPERATIONS_MAX
+                or self._written_bytes + request.size_bytes > SMALL_BYTES_MAX
+                or (command.writes and not self._read_keys.isdisjoint(keys))
+            ):
+                await self._execute_steps()
+            self._has_multi_key_steps = True
+            await self._run_command(name, request)
+
+    async def _run_command(self, name: str, request: Request) -> None:
         self._stats.commands[name] += 1
         try:
             if name in KEY_COMMANDS:
@@ -243,37 +287,68 @@ class Session:
 
     async def _add(self, step: Step) -> None:
         if (operation := step.operation) is not None:
+            size = sum(map(len, operation.value))
             # A large value is read after its batch, which therefore must not change it.
             if operation.action in WRITES and operation.key in self._read_keys:
                 await self._execute_steps()
+            # A transaction is refused as a whole if one of its values does not fit.
+            if self._has_multi_key_steps and size > SMALL_BYTES_MAX:
+                await self._execute_steps()
             if operation.action is Action.GET:
                 self._read_keys.add(operation.key)
-            self._written_bytes += sum(map(len, operation.value))
+            self._written_bytes += size
         self._steps.append(step)
         is_full = len(self._steps) >= BATCH_OPERATIONS_MAX or self._written_bytes > SMALL_BYTES_MAX
         # A SET with GET is repeated if the old value is large, so it must end its batch.
         if is_full or (operation is not None and Option.GET in operation.options):
             await self._execute_steps()
 
-    async def _execute_steps(self) -> None:
-        steps, self._steps, self._written_bytes = self._steps, [], 0
-        self._read_keys.clear()
+    async def _execute_steps(self, *, unlock: bool = False) -> None:
+        """Execute the batch so far. With `unlock`, it is the last of a transaction."""
+        if self._has_multi_key_steps:
+            self._has_multi_key_steps = False
+            await self._execute_steps_atomically()
+            return
+        steps = self._take_steps()
         operations = [step.operation for step in steps if step.operation is not None]
         results = []
         if operations:
             self._check_token()
             reads, started_s = sum(one.reads_value for one in operations), time.monotonic()
             inline_bytes = SMALL_BYTES_MAX // max(reads, 1)
-            results = await self._keyspace.execute(self._namespace, operations, inline_bytes)
+            results = await self._execute(operations, inline_bytes, unlock=unlock)
             self._stats.durations.observe(time.monotonic() - started_s)
+        elif unlock and self._transaction is not None:
+            await self._execute([], 0, unlock=True)
+        await self._reply_to(steps, results)
+
+    def _take_steps(self) -> list[Step]:
+        steps, self._steps, self._written_bytes = self._steps, [], 0
+        self._read_keys.clear()
+        return steps
+
+    async def _execute(
+        self, operations: Sequence[Operation], inline_bytes: int, *, unlock: bool = False
+    ) -> list[Result]:
+        return await self._keyspace.execute(
+            self._namespace, operations, inline_bytes, self._transaction, unlock=unlock
+        )
+
+    async def _reply_to(self, steps: Sequence[Step], results: Sequence[Result]) -> None:
         found = iter(results)
+        changed_keys: set[bytes] = set()
         for operation, replies in steps:
             result = Result() if operation is None else next(found)
+            # A large value was newer than the batch, so later reads of its key must be too.
+            if operation is not None and operation.key in changed_keys:
+                (result,) = await self._execute([operation], 0)
             if operation is not None and operation.reads_value:
                 self._stats.reads["hit" if result.ok else "miss"] += 1
                 self._count_lookup(result)
-                if result.size and result.value is None:
-                    await self._send_large(operation, result, replies)
+                if result.lacks_value(operation):
+                    sent = await self._send_large(operation, result, replies)
+                    if sent.version != result.version:
+                        changed_keys.add(operation.key)
                     continue
             elif operation is not None and operation.action is Action.STAT and not result.ok:
                 # Clients such as LMCache check a key first, and send a GET only if it exists.
@@ -288,16 +363,21 @@ class Session:
 
     async def _send_large(
         self, operation: Operation, result: Result, replies: Callable[[Result], list[Reply]]
-    ) -> None:
+    ) -> Result:
         await self._send_replies()
         reserved_bytes = 0
-        while result.size and result.value is None:  # repeats if the value has grown
+        while result.lacks_value(operation):  # repeats if the value has grown
             self._outbox.release(reserved_bytes)
             await self._outbox.reserve(reserved_bytes := result.size)
             self._check_token()
-            result = await self._keyspace.read_large(self._namespace, operation, result)
-        (reply,) = replies(result)
-        await self._outbox.send(self._encode(reply), reserved_bytes)
+            if self._outbox.is_aborted and operation.action is Action.GET:
+                return result
+            result = await self._keyspace.read_large(
+                self._namespace, operation, result, self._transaction
+            )
+        pieces = [piece for reply in replies(result) for piece in self._encode(reply)]
+        await self._outbox.send(pieces, reserved_bytes)
+        return result
 
     async def _reply(self, reply: Reply) -> None:
         pieces = self._encode(reply)
@@ -336,7 +416,7 @@ class Session:
     def _check_token(self) -> None:
         """End a pipeline that was received before its token was revoked."""
         if self._tenant_of(self._token) != self.tenant:
-            raise ConnectionAbortedError("the token was revoked")
+            self._outbox.abort(ConnectionAbortedError("the token was revoked"))
 
     def _authenticate(self, user: bytes, password: bytes) -> None:
         token = password.decode(errors="replace")
@@ -396,16 +476,19 @@ class Session:
             case b"setname", [name]:
                 self._name = _check_name(name)
                 await self._reply("OK")
-            case b"setinfo", [_, _]:
+            case b"setinfo", [attribute, value]:
+                if attribute.lower() not in self._library:
+                    raise CommandError(f"ERR Unrecognized option '{quoted(attribute)}'")
+                self._library[attribute.lower()] = _check_name(value)
                 await self._reply("OK")
             case b"info" | b"list", []:  # other connections may belong to other tenants
                 text = f"id={self._number} name={self._name.decode()} db={self._database}"
-                await self._reply(f"{text} user={self.tenant} resp={self._version}\n".encode())
+                text += f" user={self.tenant} resp={self._version}"
+                library = b"".join(b" %s=%s" % pair for pair in self._library.items())
+                await self._reply(text.encode() + library + b"\n")
 
     async def _select(self, request: Request) -> None:
-        if not 0 <= (database := integer(request.words[1])) < DATABASES_MAX:
-            raise CommandError("ERR DB index is out of range")
-        self._database = database
+        self._database = _selected_database(request)
         await self._reply("OK")
 
     async def _quit(self, _: Request) -> None:
@@ -415,37 +498,118 @@ class Session:
     # Transactions
 
     async def _multi(self, _: Request) -> None:
-        if self._transaction is not None:
+        if self._queue is not None:
             raise CommandError("ERR MULTI calls can not be nested")
-        self._transaction = _Transaction([])
+        self._queue = _Queue([])
         await self._reply("OK")
 
-    def _end_transaction(self, command: str) -> _Transaction:
-        transaction, self._transaction = self._transaction, None
-        if transaction is None:
+    def _take_queue(self, command: str) -> _Queue:
+        queue, self._queue = self._queue, None
+        if queue is None:
             raise CommandError(f"ERR {command} without MULTI")
-        return transaction
+        return queue
 
     async def _discard(self, _: Request) -> None:
-        self._end_transaction("DISCARD")
+        self._take_queue("DISCARD")
         await self._reply("OK")
 
     async def _exec(self, _: Request) -> None:
-        transaction = self._end_transaction("EXEC")
-        if transaction.is_failed:
+        queue = self._take_queue("EXEC")
+        if queue.is_failed:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-        await self._reply(ArrayStart(len(transaction.requests)))
-        for count, request in enumerate(transaction.requests, 1):
-            await self._dispatch(keyword(request.words[0]), request)
-            if count % BATCH_OPERATIONS_MAX == 0:
-                await asyncio.sleep(0)
+        await self._run_transaction(queue.requests, ArrayStart(len(queue.requests)))
+
+    async def _run_transaction(
+        self, requests: Sequence[Request], header: ArrayStart | None = None
+    ) -> None:
+        """Execute commands in isolation. If their keys cannot be locked, reply with one error."""
+
+        async def run() -> None:
+            if header is not None:
+                await self._reply(header)
+            for count, request in enumerate(requests, 1):
+                await self._run_command(keyword(request.words[0]), request)
+                if count % BATCH_OPERATIONS_MAX == 0:
+                    await asyncio.sleep(0)
+            await self._execute_steps(unlock=True)
+
+        await self._execute_steps()
+        footprint = await self._footprint(requests)
+        if (error := await self._isolate(footprint, run)) is not None:
+            await self._reply(error)
+
+    async def _execute_steps_atomically(self) -> None:
+        footprint, name = Footprint(), self._namespace
+        for step in self._steps:
+            if step.operation is not None:
+                footprint.add(name, step.operation)
+        error = await self._isolate(footprint, lambda: self._execute_steps(unlock=True))
+        if error is not None:
+            steps = self._take_steps()
+            await self._reply_to(steps, [Result(error=error)] * len(steps))
+
+    async def _footprint(self, requests: Sequence[Request]) -> Footprint:
+        footprint, current = Footprint(), self._namespace
+        now_ms, steps = self._node.driver.clock.unix_ms(), 0
+        for request in requests:
+            name = keyword(request.words[0])
+            with contextlib.suppress(CommandError):  # it will be the command's reply
+                if name in KEY_COMMANDS:
+                    for operation, _ in KEY_COMMANDS[name].steps(request, now_ms):
+                        if operation is not None:
+                            footprint.add(current, operation)
+                        if (steps := steps + 1) % BATCH_OPERATIONS_MAX == 0:
+                            await asyncio.sleep(0)
+                elif name == "select":
+                    current = namespace_of(current.tenant, _selected_database(request))
+                elif name in ("dbsize", "scan"):
+                    footprint.add_database(current, is_write=False)
+                elif name in _FLUSHES:
+                    for flushed in _flushed_databases(request, current):
+                        footprint.add_database(flushed, is_write=True)
+        return footprint
+
+    async def _isolate(
+        self, footprint: Footprint, run: Callable[[], Coroutine[None, None, None]]
+    ) -> KvorumError | None:
+        """Call `run` with a footprint locked, or return why it cannot be locked."""
+        self._check_token()
+        try:
+            self._transaction = await self._keyspace.begin(footprint)
+        except KvorumError as error:
+            return error
+        if self._transaction is None:
+            await run()
+            return None
+        try:
+            with self._outbox.deferring_errors():
+                await (self._to_completion(run()) if footprint.has_writes else run())
+        finally:
+            self._transaction.close()
+            self._transaction = None
+        return None
+
+    async def _to_completion(self, writes: Coroutine[None, None, None]) -> None:
+        """Finish a transaction's writes even if the connection breaks or the node stops."""
+        task = asyncio.ensure_future(writes)  # a task group would cancel it
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            self._outbox.abort(ConnectionAbortedError())
+            while not task.done():
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.shield(task)
+            raise
 
     # Databases
 
+    async def _page(self, cursor: int, action: Action) -> Result:
+        return await self._keyspace.page(self._namespace, cursor, action, self._transaction)
+
     async def _dbsize(self, _: Request) -> None:
         count = cursor = 0
-        while await self._keyspace.exists(self._namespace):
-            page = await self._keyspace.page(self._namespace, cursor, Action.COUNT)
+        while True:
+            page = await self._page(cursor, Action.COUNT)
             count += page.size
             if not (cursor := page.cursor):
                 break
@@ -457,11 +621,11 @@ class Session:
             raise CommandError("ERR invalid cursor")
         wanted, pattern, kind = _scan_options(request.words[2:])
         keys: list[Reply] = []
-        if kind != b"string" or not await self._keyspace.exists(self._namespace):
+        if kind != b"string":
             await self._reply([b"0", keys])
             return
         for _ in range(_SCAN_PAGES_MAX):
-            page = await self._keyspace.page(self._namespace, cursor, Action.LIST)
+            page = await self._page(cursor, Action.LIST)
             for key in page.keys:
                 keys += [key] if pattern.fullmatch(key) else []
                 await asyncio.sleep(0)  # a match takes up to a few milliseconds
@@ -471,11 +635,8 @@ class Session:
         await self._reply([b"%d" % cursor, keys])
 
     async def _flush(self, request: Request) -> None:
-        if [word.upper() for word in request.words[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
-            raise CommandError(SYNTAX_ERROR)
-        is_all = request.words[0].lower() == b"flushall"
-        for database in range(DATABASES_MAX) if is_all else [self._database]:
-            await self._keyspace.flush(namespace_of(self._namespace.tenant, database))
+        for name in _flushed_databases(request, self._namespace):
+            await self._keyspace.flush(name, self._transaction)
         await self._reply("OK")
 
     # The server
@@ -592,6 +753,24 @@ def _check_arity(name: str, arity: int, words: list[bytes]) -> None:
         name, arity = f"{name}|{subcommand}", _SUBCOMMANDS[name][subcommand]
     if len(words) != arity and not len(words) >= -arity > 0:
         raise arity_error(name)
+
+
+def _authenticates(name: str, words: list[bytes]) -> bool:
+    return name == "auth" or (name == "hello" and b"AUTH" in map(bytes.upper, words))
+
+
+def _selected_database(request: Request) -> int:
+    if not 0 <= (database := integer(request.words[1])) < DATABASES_MAX:
+        raise CommandError("ERR DB index is out of range")
+    return database
+
+
+def _flushed_databases(request: Request, current: NamespaceId) -> list[NamespaceId]:
+    if [word.upper() for word in request.words[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+        raise CommandError(SYNTAX_ERROR)
+    if request.words[0].lower() == b"flushdb":
+        return [current]
+    return [namespace_of(current.tenant, database) for database in range(DATABASES_MAX)]
 
 
 def _check_name(name: bytes) -> bytes:
