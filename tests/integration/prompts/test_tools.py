@@ -48,10 +48,10 @@ def for_user(user, function):
 def test_equal_calls_share_a_result_between_workers(workers):
     first, second = (one.cached(ttl_s=600, ignore=["session"])(search) for one in workers)
     result = first({"a": 1, "b": "中"}, session=object())
-    assert second(limit=10, query={"b": "中", "a": 1}) == result
+    assert second(limit=10, query={"a": 1, "b": "中"}) == result
     assert second({"a": 1, "b": "中"}, 11)["at"] != result["at"]
     assert (+workers[1].stats, second.__name__) == ({"hits": 1, "misses": 1}, "search")
-    assert workers[1].invalidate(second, {"a": 1, "b": "中"})
+    assert workers[1].invalidate(second, {"b": "中", "a": 1})
     assert first({"a": 1, "b": "中"})["at"] != result["at"]
 
 

@@ -75,36 +75,77 @@ _PYDANTIC_URLS: Final = frozenset(
 _LOCAL_NAMES: Final = WeakKeyDictionary[type, str]()
 
 
-def canonical(value: object, field: str) -> str:
-    """Return a text that ignores the order of dicts and sets, and distinguishes types.
+class Encoder:
+    """Returns a text that distinguishes types, and ignores the order of dicts and sets."""
+
+    def encode(self, value: Any) -> str:  # noqa: ANN401  # of any type
+        """Return the text of a value; raises `TypeError` if not all of its state is visible."""
+        if issubclass(type(value), np.generic):
+            value = value.item() if value.dtype.kind in "biufU" else np.asarray(value)
+        kind = type(value)
+        if kind is list:
+            return f"[{','.join(map(self.encode, value))}]"
+        if kind in (set, frozenset):
+            return f"set({','.join(sorted(map(self.encode, value)))})"
+        if kind is dict:
+            return self._join_items(
+                [f"{self.encode(k)}:{self.encode(v)}" for k, v in value.items()]
+            )
+        if kind in (type(None), bool, int, float) or (kind is str and not _SURROGATE.search(value)):
+            return json.dumps(value)
+        return self._encode_object(value)
+
+    def _join_items(self, items: list[str]) -> str:
+        return f"{{{','.join(sorted(items))}}}"
+
+    def _encode_object(self, value: object) -> str:
+        name = _class_name(type(value))
+        return f"{name}({self.encode(_state(value, name))})"
+
+
+class ExactEncoder(Encoder):
+    """Also distinguishes equal values that a function can tell apart, as by a dict's order.
+
+    Where there is no such difference, its text is that of `Encoder`.
+
+    Attributes:
+        classes: those of the objects that it has encoded.
+    """
+
+    def __init__(self) -> None:
+        self.classes: set[type] = set()
+
+    def encode(self, value: Any) -> str:  # noqa: ANN401  # of any type
+        """See `Encoder.encode`."""
+        text, kind = super().encode(value), type(value)
+        if kind is frozenset or issubclass(kind, np.generic):
+            return f"{kind.__name__}({text})"
+        if issubclass(kind, datetime | time) and value.fold:
+            return f"fold({text})"
+        return text
+
+    def _join_items(self, items: list[str]) -> str:
+        return f"ordered({','.join(items)})" if len(items) > 1 else super()._join_items(items)
+
+    def _encode_object(self, value: object) -> str:
+        self.classes.add(type(value))
+        return super()._encode_object(value)
+
+
+def canonical(value: object, field: str, encoder: Encoder | None = None) -> str:
+    """Return the text of an argument, by default that of `Encoder`.
 
     Raises:
         InvalidArgumentError: not all of the value's state is visible, or it is nested too deeply.
     """
     try:
-        return _encode(value)
+        return (encoder or Encoder()).encode(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgumentError(
             f"argument {field} cannot be part of a cache key: {error}",
             field=field,
             hint="pass plain data, or list the argument in ignore= if it cannot change the result",
         ) from None
-
-
-def _encode(value: Any) -> str:  # noqa: ANN401  # of any type
-    if isinstance(value, np.generic):
-        value = value.item() if value.dtype.kind in "biufU" else np.asarray(value)
-    kind = type(value)
-    if kind is list:
-        return f"[{','.join(map(_encode, value))}]"
-    if kind in (set, frozenset):
-        return f"set({','.join(sorted(map(_encode, value)))})"
-    if kind is dict:
-        return f"{{{','.join(sorted(f'{_encode(k)}:{_encode(v)}' for k, v in value.items()))}}}"
-    if kind in (type(None), bool, int, float) or (kind is str and not _SURROGATE.search(value)):
-        return json.dumps(value)
-    name = _class_name(kind)
-    return f"{name}({_encode(_state(value, name))})"
 
 
 def _state(value: object, name: str) -> object:
@@ -126,7 +167,7 @@ def _state(value: object, name: str) -> object:
         content = _NATIVE[base](value)
         if base is object and isinstance(value, Mapping):  # its items may be stored elsewhere
             content = dict(value)
-    attributes = _attributes(value)
+    attributes = attributes_of(value)
     return [content, attributes] if attributes or kind is not base else content
 
 
@@ -138,7 +179,7 @@ def _is_native(kind: type) -> bool:
     )
 
 
-def _attributes(value: object) -> dict[str, object]:
+def attributes_of(value: object) -> dict[str, object]:
     """Return the instance dict and the slots. `__getstate__` might omit some of them."""
     found = dict(getattr(value, "__dict__", {}))
     if "__orig_class__" in found:  # set by `Box[int](...)`

@@ -2,6 +2,11 @@
 
 A call's named value is either its result or a claim by the worker that is computing it. The result
 replaces the claim by compare-and-set, so a call that was invalidated meanwhile stores nothing.
+
+The value's name has only the function's name and the arguments, so that `invalidate` works from any
+version of a program. The rest of what decides a result, such as the code and the order of a dict,
+is the call's *variant*. The first variant takes the name. Others use a name below it that is
+derived from the first one's entry, so deleting or replacing that entry invalidates all of them.
 """
 
 from __future__ import annotations
@@ -12,6 +17,7 @@ import hashlib
 import inspect
 import json
 import logging
+import math
 import threading
 import time
 from collections import Counter
@@ -25,7 +31,8 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from kvorum.client.prompts.canonical import canonical
+from kvorum.client.prompts.canonical import ExactEncoder, canonical
+from kvorum.client.prompts.code_digest import CodeDigest
 from kvorum.client.prompts.records import decode_record, hashed_name
 from kvorum.client.prompts.schemas import compile_schema
 from kvorum.client.prompts.store import PromptStore
@@ -52,6 +59,7 @@ class _Entry(msgspec.Struct, frozen=True):
 
     expires_at: float
     result: bytes
+    variant: str = ""
 
 
 class _Tool:
@@ -60,7 +68,8 @@ class _Tool:
     def __init__(
         self,
         function: Callable[..., object],
-        identity: object,
+        name: str | None,
+        schema: Mapping[str, Any] | None,
         ignore: Collection[str],
         violation: Callable[[object], str | None],
         user: str | None,
@@ -68,7 +77,8 @@ class _Tool:
         self._signature = inspect.signature(function)
         kinds = {one.kind: name for name, one in self._signature.parameters.items()}
         self._varargs = kinds.get(inspect.Parameter.VAR_POSITIONAL)
-        self._identity = canonical(identity, "schema")
+        self._identity = canonical([name or _name_of(function), schema], "schema")
+        self._code = None if name else CodeDigest(function)
         self._ignore = {ignore} if isinstance(ignore, str) else set(ignore)
         self._violation = violation
         self._label = getattr(function, "__qualname__", type(function).__name__)
@@ -80,16 +90,26 @@ class _Tool:
         self._user = user
 
     def key(self, /, *args: object, **kwargs: object) -> str:
+        return self.identify(args, kwargs)[0]
+
+    def identify(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[str, str]:
+        """Return a call's key and its variant, which is empty if the key says everything."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         used = {
-            name: canonical([*value] if name == self._varargs else value, name)
+            name: [*value] if name == self._varargs else value
             for name, value in bound.arguments.items()
             if name not in self._ignore
         }
-        digest = hashlib.sha256(json.dumps([self._identity, used], sort_keys=True).encode())
+        texts = {name: canonical(value, name) for name, value in used.items()}
         user = bound.arguments[self._user] if self._user else None
-        return ("" if user is None else hashed_name(user, "user") + "/") + digest.hexdigest()
+        prefix = "" if user is None else hashed_name(user, "user") + "/"
+        key = prefix + _digest([self._identity, texts])
+
+        encoder = ExactEncoder()
+        exact = {name: canonical(value, name, encoder) for name, value in used.items()}
+        code = self._code.current(encoder.classes) if self._code else None
+        return key, _digest([code, exact]) if code or exact != texts else ""
 
     def encode(self, result: object) -> bytes | None:
         """Return a result as JSON, or None if it must not be cached."""
@@ -115,13 +135,18 @@ class _Call:
     """One computation, which concurrent callers in this process share.
 
     Attributes:
+        name: of the entry that this worker claims: `key`, or a name below it.
+        expires_at_max: when the entry that `name` is derived from expires.
         done: resolves to True with an outcome, or to False if the caller was cancelled.
         version: of this worker's claim; 0 if it holds none.
         data: the result as JSON, if it is valid.
     """
 
     key: str
+    variant: str
     deadline: float
+    name: str = ""
+    expires_at_max: float = math.inf
     done: Future[bool] = field(default_factory=Future)
     version: int = 0
     data: bytes | None = None
@@ -152,7 +177,7 @@ class ToolCache:
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._calls: dict[str, _Call] = {}
+        self._calls: dict[tuple[str, str], _Call] = {}
 
     def cached(  # keyword-only
         self,
@@ -169,8 +194,8 @@ class ToolCache:
         Args:
             ttl_s: seconds for which a result is used.
             schema: a JSON Schema. A result that violates it is returned but not cached.
-            name: identifies the function; None for its module and name. Change it to discard the
-                results of an earlier implementation.
+            name: functions with equal names share results, whatever their code. With None, the
+                function's module, name and code identify it, with the globals that it uses.
             ignore: parameters that are not part of the key, such as an HTTP session.
             wait_s: how long callers wait for a concurrent call before they compute too.
             user: the parameter with the id of the user whose data the result is, for `delete_user`.
@@ -182,7 +207,7 @@ class ToolCache:
         violation = compile_schema(schema) if schema is not None else lambda _: None
 
         def decorate(function: F) -> F:
-            tool = _Tool(function, [name or _name_of(function), schema], ignore, violation, user)
+            tool = _Tool(function, name, schema, ignore, violation, user)
             is_async = any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
             wrap = self._wrap_async if is_async else self._wrap_sync
             wrapper = functools.wraps(function)(wrap(function, tool, ttl, timeout))
@@ -194,20 +219,26 @@ class ToolCache:
     def invalidate(
         self, function: Callable[..., object], /, *args: object, **kwargs: object
     ) -> bool:
-        """Delete the result of one call and return whether it existed; raises `KvorumError`."""
+        """Delete the result of one call and return whether it existed; raises `KvorumError`.
+
+        That includes the results of other versions of the function.
+        """
         if not hasattr(function, "cache_key"):
             raise InvalidArgumentError("the function is not cached", field="function")
         instance = [function.__self__] if inspect.ismethod(function) else []
         key = function.cache_key(*instance, *args, **kwargs)
         with self._lock:
-            self._calls.pop(key, None)
-        return self._table.delete(key).applied
+            self._calls = {ids: call for ids, call in self._calls.items() if call.key != key}
+        existed = self._table.delete(key).applied
+        for entry in self._table.list(f"{key}/"):
+            self._table.delete(entry.name)
+        return existed
 
     def _wrap_sync(
         self, function: Callable[..., Any], tool: _Tool, ttl_s: float, wait_s: float
     ) -> Callable[..., object]:
         def wrapper(*args: object, **kwargs: object) -> object:
-            call = _Call(tool.key(*args, **kwargs), time.monotonic() + wait_s)
+            call = _Call(*tool.identify(args, kwargs), time.monotonic() + wait_s)
             while running := self._join(call):
                 with suppress(TimeoutError):
                     if running.done.result(call.deadline - time.monotonic()):
@@ -228,7 +259,7 @@ class ToolCache:
         self, function: Callable[..., Any], tool: _Tool, ttl_s: float, wait_s: float
     ) -> Callable[..., object]:
         async def wrapper(*args: object, **kwargs: object) -> object:
-            call = _Call(tool.key(*args, **kwargs), time.monotonic() + wait_s)
+            call = _Call(*tool.identify(args, kwargs), time.monotonic() + wait_s)
             while running := self._join(call):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(call.deadline - time.monotonic()):
@@ -249,7 +280,7 @@ class ToolCache:
     def _join(self, call: _Call) -> _Call | None:
         """Return an equal call in this process to wait for, or None if `call` must proceed."""
         with self._lock:
-            running = self._calls.setdefault(call.key, call)
+            running = self._calls.setdefault((call.key, call.variant), call)
         return None if running is call or time.monotonic() >= call.deadline else running
 
     def _shared(self, running: _Call) -> object:
@@ -268,27 +299,31 @@ class ToolCache:
             raise
         finally:
             with self._lock:
-                if self._calls.get(call.key) is call:
-                    del self._calls[call.key]
+                if self._calls.get((call.key, call.variant)) is call:
+                    del self._calls[call.key, call.variant]
             call.done.set_result(has_outcome)
             self._release(call)
 
     def _release(self, call: _Call) -> None:
         if version := call.version:
-            self._table.submit(lambda values: values.delete(call.key, if_version=version))
+            self._table.submit(lambda values: values.delete(call.name, if_version=version))
 
     def _read_or_claim(self, call: _Call, wait_s: float) -> bool:
         """Read the result or claim the call; return False while another worker computes it."""
         with self._store.best_effort():
-            found = self._table.get(call.key)
-            entry = None if found is None else decode_record(found.value, _Entry)
-            if entry is None or entry.expires_at <= time.time():
+            call.name, call.expires_at_max = call.key, math.inf
+            entry, version = self._read(call.name)
+            if entry is not None and entry.variant != call.variant:
+                call.name += "/" + _digest([call.variant, version, entry.expires_at])
+                call.expires_at_max = entry.expires_at
+                entry, version = self._read(call.name)
+            if entry is None:
                 claim = self._table.put(
-                    call.key,
-                    _encode(wait_s, b""),
+                    call.name,
+                    _encode(wait_s, b"", call.variant),
                     ttl_s=wait_s + _CLAIM_TTL_S,
-                    if_absent=found is None,
-                    if_version=None if found is None else found.version,
+                    if_absent=version is None,
+                    if_version=version,
                 )
                 call.version = claim.version if claim.applied else 0
                 if call.done.done():  # its task was cancelled during this thread's write
@@ -302,18 +337,31 @@ class ToolCache:
         self.stats["misses"] += 1
         return True
 
+    def _read(self, name: str) -> tuple[_Entry | None, int | None]:
+        """Return an entry unless it has expired, and its version if it exists."""
+        if (found := self._table.get(name)) is None:
+            return None, None
+        entry = decode_record(found.value, _Entry)
+        return entry if entry.expires_at > time.time() else None, found.version
+
     def _publish(self, call: _Call, tool: _Tool, ttl_s: float) -> None:
         call.data = tool.encode(call.result)
         self.stats["invalid"] += call.data is None
-        if call.data is not None and call.version:
+        ttl_s = min(ttl_s, call.expires_at_max - time.time())
+        if call.data is not None and call.version and ttl_s > 0:
             with self._store.best_effort():
-                value = _encode(ttl_s, call.data)
-                self._table.put(call.key, value, ttl_s=ttl_s, if_version=call.version)
+                value = _encode(ttl_s, call.data, call.variant)
+                self._table.put(call.name, value, ttl_s=ttl_s, if_version=call.version)
                 call.version = 0
 
 
-def _encode(ttl_s: float, result: bytes) -> bytes:
-    return msgspec.msgpack.encode(_Entry(time.time() + ttl_s, result.ljust(_ENTRY_BYTES_MIN)))
+def _encode(ttl_s: float, result: bytes, variant: str) -> bytes:
+    entry = _Entry(time.time() + ttl_s, result.ljust(_ENTRY_BYTES_MIN), variant)
+    return msgspec.msgpack.encode(entry)
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
 
 
 def _name_of(function: Callable[..., object]) -> str:

@@ -22,7 +22,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.client.prompts.canonical import canonical
+from kvorum.client.prompts.canonical import ExactEncoder, canonical
 from kvorum.core.errors import InvalidArgumentError
 
 
@@ -139,6 +139,20 @@ def test_plain_data_keeps_the_text_of_earlier_releases():
     assert canonical(values, "a") == (
         '[bytes("31"),PurePosixPath(["a","None"]),ndarray(["<i8",[1],[1]])]'
     )
+
+
+def test_the_exact_encoder_tells_equal_values_apart():
+    pairs = [
+        ([{"a": 1, "b": 2}], [{"b": 2, "a": 1}]),
+        (Point({"a": 1, "b": 2}), Point({"b": 2, "a": 1})),
+        (Counter("ab"), Counter("ba")),
+        ({1}, frozenset({1})),
+        (np.int8(100), 100),
+        (datetime(2026, 1, 1), datetime(2026, 1, 1, fold=1)),  # noqa: DTZ001  # its text has no offset
+    ]
+    for first, second in pairs:
+        assert canonical(first, "a") == canonical(second, "a")
+        assert canonical(first, "a", ExactEncoder()) != canonical(second, "a", ExactEncoder())
 
 
 def test_objects_with_hidden_state_and_cycles_are_refused():
