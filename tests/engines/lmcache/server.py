@@ -21,7 +21,7 @@ def kvorum_l2(**options):
         "type": "plugin",
         "module_path": "kvorum.client.engines.lmcache",
         "class_name": "KvorumL2Adapter",
-        "adapter_params": options,
+        "adapter_params": {"weights_revision": "1"} | options,
     }
 
 

@@ -31,7 +31,7 @@ from lmcache.v1.platform import consume_fd
 from vllm.v1.core import kv_cache_utils
 
 from kvorum.client.engines.lmcache import l2
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import FingerprintError, InvalidArgumentError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import ROOT, engine_environment
 from tests.engines.lmcache.server import kvorum_l2
@@ -53,7 +53,8 @@ def cluster():
 
 @pytest.fixture
 def options(cluster):
-    return {"endpoints": cluster.endpoints, "namespace": f"lmcache-{next(_namespaces)}"}
+    namespace = f"lmcache-{next(_namespaces)}"
+    return {"endpoints": cluster.endpoints, "namespace": namespace, "weights_revision": "1"}
 
 
 def open_adapter(options):
@@ -191,6 +192,27 @@ def test_a_dead_cluster_is_a_miss_and_not_unhealthy():
         assert lookup(adapter, [KEY]) == load(adapter, [KEY], [memory_object(2)]) == []
         assert not store(adapter, [KEY], [memory_object(1)])
         assert adapter.report_status()["is_healthy"]
+
+
+@pytest.mark.parametrize("revision", [None, "", " "])
+def test_both_modes_refuse_to_start_with_unnamed_weights(options, revision):
+    options |= {"weights_revision": revision}
+    with pytest.raises(FingerprintError, match="weights_revision"):
+        open_adapter(options)
+    with pytest.raises(IrrecoverableException, match="weights_revision"):
+        CreateConnector("plugin://kvorum", None, None, engine_config(options), METADATA, "kvorum")
+
+
+@pytest.mark.parametrize("namespace", [None, "named"])
+def test_other_weights_miss(options, namespace):
+    options |= {"namespace": namespace}
+    with (
+        open_adapter(options | {"weights_revision": "old"}) as old,
+        open_adapter(options | {"weights_revision": "new"}) as new,
+    ):
+        assert store(old, [KEY], [memory_object(1)])
+        eventually(lambda: lookup(old, [KEY]))
+        assert lookup(new, [KEY]) == load(new, [KEY], [memory_object(2)]) == []
 
 
 def test_an_unknown_option_is_refused():

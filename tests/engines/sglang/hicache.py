@@ -32,6 +32,8 @@ EXTRA_CONFIG = {
     "interface_v1": 1,
 }
 """`--hicache-storage-backend-extra-config` of the guide, without the endpoints."""
+NAMED_WEIGHTS = {"weights_revision": "1"}
+"""For a backend without a scheduler, from which it would learn the weights."""
 
 
 def _pointers(tensors):
@@ -176,7 +178,7 @@ def attach(pool, options, side_pools=None, **changes):
         enable_storage_metrics=False,
         is_page_first_layout=pool.layout == "page_first",
         model_name="model",
-        extra_config=EXTRA_CONFIG | options,
+        extra_config=EXTRA_CONFIG | NAMED_WEIGHTS | options,
     )
     backend = StorageBackendFactory.create_backend("dynamic", replace(config, **changes), pool)
     backend.register_mem_pool_host(pool)

@@ -1,12 +1,13 @@
 """Real SGLang engines whose weights or adapters differ from what their names say.
 
 `python -m tests.engines.sglang.provenance ENDPOINTS [SCENARIO ...]` prints a JSON object of checks
-as its last line. Each scenario has its own model path, and so its own namespace.
+as its last line. Each scenario has its own weights, and so its own namespace.
 """
 
 import copy
 import json
 import os
+import shutil
 import sys
 import tempfile
 import types
@@ -61,12 +62,48 @@ def install_loader(source):
     sys.modules[module.__name__] = module
 
 
-def attach(engine, endpoints, **options):
-    """Replace the storage backend, as SGLang's HTTP routes do."""
+def try_attach(engine, endpoints, **options):
+    """Replace the storage backend, as SGLang's HTTP routes do, and return the result."""
     manager, run = engine.tokenizer_manager, engine.loop.run_until_complete
     eventually(lambda: run(manager.detach_hicache_storage()).success, "detached", deadline_s=120)
-    result = run(manager.attach_hicache_storage("dynamic", backend(endpoints, **options)))
+    return run(manager.attach_hicache_storage("dynamic", backend(endpoints, **options)))
+
+
+def attach(engine, endpoints, **options):
+    result = try_attach(engine, endpoints, **options)
     assert result.success, result.message
+
+
+def is_refused(engine, endpoints):
+    result = try_attach(engine, endpoints)
+    return not result.success and "weights_revision" in result.message
+
+
+def inputs(launch, endpoints, other):
+    """Change each input of the KV in turn. Only another path and name make no difference."""
+    model = launch.args[1]
+    with launch(endpoints) as engine:
+        cold = generate(engine, PROMPT)
+    copy = shutil.copytree(model, other.parent / "copy")
+    with start(launch.args[0], copy, endpoints, served_model_name="copy") as engine:
+        warm = generate(engine, PROMPT)
+        yield "equal_files_share_under_any_name", warm.cached and warm.equals(cold)
+    changes = {
+        "an_override": {"json_model_override_args": json.dumps({"rms_norm_eps": 0.1})},
+        "an_option": {"enable_precise_embedding_interpolation": True},
+    }
+    for name, arguments in changes.items():
+        with launch(endpoints, **arguments) as engine:
+            yield f"{name}_misses", not generate(engine, PROMPT).cached
+    (copy / "quant_config.json").write_text("{}")
+    with start(launch.args[0], copy, endpoints) as engine:
+        yield "another_file_misses", not generate(engine, PROMPT).cached
+    with launch(None) as engine:
+        shutil.copy(other / WEIGHTS_FILE, model / "new")
+        (model / "new").replace(model / WEIGHTS_FILE)
+        yield "files_replaced_before_the_attach_are_refused", is_refused(engine, endpoints)
+    with launch(endpoints) as engine:
+        yield "new_weights_at_the_same_path_miss", not generate(engine, PROMPT).cached
 
 
 def adapters(launch, endpoints, other):
@@ -106,9 +143,10 @@ def loaders(launch, endpoints, other):
     with launch(endpoints) as engine:
         yield "supplied_weights_are_apart_from_files", not generate(engine, PROMPT).cached
     with launch(None, load_format="private") as engine:
-        attach(engine, endpoints)
-        generate(engine, PROMPT)
-        yield "weights_without_a_checksum_bypass", not generate(engine, PROMPT).cached
+        yield "weights_without_a_checksum_are_refused", is_refused(engine, endpoints)
+        attach(engine, endpoints, weights_revision="supplied")
+        cold, warm = generate(engine, PROMPT), generate(engine, PROMPT)
+        yield "named_weights_are_cached", not cold.cached and warm.cached
 
 
 def ranks(launch, endpoints, other):
@@ -137,8 +175,7 @@ def updates(launch, endpoints, other):
     with launch(None) as engine:
         assert engine.update_weights_from_disk(str(other))[0]
         expected = generate(engine, LATER_PROMPT)
-        attach(engine, endpoints)
-        yield "update_before_the_attach_bypasses", not generate(engine, PROMPT).cached
+        yield "update_before_the_attach_is_refused", is_refused(engine, endpoints)
     with launch(endpoints) as engine:
         engine.generate(input_ids=LATER_PROMPT[:330], sampling_params={"max_new_tokens": 1})
         request = io_struct.UpdateWeightFromDiskReqInput(model_path=str(other), flush_cache=False)
@@ -153,12 +190,12 @@ def updates(launch, endpoints, other):
 
 def main(endpoints, *names):
     limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP = 30.0  # a busy machine is no miss
-    scenarios = {scenario.__name__: scenario for scenario in (updates, loaders, adapters, ranks)}
+    scenarios = {one.__name__: one for one in (inputs, updates, loaders, adapters, ranks)}
     checks = {}
     with tempfile.TemporaryDirectory() as root:
         models = {
-            name: [save_model(Path(root, name, str(seed)), seed=seed) for seed in range(2)]
-            for name in names or scenarios
+            name: [save_model(Path(root, name, str(at)), seed=10 * number + at) for at in (10, 11)]
+            for number, name in enumerate(names or scenarios)
         }
         engine_class = cpu.engine_class()
         for name, (model, other) in models.items():

@@ -107,7 +107,9 @@ def open_rank(request, cluster):
                     io_backend="direct",
                     storage_backend="dynamic",
                     model_name=model_name,
-                    storage_backend_extra_config=hicache.EXTRA_CONFIG | options,
+                    storage_backend_extra_config=hicache.EXTRA_CONFIG
+                    | hicache.NAMED_WEIGHTS
+                    | options,
                 )
             stack.callback(controller.detach_storage_backend)
             return controller

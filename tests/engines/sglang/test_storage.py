@@ -20,7 +20,7 @@ from sglang.srt.runtime_context import get_parallel
 
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.core.errors import InvalidArgumentError, UnavailableError
+from kvorum.core.errors import FingerprintError, InvalidArgumentError, UnavailableError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.sglang import hicache
 from tests.engines.sglang.hicache import (
@@ -308,15 +308,26 @@ def test_unsupported_configurations_are_refused_at_start(open_backend):
     ("make_pool", "kind", "tp", "shape"),
     [(mha_pool, "mha", "0/1", [2, 3, 16, 2, 8]), (mla_pool, "mla", "all", [3, 16, 1, 40])],
 )
-def test_pages_of_release_0_2_0_are_readable(cluster, open_backend, make_pool, kind, tp, shape):
+@pytest.mark.parametrize("namespace", [None, "named"])
+def test_pages_that_only_a_name_identified_are_not_read(
+    cluster, make_pool, kind, tp, shape, namespace
+):
+    """Releases up to 0.7.0 stored these. A server with a fixed namespace must still start."""
     source, target = randomized(make_pool("layer_first")), make_pool("layer_first")
     page_format = f"sglang {kind} torch.bfloat16 layer_first format=None page=16"
     key = f"tp={tp} pp=0/1 cp=0/1 dcp=0/1 layers=0-3 shape={shape} a"
-    settings = ConnectorSettings.parse({"endpoints": cluster.endpoints})
+    options = {"endpoints": cluster.endpoints, "namespace": namespace and f"{namespace}-{kind}"}
+    settings = ConnectorSettings.parse(options)
     with closing(KeyedStore(settings, keyed_fingerprint("old", page_format), 16)) as store:
         assert store.put([Value(key.encode(), [memoryview(page_bytes(source, 2))])]) == [True]
-    assert open_backend(target, model_name="old").batch_get_v1(["a"], indices(target, 5)) == [True]
-    assert page_bytes(target, 5) == page_bytes(source, 2)
+    with closing(attach(target, options, model_name="old")) as backend:
+        assert backend.batch_get_v1(["a"], indices(target, 5)) == [False]
+        assert (backend._store.client.namespace == store.client.namespace) == bool(namespace)
+
+
+def test_a_backend_that_cannot_identify_the_weights_does_not_start(cluster):
+    with pytest.raises(FingerprintError, match="weights_revision"):
+        attach(mha_pool(), {"endpoints": cluster.endpoints, "weights_revision": None})
 
 
 @pytest.mark.parametrize(("make_pool", "layout"), SIDE_POOLS)

@@ -41,18 +41,23 @@ def build(kind):
         pytest.param("hub", "3f90ee1d73c3ccd1f55c6f8b7cb9ff76", marks=pytest.mark.slow),
     ],
 )
-def test_fingerprint_is_unchanged_and_blocks_without_extras_hit(open_client, kind, digest):
+def test_fingerprint_is_unchanged_and_blocks_of_a_known_configuration_hit(
+    open_client, kind, digest
+):
     model, tokens = build(kind), make_prompt(40)
     fingerprint = fingerprint_of(model, block_tokens=16)
     assert fingerprint.digest().hex()[:32] == digest
     client, layers = open_client(fingerprint), kv_cache.layers_of(prefill(model, tokens))
     client.store(tokens[:32], kv_cache.copy_out(layers, kv_cache.CacheShape.probe(model), 0, 32))
     with generator_of(model, client) as generator:
-        assert generator.generate(tokens, max_new_tokens=1).cached_tokens == 32
+        # The configuration of a Hub repository can change, so it is unknown for such blocks.
+        expected = 0 if kind == "hub" else 32
+        assert generator.generate(tokens, max_new_tokens=1).cached_tokens == expected
 
 
 def test_overridden_or_cast_hub_model_has_other_keys(serve):
     load = transformers.AutoModelForCausalLM.from_pretrained
-    assert serve(load(HUB_MODEL)).key_extras().adapter is None
-    assert serve(load(HUB_MODEL, rms_norm_eps=1e-6)).key_extras().adapter
-    assert serve(load(HUB_MODEL).bfloat16()).key_extras().adapter
+    models = load(HUB_MODEL), load(HUB_MODEL, rms_norm_eps=1e-6), load(HUB_MODEL).bfloat16()
+    variants = {serve(model).key_extras().adapter for model in models}
+    assert len(variants - {None}) == 3
+    assert serve(load(HUB_MODEL)).key_extras().adapter in variants

@@ -1,5 +1,7 @@
 """Every change to the KV changes the keys or bypasses the cache; other changes keep hits."""
 
+import sys
+
 import pytest
 
 from tests.engines.transformers.tiny import make_model, make_prompt, reused, torch, transformers
@@ -9,6 +11,15 @@ from kvorum.client.buffers.weights import fold
 from kvorum.client.engines.transformers import fingerprint_of
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
+
+REMOTE_CODE = """
+from transformers import LlamaForCausalLM
+
+class Scaled(LlamaForCausalLM):
+    def __init__(self, config):
+        super().__init__(config)
+        self.model.layers[0].mlp.act_fn.forward = lambda x: x * {scale}
+"""
 
 
 def mlp(model):
@@ -44,6 +55,34 @@ def test_changed_model_shares_nothing_with_the_original(serve, change, before):
         CHANGES[change](model)
     assert reused(changed, make_prompt(60)) == 0
     assert reused(original, make_prompt(60)) == 32
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("before", ["generator", "request"])
+def test_a_patched_class_shares_nothing_with_the_original(serve, monkeypatch, before):
+    model = make_model()
+    generator = serve(model)
+    reused(generator)
+    monkeypatch.setattr(type(mlp(model)), "forward", lambda _, x: x)
+    assert reused(serve(model) if before == "generator" else generator, make_prompt(60)) == 0
+
+
+@pytest.mark.smoke
+def test_remote_code_is_identified_by_its_content(serve, tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        "transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "code")
+    )
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+    def load(parent, scale):
+        model, directory = make_model(), tmp_path / parent / "model"
+        model.config.auto_map = {"AutoModelForCausalLM": "modeling.Scaled"}
+        model.save_pretrained(directory)
+        (directory / "modeling.py").write_text(REMOTE_CODE.format(scale=scale))
+        return transformers.AutoModelForCausalLM.from_pretrained(directory, trust_remote_code=True)
+
+    found = [reused(serve(load(*version))) for version in (("a", 2), ("b", 30), ("c", 2))]
+    assert found == [0, 0, 32]
 
 
 def test_new_generator_caches_new_weights_under_the_same_revision(serve):

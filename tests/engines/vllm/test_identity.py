@@ -2,6 +2,7 @@
 
 import dataclasses
 import hashlib
+import importlib
 import json
 import shutil
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ import huggingface_hub.constants
 import pytest
 import torch
 import vllm
+from vllm import ModelRegistry
 from vllm.config import LoadConfig
 from vllm.platforms import current_platform
 from vllm.v1.core.block_pool import BlockPool
@@ -126,6 +128,34 @@ def test_renamed_scales_are_reported_and_still_count(caplog):
     assert "lacks _k_scale or _v_scale" in caplog.text
 
 
+PLUGIN = """
+from vllm.model_executor.models.llama import LlamaForCausalLM
+
+class Model(LlamaForCausalLM):
+    def embed_input_ids(self, input_ids):
+        return super().embed_input_ids(input_ids) * {scale}
+"""
+
+
+def test_a_plug_in_model_is_identified_by_its_code(cluster, tmp_path, monkeypatch):
+    model = save_model(tmp_path / "model", seed=31)
+    fields = json.loads((model / "config.json").read_text())
+    (model / "config.json").write_text(json.dumps(fields | {"architectures": ["PlugInLlama"]}))
+    monkeypatch.setattr(ModelRegistry, "models", dict(ModelRegistry.models))
+    monkeypatch.syspath_prepend(tmp_path)
+    namespaces = []
+    for number, scale in enumerate((1, 2, 1)):
+        (tmp_path / f"plug_in_{number}.py").write_text(PLUGIN.format(scale=scale))
+        importlib.invalidate_caches()
+        ModelRegistry.register_model(
+            "PlugInLlama", importlib.import_module(f"plug_in_{number}").Model
+        )
+        # A copy, because vLLM remembers the class of each path.
+        with start(shutil.copytree(model, tmp_path / str(number)), cluster) as engine:
+            namespaces.append(engine.client.namespace)
+    assert namespaces[0] == namespaces[2] != namespaces[1]
+
+
 class TestFingerprint:
     @pytest.fixture(scope="class")
     def engine(self, cluster, tmp_path_factory):
@@ -171,8 +201,8 @@ class TestFingerprint:
         seen = {engine.client.fingerprint, fingerprint()}
         monkeypatch.setattr(layer, "_v_scale", torch.tensor(0.5))
         seen.add(fingerprint())
-        # The engine's namespace stands for one of 0.2.0, whose fingerprint had neither.
-        assert fingerprint(cluster.endpoints[0]) == engine.client.fingerprint
+        # The engine's namespace has neither, so it must not be used.
+        assert fingerprint(cluster.endpoints[0]) == fingerprint()
         monkeypatch.setattr(type(current_platform), "fp8_dtype", lambda _: torch.float8_e4m3fnuz)
         seen.add(fingerprint(cluster.endpoints[0]))
         assert len(seen) == 4

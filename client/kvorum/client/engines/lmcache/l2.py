@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, Generic, TypeVar
@@ -23,8 +23,8 @@ from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.memory_management import MemoryObj
 from lmcache.v1.platform import create_event_notifier
 
+from kvorum.client.engines.lmcache.identity import open_store
 from kvorum.client.engines.lmcache.objects import put_finite, value_of
-from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
 
 _LOG: Final = logging.getLogger(__name__)
@@ -94,13 +94,15 @@ class KvorumL2Adapter(L2AdapterInterface):  # type: ignore[misc]  # LMCache is u
     """LMCache's `L2AdapterInterface` on a Kvorum cluster. `options` are the `adapter_params`.
 
     One server may hold several models, so the model is part of each key, not of the fingerprint.
+
+    Raises:
+        KvorumError: an option is invalid, or `weights_revision` is missing.
     """
 
     def __init__(self, options: Mapping[str, object], **_: object) -> None:
         super().__init__()  # no capacity: the cluster evicts by itself
-        fingerprint = keyed_fingerprint("lmcache", "l2")
-        self._store = KeyedStore(
-            ConnectorSettings.parse(options), fingerprint, _CHUNK_TOKENS_DEFAULT
+        self._store, self._prefix = open_store(
+            ConnectorSettings.parse(options), "lmcache", "l2", _CHUNK_TOKENS_DEFAULT
         )
         self._stores = TaskQueue[L2StoreResult]("store")
         self._lookups = TaskQueue[Bitmap]("lookup")
@@ -138,7 +140,7 @@ class KvorumL2Adapter(L2AdapterInterface):  # type: ignore[misc]  # LMCache is u
         if layout is not None and layout.shapes and len(layout.shapes[0]) > 2:
             self._store.tokens_per_key = layout.shapes[0][-2]  # [..., layers, tokens, width]
         return self._lookups.submit(
-            lambda: _bitmap(self._store.exists([_key(key) for key in keys])), Bitmap(len(keys))
+            lambda: _bitmap(self._store.exists(self._names(keys))), Bitmap(len(keys))
         )
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
@@ -158,7 +160,7 @@ class KvorumL2Adapter(L2AdapterInterface):  # type: ignore[misc]  # LMCache is u
 
     def delete(self, keys: list[ObjectKey]) -> None:
         """Delete objects from the cluster."""
-        names = [_key(key) for key in keys]
+        names = self._names(keys)
         sizes = self._store.sizes(names)
         if self._store.delete(names):
             self._notify_keys_deleted(list(itertools.compress(keys, sizes)), [*filter(None, sizes)])
@@ -186,20 +188,24 @@ class KvorumL2Adapter(L2AdapterInterface):  # type: ignore[misc]  # LMCache is u
 
     def _put(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> L2StoreResult:
         # LMCache gives a whole Mamba page the type of its first state, and does not mark it.
-        stored = put_finite(self._store, [_key(key) for key in keys], objects, is_mixed=True)
+        stored = put_finite(self._store, self._names(keys), objects, is_mixed=True)
         sizes = [memory.get_size() for memory in itertools.compress(objects, stored)]
         if sizes:
             self._notify_keys_stored(list(itertools.compress(keys, stored)), sizes)
         return L2StoreResult(all(stored), sum(sizes))
 
     def _get(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> Bitmap:
-        loaded = self._store.get(_values(keys, objects))
+        pairs = zip(self._names(keys), objects, strict=True)
+        loaded = self._store.get([value_of(name, memory) for name, memory in pairs])
         if any(loaded):
             found = list(itertools.compress(keys, loaded))
             self._notify_keys_accessed(found)
-            counted = map(_key, filter(_is_first_of_chunk, found))
+            counted = self._names(filter(_is_first_of_chunk, found))
             self._store.record_prefetch(dict.fromkeys(counted, self._store.tokens_per_key))
         return _bitmap(loaded)
+
+    def _names(self, keys: Iterable[ObjectKey]) -> list[bytes]:
+        return [self._prefix + _key(key) for key in keys]
 
 
 def _key(key: ObjectKey) -> bytes:
@@ -212,10 +218,6 @@ def _key(key: ObjectKey) -> bytes:
 def _is_first_of_chunk(key: ObjectKey) -> bool:
     """A chunk has an object for each rank and group. See `ObjectKey.ComputeKVRank` for the bits."""
     return not key.object_group_id and not key.kv_rank >> 16 & 0xFF
-
-
-def _values(keys: Sequence[ObjectKey], objects: Sequence[MemoryObj]) -> list[Value]:
-    return [value_of(_key(key), memory) for key, memory in zip(keys, objects, strict=True)]
 
 
 def _bitmap(flags: Sequence[bool]) -> Bitmap:

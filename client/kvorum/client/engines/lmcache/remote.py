@@ -16,8 +16,8 @@ from lmcache.utils import CacheEngineKey
 from lmcache.v1.exceptions import IrrecoverableException
 from lmcache.v1.memory_management import MemoryObj
 
+from kvorum.client.engines.lmcache.identity import open_store
 from kvorum.client.engines.lmcache.objects import put_finite, value_of
-from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 
@@ -28,6 +28,7 @@ _VLLM_HASHES: Final = (*_SHA_HASHES, "xxhash", "xxhash_cbor")
 """For any other name, LMCache falls back to Python's `hash`."""
 
 # The connector has a method named `list`.
+_Names: TypeAlias = list[bytes]
 _Objects: TypeAlias = list[MemoryObj]
 _Loaded: TypeAlias = list[MemoryObj | None]
 
@@ -66,10 +67,9 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
             if name.startswith(prefix) and name.removeprefix(prefix) not in _LMCACHE_OPTIONS
         }
         page_format = f"lmcache chunk={metadata.chunk_size} mla={metadata.use_mla}"
-        self._store = KeyedStore(
-            ConnectorSettings.parse(options).with_dtype(metadata.kv_dtype),
-            keyed_fingerprint(metadata.model_name, page_format),
-            metadata.chunk_size,
+        settings = ConnectorSettings.parse(options).with_dtype(metadata.kv_dtype)
+        self._store, self._prefix = open_store(
+            settings, metadata.model_name, page_format, metadata.chunk_size
         )
         self._metadata = metadata
         self._allocator = context.local_cpu_backend
@@ -86,7 +86,7 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
 
     def batched_contains(self, keys: Sequence[CacheEngineKey]) -> int:
         """Return how many leading chunks are present."""
-        return [*self._store.exists([_key(key) for key in keys]), False].index(False)
+        return [*self._store.exists(self._names(keys)), False].index(False)
 
     async def batched_async_contains(
         self,
@@ -127,13 +127,13 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
 
     async def batched_put(self, keys: Sequence[CacheEngineKey], memory_objs: _Objects) -> None:
         """Store chunks. LMCache releases the objects afterwards."""
-        names = [_key(key) for key in keys]
+        names = self._names(keys)
         storing = self._writes.submit(put_finite, self._store, names, memory_objs, is_mixed=False)
         await asyncio.wrap_future(storing)
 
     def remove_sync(self, key: CacheEngineKey) -> bool:
         """Delete a chunk."""
-        return self._store.delete([_key(key)])
+        return self._store.delete(self._names([key]))
 
     def support_batched_contains(self) -> bool:
         """Return True."""
@@ -151,8 +151,11 @@ class KvorumRemoteConnector(RemoteConnector):  # type: ignore[misc]  # LMCache i
             await asyncio.to_thread(threads.shutdown, cancel_futures=True)
         await asyncio.to_thread(self._store.close)
 
+    def _names(self, keys: Sequence[CacheEngineKey]) -> _Names:
+        return [self._prefix + _key(key) for key in keys]
+
     def _load(self, keys: Sequence[CacheEngineKey]) -> _Loaded:
-        names = [_key(key) for key in keys]
+        names = self._names(keys)
         objects = [self._allocate(size) for size in self._store.sizes(names)]
         wanted = [at for at, memory in enumerate(objects) if memory is not None]
         found = self._store.get([value_of(names[at], objects[at]) for at in wanted])

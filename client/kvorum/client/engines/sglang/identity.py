@@ -1,24 +1,32 @@
-"""Identifies the weights and LoRA adapters that an SGLang server holds.
+"""Identifies the model and the LoRA adapters that an SGLang server holds.
 
-SGLang gives a storage backend only the model's name, and keys that contain an adapter's id. The
-name says nothing about weights from a daemon, a peer or a plug-in. The id of an adapter in
-`--lora-paths` is a hash of its name and path. Checksums of both are therefore added to the keys.
-An adapter that is loaded later has a random id, which needs no checksum.
+SGLang gives a storage backend only the model's name, so the weights and settings are read from its
+scheduler. Its keys contain an adapter's id, which for one in `--lora-paths` is a hash of its name
+and path. A checksum is therefore added to those. An adapter that is loaded later has a random id.
 """
 
 from __future__ import annotations
 
 import functools
-import hashlib
 import inspect
 import logging
+import os
+import re
+import secrets
+import socket
 import sys
+import time
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from sglang.srt.runtime_context import get_exec, get_lora
+import sglang
+from sglang.srt.runtime_context import get_context, get_exec, get_lora, get_model, get_spec
 
 from kvorum.client.buffers.weights import tensors_checksum, weights_checksum
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.client.engines.shared import model_files
+from kvorum.client.engines.shared.model_files import digest
+from kvorum.client.engines.shared.model_identity import computation, engine_code, unnamed_weights
+from kvorum.core.errors import FingerprintError, InvalidArgumentError
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -29,21 +37,36 @@ _SCHEDULER_MODULE: Final = "sglang.srt.managers.scheduler"
 _FILE_LOADERS: Final = frozenset(
     f"sglang.srt.model_loader.{name}"
     for name in (
-        "expert_pack_loader.ExpertPackModelLoader",
         "loader.BitsAndBytesModelLoader",
         "loader.DefaultModelLoader",
         "loader.GGUFModelLoader",
         "loader.IncModelLoader",
         "loader.LayeredModelLoader",
         "loader.ModelOptModelLoader",
-        "loader.PreshardedModelLoader",
         "loader.QuantizedRLModelLoader",
-        "loader.RemoteModelLoader",
         "loader.RunaiModelStreamerLoader",
         "loader.ShardedStateLoader",
     )
 )
-"""Loaders that read the model's path or URL. Exact classes: a subclass may read anything."""
+"""Loaders that read only the model's files. Exact classes: a subclass may read anything."""
+_HARMLESS_MODEL_OPTIONS: Final = re.compile(
+    r"model_path|revision|download_dir|load_format|model_loader_extra_config|model_checksum"
+    r"|trust_remote_code|context_length|json_model_override_args|model_config_parser"
+    r"|decrypted_(draft_)?config_file|modelopt_(checkpoint_save|export)_path|custom_weight_loader"
+    r"|(startup_weight|weight_loader|weight_cache|remote_instance|checkpoint_engine)_.*"
+    r"|modelexpress_config|engine_info_bootstrap_port|delete_ckpt_after_loading"
+)
+"""These act only through the weights and the configuration. The rest of SGLang's `model` count."""
+_OTHER_OPTIONS: Final = re.compile(
+    r"(?!speculative_|_).*(_dtype|attention_backend|attn_backend|indexer|quant|fp4|int8|replay).*"
+    r"|dllm_.*|kt_weight_path|kt_method|kt_max_deferred_experts_per_token|engram_config|enable_mis"
+    r"|lora_target_modules|experts_shared_outer_loras|uno_lora_path|enable_page_major_kv_layout"
+    r"|mm_process_config|image_processor_backend|enable_precise_embedding_interpolation"
+    r"|speculative_draft_(kv_cache_dtype|model_quantization)|dsa_(prefill|decode)_backend"
+)
+"""Arguments of the other groups that change the values or the encoding of a pool."""
+_PATH_SUFFIXES: Final = ("_path", "_file", "_config", "_profile")
+_VARIABLES: Final = re.compile(r"SGLANG_.*(DSV4|DSA|NSA|INDEXER|FP4|FP8|QUANT|ROPE|PARTITION)")
 
 
 def calling_scheduler() -> Scheduler | None:
@@ -71,29 +94,111 @@ def calling_scheduler() -> Scheduler | None:
 
 
 @functools.cache
-def weights_prefix(scheduler: Scheduler) -> str | None:
-    """Return the key prefix of the weights that the server started with; None if they are unknown.
+def identify(scheduler: Scheduler, revision: str | None) -> str:
+    """Return a digest of all that decides the server's KV. `revision` names its weights.
 
-    It is empty for weights from the model's files.
+    Raises:
+        FingerprintError: there is no `revision`, and the weights cannot be identified.
     """
-    runner = scheduler.tp_worker.model_runner
-    loader = type(getattr(runner, "loader", None))
-    if f"{loader.__module__}.{loader.__name__}" in _FILE_LOADERS:
-        return ""
-    # Hashing would stall a running server, and an elastic rank may start without the others.
+    model = scheduler.model_config
+    directory = model_files.locate(model.model_path, model.revision)
+    files = model_files.quantization_files(directory)
+    if model.is_multimodal:
+        files = model_files.media_files(directory)
+    values = computation(model.hf_config, _options(), context_tokens=model.context_len, files=files)
+    if model_files.changed_since(model.model_path, files, _started_ns(scheduler)):
+        _LOG.warning("the model's files have changed since the server started, so it shares no KV")
+        values["files"] = secrets.token_hex(16)
+    code = engine_code(scheduler.tp_worker.model_runner.model, "sglang")
+    return digest(sglang.__version__, revision or _weights(scheduler), values, code, _draft())
+
+
+def _options() -> dict[str, object]:
+    """Return the arguments and variables that may change the KV, with files by their content."""
+    options = {}
+    for name, value in get_context().resolved_server_args_dict().items():
+        is_of_model = name in get_model() and not _HARMLESS_MODEL_OPTIONS.fullmatch(name)
+        if is_of_model or _OTHER_OPTIONS.fullmatch(name):
+            options[name] = _by_content(value) if name.endswith(_PATH_SUFFIXES) else value
+    return options | {name: value for name, value in os.environ.items() if _VARIABLES.match(name)}
+
+
+def _by_content(value: object) -> object:
+    if isinstance(value, str) and os.path.exists(value):  # noqa: PTH110  # it may be a long JSON
+        return model_files.files_digest(model_files.weight_files(Path(value)))
+    return value
+
+
+def _draft() -> list[str | None]:
+    """Identify a draft model. Its KV changes only how many drafts are accepted."""
+    spec, model = get_spec(), get_model()
+    path = spec.speculative_draft_model_path
+    if not path or path == model.model_path:
+        return [spec.speculative_algorithm]
+    directory = model_files.locate(path, spec.speculative_draft_model_revision, model.download_dir)
+    files = model_files.weight_files(directory)
+    return [spec.speculative_algorithm, model_files.files_digest(files) if files else path]
+
+
+def _weights(scheduler: Scheduler) -> str:
+    """Identify the weights that the server started with."""
+    # Ranks handle a later attach at different times, and an elastic one may start alone.
     if not scheduler.is_initializing or get_exec().moe.elastic_ep_backend is not None:
-        return None
-    try:
-        checksum = weights_checksum(runner.model)
-    except Exception as error:  # noqa: BLE001  # any kind of tensor; the other ranks wait below
-        _LOG.warning("cannot checksum the weights: error=%r", error)
-        checksum = None
+        if from_files := _files_digest(scheduler):
+            return from_files
+        raise unnamed_weights("they are not those of local files, and this rank has only a part")
+    group = scheduler.world_group
+    hosts = group.all_gather_object(socket.gethostname())
+    reads_files = hosts.index(socket.gethostname()) == group.rank_in_group  # one rank of each host
+    by_host = set(group.all_gather_object(_files_digest(scheduler) if reads_files else "")) - {""}
+    if None not in by_host:
+        return " ".join(sorted(by_host))
     # The KV of each rank depends on the weights of the others.
-    checksums = scheduler.world_group.all_gather_object(checksum)
+    checksums = group.all_gather_object(_memory_checksum(scheduler))
     if None in checksums:
+        raise unnamed_weights("they are not those of local files, and cannot be read in memory")
+    return f"in memory {digest(*checksums)}"
+
+
+def _files_digest(scheduler: Scheduler) -> str | None:
+    """Return the digest of the weight files; None if the server may have other weights."""
+    runner, model = scheduler.tp_worker.model_runner, scheduler.model_config
+    loader = type(getattr(runner, "loader", None))
+    if f"{loader.__module__}.{loader.__name__}" not in _FILE_LOADERS:
         return None
-    digest = hashlib.sha256(" ".join(checksums).encode())
-    return f"weights={digest.hexdigest()} "
+    patterns = getattr(runner.model, "allow_patterns_overrides", None) or ()
+    if getattr(runner.model, "secondary_weights", ()) or any("/" in one for one in patterns):
+        return None
+    location, started_ns = model.model_path, _started_ns(scheduler)
+    try:
+        directory = model_files.locate(location, model.revision, get_model().download_dir)
+        files = model_files.weight_files(directory, str(get_model().load_format))
+        _LOG.info("Kvorum is hashing the weights: files=%d", len(files))
+        content = model_files.files_digest(files)
+        if model_files.is_local(location):
+            has_changed = model_files.changed_since(location, files, started_ns)
+        else:
+            has_changed = model_files.branch_may_have_moved(directory, started_ns)
+    except (FingerprintError, OSError, LookupError, ValueError) as error:  # the other ranks wait
+        _LOG.warning("cannot hash the weight files: error=%r", error)
+        return None
+    if has_changed:
+        _LOG.warning("the weight files have changed since the server started")
+    return content if files and not has_changed else None
+
+
+def _memory_checksum(scheduler: Scheduler) -> str | None:
+    try:
+        return weights_checksum(scheduler.tp_worker.model_runner.model)
+    except Exception as error:  # noqa: BLE001  # any kind of tensor; the other ranks wait
+        _LOG.warning("cannot checksum the weights: error=%r", error)
+        return None
+
+
+def _started_ns(scheduler: Scheduler) -> int:
+    """Return the time at which the scheduler began to read the model."""
+    running_s = time.perf_counter() - scheduler.scheduler_startup_begin
+    return time.time_ns() - int(running_s * 1e9)
 
 
 @functools.cache

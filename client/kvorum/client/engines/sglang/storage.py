@@ -3,8 +3,8 @@
 Each page of each host pool and rank is one value, whose bytes are in the order of the pool's flat
 data page. So the zero-copy interface and the copying one read each other's pages.
 
-The KV pool determines the namespace. A hybrid model has side pools as well, such as Mamba state or
-a sliding window, which SGLang reaches through the `_v2` calls.
+The model and its KV pool determine the namespace. A hybrid model has side pools as well, such as
+Mamba state or a sliding window, which SGLang reaches through the `_v2` calls.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from kvorum.client.buffers.tensors import byte_view
 from kvorum.client.engines.sglang import identity, updates
 from kvorum.client.engines.sglang.finite import PageScanner, checked_format
 from kvorum.client.engines.shared.floats import has_non_finite
-from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
+from kvorum.client.engines.shared.keyed import KeyedStore, Value, model_keyspace
+from kvorum.client.engines.shared.model_files import digest
+from kvorum.client.engines.shared.model_identity import unnamed_weights
 from kvorum.client.engines.shared.settings import ConnectorSettings, process_metrics
 from kvorum.core.errors import InvalidArgumentError
 
@@ -96,11 +98,17 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         )
         self._config = config
         self._pools: dict[str, _Pool] = {}
-        self._weights_prefix: str | None = ""  # None if the weights are unknown
+        self._weights_name = self._settings.weights_revision or self._settings.namespace
+        """What the user calls the weights after an update."""
+        self._model_prefix = ""
         self._store: KeyedStore
 
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
-        """Derive the fingerprint from the pool, and connect."""
+        """Derive the fingerprint from the model and the pool, and connect.
+
+        Raises:
+            FingerprintError: the weights cannot be identified, and the options do not name them.
+        """
         pool, config = mem_pool_host, self._config
         _check_pool(pool)
         super().register_mem_pool_host(pool)
@@ -109,9 +117,9 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
             f"sglang {'mla' if config.is_mla_model else 'mha'} {pool.dtype} {pool.layout} "
             f"format={pool.storage_format_tag} page={page_tokens}"
         )
-        fingerprint = keyed_fingerprint(config.model_name, page_format)
+        name, model = self._identify_model()
+        fingerprint, self._model_prefix = model_keyspace(self._settings, name, page_format, model)
         self._store = KeyedStore(self._settings.with_dtype(pool.dtype), fingerprint, page_tokens)
-        self._identify_model()
         self._pools[PoolName.KV] = _Pool(pool, self._prefix(is_sharded=False))
         _LOG.info("Kvorum storage is ready: namespace=%s", self._store.client.namespace)
 
@@ -244,20 +252,27 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         if hasattr(self, "_store"):
             self._store.close()
 
-    def _identify_model(self) -> None:
-        scheduler = identity.calling_scheduler()
-        is_derived = self._settings.namespace is None
-        updates.watch(scheduler, self._store.client.namespace, is_derived=is_derived)
-        if scheduler is None:
-            return
-        identity.key_adapters_by_content(scheduler)
-        if not updates.is_updated():  # otherwise the namespace names the weights
-            self._weights_prefix = identity.weights_prefix(scheduler)
-        if self._weights_prefix is None:
-            _LOG.warning(
-                "the weights are not from the model's files and have no checksum, "
-                "so this server bypasses Kvorum"
-            )
+    def _identify_model(self) -> tuple[str, str]:
+        """Return a name for the namespace, and the digest of all that decides the KV."""
+        settings, scheduler = self._settings, identity.calling_scheduler()
+        revision = settings.weights_revision
+        updates.watch(scheduler)
+        if updates.is_updated():
+            if self._weights_name is None:
+                raise unnamed_weights("they were updated after the server started")
+            revision = self._weights_name
+        name = self._config.model_name
+        if scheduler is not None:
+            identity.key_adapters_by_content(scheduler)
+            model = identity.identify(scheduler, revision)
+            if settings.namespace is None:  # the served name must not separate equal models
+                name = scheduler.model_config.hf_config.architectures[0]
+        elif revision:
+            model = digest(revision)
+        else:
+            raise unnamed_weights("no scheduler of SGLang attaches the backend")
+        updates.use(settings.weights_revision, settings.namespace)
+        return name, model
 
     def _prefix(self, *, is_sharded: bool) -> str:
         """Return the start of a key. The ranks of a server share a namespace, but not layers."""
@@ -267,16 +282,14 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         tp = "all" if is_shared else f"{config.tp_rank}/{config.tp_size}"
         page_shape = list(pool.get_data_page(0, flat=False).shape)
         return (
-            f"{self._weights_prefix or ''}tp={tp} pp={config.pp_rank}/{config.pp_size} "
+            f"{self._model_prefix}tp={tp} pp={config.pp_rank}/{config.pp_size} "
             f"cp={_context_rank(config, is_shared=is_shared)} "
             f"dcp={config.dcp_rank}/{config.dcp_size} "
             f"layers={pool.start_layer}-{pool.end_layer} shape={page_shape} "
         )
 
     def _must_bypass(self) -> bool:
-        if self._weights_prefix is None:
-            return True
-        return updates.is_outdated(self._store.client.namespace)
+        return updates.is_outdated(self._weights_name)
 
     def _get(self, pages: Sequence[Value]) -> list[bool]:
         if self._must_bypass():

@@ -1,8 +1,9 @@
 """Detects weight updates in SGLang, which does not notify a storage backend of them.
 
-SGLang identifies a model only by its name. After an update, the derived namespace and every one
-that the process has used therefore belong to other weights, even if the backend is attached again.
-Any other can be used once SGLang's own caches are flushed: new KV would continue their prefixes.
+After an update, only a name that the user gives identifies the weights: a `weights_revision` or a
+`namespace`. Every name that the process has used belongs to other weights, even if the backend is
+attached again. Any other can be used once SGLang's own caches are flushed: new KV would continue
+their prefixes.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ _UPDATE_RECORDS: Final = ("model_runner.update_model_fields", "scheduler.weight_
 
 @dataclass(slots=True)
 class _History:
-    """The namespaces and updates of this process. Only the scheduler's thread changes it."""
+    """The names and updates of this process. Only the scheduler's thread changes it."""
 
-    used: set[str] = field(default_factory=set)
-    outdated: set[str] = field(default_factory=set)
+    used: set[str | None] = field(default_factory=set)
+    outdated: set[str | None] = field(default_factory=set)
     is_updated: bool = False
     needs_flush: bool = False
 
@@ -44,8 +45,8 @@ class _History:
 _history: Final = _History()
 
 
-def watch(scheduler: Scheduler | None, namespace: str, *, is_derived: bool) -> None:
-    """Record that this process's present weights use a namespace.
+def watch(scheduler: Scheduler | None) -> None:
+    """Detect the updates of this process's weights, including earlier ones.
 
     Raises:
         InvalidArgumentError: the process runs a model whose updates cannot be detected.
@@ -61,11 +62,13 @@ def watch(scheduler: Scheduler | None, namespace: str, *, is_derived: bool) -> N
         )
     if scheduler is not None:
         _watch_server(scheduler)
-    _history.used.add(namespace)
-    if is_derived and _history.is_updated:
-        _history.outdated.add(namespace)
-    if namespace in _history.outdated:
-        _warn(namespace)
+
+
+def use(revision: str | None, namespace: str | None) -> None:
+    """Record the names that a backend has for the present weights. None stands for their files."""
+    _history.used |= {revision, namespace}
+    if (revision or namespace) in _history.outdated:
+        _warn()
     elif _history.needs_flush:
         _LOG.warning(
             "the weights were updated, so this server bypasses Kvorum until /flush_cache is called"
@@ -77,9 +80,9 @@ def is_updated() -> bool:
     return _history.is_updated
 
 
-def is_outdated(namespace: str) -> bool:
-    """Return whether this process may hold KV of other weights than those of a namespace."""
-    return _history.needs_flush or namespace in _history.outdated
+def is_outdated(name: str | None) -> bool:
+    """Return whether this process may hold KV of other weights than those with this name."""
+    return _history.needs_flush or name in _history.outdated
 
 
 @functools.cache
@@ -119,14 +122,13 @@ def _as_update(method: Callable[..., object]) -> Callable[..., object]:
 def _record_update() -> None:
     _history.is_updated = True
     _history.needs_flush = True
-    for namespace in _history.used - _history.outdated:
-        _history.outdated.add(namespace)
-        _warn(namespace)
+    if not _history.used <= _history.outdated:
+        _history.outdated |= _history.used
+        _warn()
 
 
-def _warn(namespace: str) -> None:
+def _warn() -> None:
     _LOG.warning(
-        "the weights were updated, so this server bypasses Kvorum until it has another namespace: "
-        "namespace=%s",
-        namespace,
+        "the weights were updated, so this server bypasses Kvorum until the backend is attached "
+        "with a weights_revision that names the new ones"
     )

@@ -17,6 +17,7 @@ import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import accumulate, islice, pairwise
 from typing import Final, NamedTuple
@@ -30,6 +31,7 @@ from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import KEYED_ADAPTER, Fingerprint, opaque_fingerprint
+from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger(__name__)
@@ -65,6 +67,20 @@ def keyed_fingerprint(model: str, page_format: str) -> Fingerprint:
         adapter=KEYED_ADAPTER + page_format,
         block_tokens=limits.SEGMENT_TOKENS,
     )
+
+
+def model_keyspace(
+    settings: ConnectorSettings, model: str, page_format: str, identity: str
+) -> tuple[Fingerprint, str]:
+    """Return the fingerprint and the key prefix of a model whose KV `identity` determines.
+
+    Each identity has its own namespace. One that the user has named outlives a change of weights,
+    so there only the prefix separates them.
+    """
+    fingerprint = keyed_fingerprint(model, page_format)
+    if settings.namespace is None:
+        fingerprint = replace(fingerprint, weights_revision=identity)
+    return fingerprint, f"model={identity} "
 
 
 class KeyedStore:
@@ -130,15 +146,15 @@ class KeyedStore:
 
         The values have `value_bytes` each and were stored with `put(after=...)`.
         """
-        pieces = self.locate_prefix(keys, value_bytes, tokens, budget_s)
+        pieces, _ = self.locate_prefix(keys, value_bytes, tokens, budget_s)
         return len(pieces) // count_pieces(value_bytes)
 
     def locate_prefix(
         self, keys: Sequence[bytes], value_bytes: int, tokens: int, budget_s: float | None = None
-    ) -> Sequence[LocatedBlock]:
-        """Internal: like `prefix`, but return the blocks of all pieces that it has found."""
+    ) -> tuple[Sequence[LocatedBlock], MissReason | None]:
+        """Internal: like `prefix`, but return the blocks of all pieces, and why they end."""
         names = _piece_names(keys, value_bytes)[: limits.LOOKUP_BLOCKS_MAX]
-        return self._ops.lookup_prefix(names, tokens, budget_s) if names else ()
+        return self._ops.lookup_prefix(names, tokens, budget_s) if names else ((), None)
 
     def locate(
         self, keys: Sequence[bytes], tokens_each: int = 0, lease_s: float = 0.0

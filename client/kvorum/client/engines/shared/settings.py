@@ -68,6 +68,8 @@ class ConnectorSettings:
             cluster on this machine.
         zone: the worker's zone, whose nodes are preferred.
         namespace: name of the namespace; None derives one from the model's fingerprint.
+        weights_revision: text that identifies the weights, in place of their content. It is
+            required where the connector cannot read them.
         tier: see `NamespacePolicy`. An existing namespace of another tier is an error.
         locality: see `NamespacePolicy`, like the next six; None for "auto". They apply if the
             namespace is new, and cause a warning if an existing one differs.
@@ -100,6 +102,7 @@ class ConnectorSettings:
     endpoints: tuple[str, ...] | None = setting(None, _ADDRESSES)
     zone: str | None = setting(None, _NAME)
     namespace: str | None = setting(None, _NAME)
+    weights_revision: str | None = None
     tier: str | None = _policy_option("tier")
     locality: str | None = _policy_option("locality")
     prefer_latency: bool | None = _policy_option("prefer_latency")
@@ -181,14 +184,16 @@ class ConnectorSettings:
             InvalidArgumentError: an option is unknown or invalid.
         """
         known = dotted_fields(cls)
-        given = {}
+        given, revision = {}, None
         for key, value in (options or {}).items():
             name = str(key).replace("-", "_")
             if name not in known:
                 raise unknown_setting(name, known, f"Kvorum option {shown(key)}", "options")
-            if text := _text(value):
+            if name == "weights_revision":  # part of the fingerprint, so it is not stripped
+                revision = str(value or "") or None
+            elif text := _text(value):
                 given[name] = text
-        return load(cls, given)
+        return replace(load(cls, given), weights_revision=revision)
 
     def open_client(
         self, fingerprint: Fingerprint, part: int = 0, writer: str | None = None

@@ -301,22 +301,25 @@ class _Observer:
         else:
             given = {} if endpoints is None else {"endpoints": endpoints}
             target = ConnectorSettings.parse({**given, **options})
+            revision = revision or target.weights_revision
             settings = replace(settings, break_even=settings.break_even and target.break_even)
             if "memory_bytes" in options:
                 settings = replace(settings, store_bytes_max=target.memory_bytes)
         key = model, target, settings, revision
         if key not in self.connectors:
-            client = (
-                target
-                if isinstance(target, Client)
-                else target.open_client(fingerprint_of(model, revision=revision))
-            )
+            client = target if isinstance(target, Client) else _connect(model, target, revision)
             self.connectors[key] = ModelConnector(model, client, settings)
             _connectors.add(self.connectors[key])
             # Exit handlers run in reverse order, and this one must precede the client's.
             atexit.unregister(_flush_all)
             atexit.register(_flush_all)
         return self.connectors[key]
+
+
+def _connect(model: Model, settings: ConnectorSettings, revision: str | None) -> Client:
+    # A directory's name must not separate equal models. A named namespace was created with it.
+    name = None if settings.namespace else type(base_model(model)).__name__
+    return settings.open_client(fingerprint_of(model, name=name, revision=revision))
 
 
 def _forward_pre_hook(

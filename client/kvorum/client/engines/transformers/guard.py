@@ -19,8 +19,10 @@ from pathlib import Path
 from typing import Any, Final
 
 import torch
+import transformers
 
 from kvorum.client.buffers.weights import checksums, tensors_checksum, versions
+from kvorum.client.engines.shared.model_identity import code_digest, foreign_classes, package_of
 from kvorum.client.engines.transformers import identity, rope
 from kvorum.client.engines.transformers.kv_cache import Model, base_model, text_config
 from kvorum.client.engines.transformers.snapshot import WRAPPED, Snapshot
@@ -54,6 +56,7 @@ _HARMLESS_PEFT_FIELDS: Final = frozenset(
     {"auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"}
 )
 _ADAPTER_DIGESTS_MAX: Final = 1024
+_KNOWN_PACKAGES: Final = ("torch", "transformers")
 _OBSERVERS: Final = ("transformers.", "kvorum.client.engines.")
 """Packages whose forward hooks do not change the KV."""
 
@@ -87,18 +90,35 @@ def deviations(model: Model, snapshot: Snapshot, fingerprint: Fingerprint) -> di
     """Return what separates `model` from the reference of `fingerprint`; empty if nothing does."""
     base, fields = snapshot.modules[""], config_fields(model)
     found: dict[str, Any] = {}
+    if code := code_digest(_foreign_code(base, snapshot)):
+        found["code"] = code
     try:
         found |= _module_edits(base, snapshot)
         same_class = type(base).__name__ in (base.config.architectures or [type(base).__name__])
         if (
             same_class
+            and not _is_from_hub(base)
             and fingerprint.rope == rope.canonical_text(text_config(model))
-            and fields == _reference(base, fingerprint)
+            and fields == _reference(base.config)
         ):
             return found
     except Exception as error:  # noqa: BLE001  # constructors of any model; separate keys are safe
         _LOG.debug("no reference configuration: %r", error)
-    return found | {"config": fields}
+    return found | {"config": fields, "transformers": transformers.__version__}
+
+
+def _foreign_code(base: Model, snapshot: Snapshot) -> set[Hashable]:
+    """Return the remote code, subclasses, patches and attention functions that a model runs."""
+    classes = set(map(type, snapshot.modules.values()))
+    functions = {one.forward for one in classes}
+    functions.add(transformers.AttentionInterface().get(text_config(base)._attn_implementation))  # noqa: SLF001
+    patches = {one for one in functions if one and package_of(one) not in _KNOWN_PACKAGES}
+    return patches | foreign_classes(classes, _KNOWN_PACKAGES)
+
+
+def _is_from_hub(base: Model) -> bool:
+    """Releases up to 0.7.0 stored such a model's blocks without extras, for any `config.json`."""
+    return bool(base.name_or_path) and not Path(base.name_or_path).exists()
 
 
 def _relevant(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -109,15 +129,11 @@ def _relevant(fields: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _reference(base: Model, fingerprint: Fingerprint) -> dict[str, Any]:
-    config, name = base.config, fingerprint.model
+def _reference(config: Any) -> dict[str, Any]:  # noqa: ANN401  # a configuration of transformers
+    """Return the defaults of its class. A `config.json` can change under the same fingerprint."""
     fields = config.to_dict()
     keys = (config.attribute_map.get(key, key) for key in _IN_FINGERPRINT)
     given = {key: fields[key] for key in keys if key in fields}
-    # A config.json in a directory is no reference: it can be edited under the same fingerprint.
-    if name == base.name_or_path and not Path(name).exists():
-        published = type(config).from_pretrained(name, local_files_only=True)
-        return _relevant(published.to_dict() | given)
     return _relevant(type(config)(**given, bos_token_id=None, eos_token_id=None).to_dict())
 
 
@@ -137,7 +153,8 @@ def _module_edits(base: Model, snapshot: Snapshot) -> dict[str, Any]:
         if forward := snapshot.attributes.get(f"{path}forward"):
             name = getattr(forward, "__qualname__", "replaced")
             if name != type(module).forward.__qualname__:  # not merely wrapped, as by accelerate
-                edits[f"{path}forward"] = name
+                function = getattr(forward, "func", forward)  # of a `partial`
+                edits[f"{path}forward"] = name, code_digest([function])
         if hasattr(module, "create_position_ids_from_input_ids"):
             edits[f"{path}padding_idx"] = getattr(module, "padding_idx", None)
         if not (hasattr(module, "rope_type") and hasattr(module, "config")):

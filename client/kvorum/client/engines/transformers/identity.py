@@ -46,9 +46,7 @@ def fingerprint_of(
         model: a transformers causal language model, with or without PEFT adapters.
         tokenizer: its tokenizer; None if prompts are token ids, which gives another fingerprint.
         name: name of the model; None takes it from the configuration.
-        revision: commit or release of the weights; None uses the commit that the model was loaded
-            from, or else a checksum of all weights. Weights changed after loading, for example by
-            training, need their own revision.
+        revision: commit or release of the weights; None uses a checksum of all weights.
         block_tokens: tokens per block.
 
     Returns:
@@ -161,9 +159,8 @@ def _name(model: Model) -> str:
 
 def _revision(model: Model, revision: str | None) -> str:
     base = base_model(model)
-    merged = any(getattr(module, "merged", False) is True for module in base.modules())
-    commit = None if merged else getattr(base.config, "_commit_hash", None)
-    text = revision or commit or weights_checksum(base)
+    # Not the commit that it was loaded from: it may have been trained or merged since.
+    text = revision or weights_checksum(base)
     quantization = getattr(base.config, "quantization_config", None)
     if quantization is None:
         return text

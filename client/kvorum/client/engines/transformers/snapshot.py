@@ -27,7 +27,7 @@ class Snapshot:
     Attributes:
         modules: the base model's modules.
         adapter_layers: the PEFT layers that wrap some of them.
-        attributes: class and public scalar attributes of the base modules.
+        attributes: class, `forward` and public scalar attributes of the base modules.
         tensors: parameters, buffers and tensor attributes of the base modules; not copied.
     """
 
@@ -51,6 +51,7 @@ class Snapshot:
                 return
         self.modules[path] = module
         self.attributes[f"{path}class"] = type(module).__name__
+        self.attributes[f"{path}class forward"] = type(module).forward  # it may be patched
         self._read(path, state)
         for name, child in children.items():
             if child is not None:

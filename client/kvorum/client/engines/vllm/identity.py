@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import secrets
 import socket
-from collections.abc import Collection, Coroutine, Iterable, Mapping
+from collections.abc import Collection, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -20,17 +21,19 @@ from typing import Any, Final, TypeVar
 from kvorum.client import Consistency, Fingerprint
 from kvorum.client.admin.hosts import HostInfo
 from kvorum.client.config import environment
+from kvorum.client.engines.shared import model_files, model_identity
 from kvorum.client.engines.shared.keyed import keyed_fingerprint
+from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm import ranks, releases, weights
 from kvorum.client.engines.vllm.messages import Formats, Session
-from kvorum.client.engines.vllm.weights import digest
 from kvorum.client.types.topology import NodeStatus
 from kvorum.core import limits
 from kvorum.core.errors import FingerprintError, KvorumError, TooLargeError
 from kvorum.wire.connections.endpoints import boot_id
 
-_CONFIG_IGNORED: Final = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
+_LOG: Final = logging.getLogger("vllm.kvorum")
+
 _MODEL_OPTIONS: Final = (
     "dtype",
     "quantization",
@@ -64,7 +67,6 @@ def session_of(
     replicas = math.gcd(*(page.replicas for page in formats.values()))
     pages = sorted({(pp, tp // replicas, page.description) for (pp, tp), page in formats.items()})
     page_bytes = max(page.page_bytes for page in formats.values())
-    computation, encodings = _model_settings(vllm_config), _encodings(formats)
     fingerprint = Fingerprint(
         model=model.architecture,
         weights_revision=_weights(vllm_config, weights_revision),
@@ -75,23 +77,13 @@ def session_of(
         layers=model.get_total_num_hidden_layers(),
         kv_heads=model.get_total_num_kv_heads(),
         head_size=model.get_head_size(),
-        rope=_release_and(release, computation, pages, *encodings),
+        rope=_release_and(release, _model_settings(vllm_config), pages, *_encodings(formats)),
         tp_size=parallel.tensor_parallel_size // replicas,
         pp_size=parallel.pipeline_parallel_size,
         cp_size=parallel.prefill_context_parallel_size // ranks.copies(parallel),
         block_tokens=block_tokens_of(page_tokens, page_bytes),
         codec_class="lossless",
     )
-    # Kvorum 0.2.0 left out the encodings and named the draft by its path. Keep its namespaces,
-    # unless they could mix two kinds of FP8.
-    draft = vllm_config.speculative_config
-    computation["draft"] = draft and (draft.method, draft.model)
-    earlier = replace(fingerprint, rope=_release_and(release, computation, pages))
-    may_keep = earlier != fingerprint and "fnuz" not in str(encodings)
-    if may_keep and earlier in stored_fingerprints(
-        vllm_config, settings, weights_revision, release
-    ):
-        fingerprint = earlier
     hosts = {position: page.host for position, page in formats.items()}
     home = None
     has_unlisted_hosts = ranks.copies(parallel) > 1 and ranks.may_span_hosts(parallel)
@@ -221,16 +213,60 @@ def block_tokens_of(page_tokens: int, page_bytes: int) -> int:
 def _model_settings(vllm_config: Any) -> dict[str, Any]:
     """Return the settings that change the KV of given weights."""
     model = vllm_config.model_config
-    config = _without(model.hf_config.to_dict(), _CONFIG_IGNORED)
     settings = {name: getattr(model, name) for name in _MODEL_OPTIONS}
     media = model.multimodal_config
     settings |= {name: getattr(media, name) if media else None for name in _MEDIA_OPTIONS}
     settings |= _encoder_settings(media) if media else {}
-    settings |= {"config": config, "cache_dtype": vllm_config.cache_config.cache_dtype}
+    settings["cache_dtype"] = vllm_config.cache_config.cache_dtype
     settings["draft"] = _draft(vllm_config)
-    if "long_factor" in str(config):  # LongRoPE selects its factors by the maximum length
-        settings["max_model_len"] = model.max_model_len
-    return settings
+    # Omitting defaults keeps namespaces.
+    if overrides := getattr(model, "model_class_overrides", None):
+        settings["model_class_overrides"] = overrides
+    if vllm_config.attention_config.use_non_causal:
+        settings["use_non_causal"] = True
+    return model_identity.computation(
+        model.hf_config,
+        settings,
+        context_tokens=model.max_model_len,
+        files=_quantization_files(vllm_config),
+    )
+
+
+def _quantization_files(vllm_config: Any) -> list[Path]:
+    """Return the files that vLLM reads if the configuration does not describe the quantization."""
+    model = vllm_config.model_config
+    if not model.quantization:
+        return []
+    described = getattr(model.hf_config, "quantization_config", None)
+    if model.quantization == "modelopt_mixed" and "quantized_layers" not in str(described):
+        described = None
+    if described:
+        return []
+    if path := getattr(model.hf_config, "quantization_config_file", None):
+        return [Path(path)]
+    directory = weights.locate(model.model, model.revision, vllm_config.load_config.download_dir)
+    return model_files.quantization_files(directory)
+
+
+def processors(vllm_config: Any) -> str:
+    """Identify the files that turn media into KV; empty for a text model.
+
+    It is part of the key of each item instead of the fingerprint, so that engines with different
+    processors still share the KV of text.
+
+    Raises:
+        FingerprintError: a file cannot be read.
+    """
+    model = vllm_config.model_config
+    if not model.multimodal_config:
+        return ""
+    # Not in --download-dir, which is only for the weights.
+    files = model_files.media_files(weights.locate(model.model, model.revision))
+    identity = digest(model_identity.named_digest(files))
+    if weights.changed_since_start(vllm_config, files):
+        _LOG.warning("the processors' files changed while vLLM started, so media are not shared")
+        return secrets.token_hex(32)
+    return identity
 
 
 def _encoder_settings(media: Any) -> dict[str, Any]:
@@ -260,11 +296,3 @@ def _draft(vllm_config: Any) -> tuple[str, str] | None:
         return draft.method, weights.model_digest(draft.draft_model_config, vllm_config.load_config)
     except FingerprintError:
         return draft.method, draft.model
-
-
-def _without(config: Mapping[Any, Any], names: Iterable[str]) -> dict[str, Any]:
-    return {
-        str(name): _without(value, names) if isinstance(value, Mapping) else value
-        for name, value in config.items()
-        if name not in names
-    }

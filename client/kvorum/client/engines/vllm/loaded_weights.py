@@ -1,4 +1,4 @@
-"""Checksums the weights in a worker's memory, on their device. It reads each weight once."""
+"""Identifies the model in a worker's memory. A checksum reads each weight once, on its device."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from vllm.model_executor.layers.quantization.kv_cache import BaseKVCacheMethod
 from vllm.model_executor.parameter import SharedWeightParameter
 
 from kvorum.client.buffers.weights import checksums
-from kvorum.client.engines.vllm.weights import digest
+from kvorum.client.engines.shared.model_files import digest
+from kvorum.client.engines.shared.model_identity import engine_code
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 
@@ -22,6 +23,24 @@ class RankChecksum(NamedTuple):
 
     value: str
     is_complete: bool
+
+
+class ModelSources(NamedTuple):
+    """What a model takes from elsewhere than its weight files and vLLM.
+
+    Attributes:
+        code: identifies its remote code or plug-in; empty for a model of vLLM.
+        has_other_checkpoints: whether it also loads other models' weights, as Ultravox does.
+    """
+
+    code: str
+    has_other_checkpoints: bool
+
+
+def model_sources(worker: Any) -> ModelSources:
+    """Run in each of vLLM's workers."""
+    model = worker.get_model()
+    return ModelSources(engine_code(model, "vllm"), bool(getattr(model, "secondary_weights", ())))
 
 
 def checksum_weights(worker: Any) -> RankChecksum | None:

@@ -25,6 +25,8 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, Protocol
 
+from kvorum.client.engines.shared import model_files
+from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.vllm import releases, weights
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
@@ -62,10 +64,11 @@ class WeightsId(NamedTuple):
 
 
 class Probes(NamedTuple):
-    """The functions that read a worker's tensors; see `loaded_weights` and `held_adapters`."""
+    """The functions that read a worker's model; see `loaded_weights` and `held_adapters`."""
 
     checksum_weights: Callable[..., Any]
     held_adapters: Callable[..., Any]
+    model_sources: Callable[..., Any]
 
 
 class WeightsListener(Protocol):
@@ -128,7 +131,15 @@ class WeightMonitor:
         self._revisions: dict[str, str] = {}
         """The revision of each checksum whose weights came from a known checkpoint."""
         self._tensor_names: set[str] = set()
-        self.revision = revision or self._identify_start(is_complete=is_complete)
+        sources = self.run_in_workers(probes.model_sources)
+        code = sorted({rank.code for rank in sources if rank.code})
+        self._code = f" code {digest(*code)}" if code else ""
+        """Ends each revision of a model that is not one of vLLM's own."""
+        is_elsewhere = any(rank.has_other_checkpoints for rank in sources)
+        revision = revision or self._identify_start(
+            is_complete=is_complete, is_elsewhere=is_elsewhere
+        )
+        self.revision = revision + self._code
         self._revisions[self._current] = self.revision
         read_adapters = functools.partial(self.run_in_workers, probes.held_adapters)
         self._adapters = AdapterMonitor(vllm_config, read_adapters)
@@ -164,18 +175,18 @@ class WeightMonitor:
         """Return whether the engine is paused, as it is before an update."""
         return bool(self._scheduler.pause_state.name != "UNPAUSED")
 
-    def _identify_start(self, *, is_complete: bool) -> str:
+    def _identify_start(self, *, is_complete: bool, is_elsewhere: bool) -> str:
         model, load = self._config.model_config, self._config.load_config
-        if not weights.has_file_loader(load):
+        if is_elsewhere or not weights.has_file_loader(load):
             message = "Kvorum identifies the weights by a checksum in memory: load_format=%s"
             _LOG.warning(message, load.load_format)
             if not is_complete:
                 _LOG.warning("Kvorum cannot verify the weights: set weights_revision to share KV")
             return f"in memory {self._current}"
         files = weights.model_files(model, load)
-        revision = weights.files_digest(files)
-        created_ns = str(self._config.instance_id)  # vLLM sets it before it loads the weights
-        if created_ns.isdigit() and weights.changed_since(model.model, files, int(created_ns)):
+        _LOG.info("Kvorum is hashing the weights: files=%d", len(files))
+        revision = model_files.files_digest(files)
+        if weights.changed_since_start(self._config, files):
             _LOG.warning(
                 "the weight files changed while vLLM started, so Kvorum uses a separate namespace"
             )
@@ -282,15 +293,15 @@ class WeightMonitor:
             return
         # Workers in other processes have their own copy of the configuration.
         model, load = self.run_in_workers(_weight_source)[0]
-        if not weights.is_local(model.model):
+        if not model_files.is_local(model.model):
             return  # vLLM does not record which commit of a repository it reloaded
         files = weights.model_files(model, load)
         if weights.tensor_names(files) != self._tensor_names:
             return  # a partial checkpoint leaves some of the earlier weights
-        revision = weights.files_digest(files)
-        if not weights.changed_since(model.model, files, started_ns):
+        revision = model_files.files_digest(files)
+        if not model_files.changed_since(model.model, files, started_ns):
             checksum, _ = self._checksum()
-            self._revisions.setdefault(checksum, revision)
+            self._revisions.setdefault(checksum, revision + self._code)
 
     def _check(self, listener: WeightsListener) -> None:
         self._may_have_changed = False
@@ -312,7 +323,7 @@ class WeightMonitor:
         if revision := self._revisions.get(checksum):
             listener.use_weights(WeightsId(revision))
         else:
-            revision = f"updated from {weights.digest(self.revision)}"
+            revision = f"updated from {digest(self.revision)}"
             listener.use_weights(WeightsId(revision, checksum, is_private=not is_complete))
 
     def _has_no_kv(self) -> bool:
@@ -331,8 +342,8 @@ class WeightMonitor:
             self._config.parallel_config.data_parallel_size > 1 and self._config.model_config.is_moe
         ) or self._config.offload_config.prefetch.offload_group_size > 0
         if is_elsewhere or not all(rank.is_complete for rank in ranks):
-            return weights.digest(ranks, self._epoch), False
-        return weights.digest(ranks), True
+            return digest(ranks, self._epoch), False
+        return digest(ranks), True
 
 
 def _weight_source(worker: Any) -> tuple[Any, Any]:

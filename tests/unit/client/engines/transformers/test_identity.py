@@ -98,25 +98,15 @@ def test_weights_that_are_not_in_memory_are_rejected(make_llama: Callable[..., A
     assert caught.value.field == "fingerprint.weights_revision"
 
 
-def test_revision_defaults_to_the_commit_hash_and_can_be_overridden(
-    make_llama: Callable[..., Any],
-) -> None:
+def test_revision_is_a_checksum_even_if_the_commit_is_known(make_llama: Callable[..., Any]) -> None:
+    """The model may have been trained since it was loaded."""
     model = make_llama()
     model.config._commit_hash = "0123abc"
-    assert fingerprint_of(model).weights_revision == "0123abc"
+    assert fingerprint_of(model).weights_revision == weights_checksum(model)
     assert fingerprint_of(model, revision="v2").weights_revision == "v2"
     model.config.quantization_config = {"bits": 4}
-    quantized = fingerprint_of(model).weights_revision
-    assert quantized.startswith("0123abc quantized sha256:")
-
-
-def test_merged_adapter_replaces_the_commit_hash_with_a_checksum(
-    make_llama: Callable[..., Any],
-) -> None:
-    model = make_llama()
-    model.config._commit_hash = "0123abc"
-    model.model.layers[0].mlp.merged = True
-    assert fingerprint_of(model).weights_revision == weights_checksum(model)
+    quantized = fingerprint_of(model, revision="v2").weights_revision
+    assert quantized.startswith("v2 quantized sha256:")
 
 
 def test_local_model_is_named_after_its_directory_without_the_path(

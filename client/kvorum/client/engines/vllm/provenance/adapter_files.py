@@ -5,8 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from kvorum.client.engines.shared.model_files import digest, files_digest
 from kvorum.client.engines.vllm import weights
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
+from kvorum.core.errors import FingerprintError
 
 Versions: TypeAlias = tuple[tuple[Path, int, int, int], ...]
 """The path, inode, size and change time of each file."""
@@ -44,8 +46,8 @@ def identify(vllm_config: Any, lora: Any) -> Adapter:
     """Return the adapter that a worker would load now for a `LoRARequest`."""
     versions = file_versions(lora.lora_path)
     try:
-        content = weights.files_digest([file for file, *_ in versions])
-    except OSError:
+        content = files_digest([file for file, *_ in versions])
+    except FingerprintError:
         return UNKNOWN_ADAPTER
     if not versions or file_versions(lora.lora_path) != versions:
         return UNKNOWN_ADAPTER
@@ -62,4 +64,4 @@ def identity_of(vllm_config: Any, content: str, *, is_3d: bool) -> str:
         settings["dtype"] = config.lora_dtype
     if is_3d and config.enable_mixed_moe_lora_format:
         settings["is_3d"] = True
-    return weights.digest(content, settings) if settings else content
+    return digest(content, settings) if settings else content

@@ -16,7 +16,7 @@ import torch
 from vllm.lora.request import LoRARequest
 
 from kvorum.client.buffers.weights import checksums
-from kvorum.client.engines.vllm import weights
+from kvorum.client.engines.shared.model_files import digest, is_local
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter
 
@@ -81,7 +81,7 @@ class _Recorder:
         if type(lora) is not LoRARequest:
             return load(lora)
         before = adapter_files.file_versions(lora.lora_path)
-        is_download = not before and not weights.is_local(lora.lora_path)
+        is_download = not before and not is_local(lora.lora_path)
         with ThreadPoolExecutor(1) as thread:  # hash meanwhile; the digests are cached
             thread.submit(adapter_files.identify, self._config, lora)
             model = load(lora)
@@ -97,7 +97,7 @@ class _Recorder:
             name: (_checksum([*_listed(layer.lora_a), *_listed(layer.lora_b)]), layer.scaling)
             for name, layer in model.loras.items()
         }
-        content = f"tensors:{weights.digest(layers)}"
+        content = f"tensors:{digest(layers)}"
         is_3d = model.is_3d_lora_weight
         return Adapter(adapter_files.identity_of(self._config, content, is_3d=is_3d))
 
@@ -116,4 +116,4 @@ def _listed(value: Any) -> list[Any]:
 
 def _checksum(tensors: Iterable[torch.Tensor | None]) -> str:
     present = {str(at): tensor for at, tensor in enumerate(tensors) if tensor is not None}
-    return weights.digest(checksums(present))
+    return digest(checksums(present))
