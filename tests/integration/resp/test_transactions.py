@@ -106,14 +106,17 @@ def test_a_transaction_spans_databases_flushes_and_counts(cluster):
     on_every_node(cluster, work, 1)
 
 
-def test_a_flush_removes_all_keys_of_a_transaction_or_none(cluster, wire):
+def test_a_flush_waits_for_a_running_transaction(cluster, wire):
+    assert wire.call(*mset(KEYS, 1)) == "OK"
+    # The large reply is sent at once, which shows that the transaction runs.
+    commands = [("ECHO", bytes(200_000)), *[("EXISTS", *KEYS), ("PING",)] * 60]
     with Wire(cluster.resp_endpoints[1]) as other:
-        writes = [words for key in KEYS * 8 for words in (("SET", key, 1), ("EXISTS", key))]
-        commands = [("MULTI",), *writes, *[("EXISTS", *KEYS), ("PING",)] * 20, ("EXEC",)]
-        other.socket.sendall(b"".join(request(*words) for words in commands))
+        other.pipeline([("MULTI",), *commands])
+        other.socket.sendall(request("EXEC"))
+        other.socket.recv(1, socket.MSG_PEEK)
         assert wire.call("FLUSHDB") == "OK"
-        replies = [other.reply() for _ in commands][-1]
-        assert set(replies[len(writes) :]) == {len(KEYS), "PONG"}
+        assert set(other.reply()[1:]) == {len(KEYS), "PONG"}
+    assert wire.call("EXISTS", *KEYS) == 0
 
 
 def test_no_key_expires_within_a_transaction(wire):
