@@ -72,6 +72,10 @@ class _Binding(NamedTuple):
         return found is self.value
 
 
+_DIGESTS: Final = WeakKeyDictionary[object, tuple[str, list[_Binding]]]()
+"""For each function and class, so that decorating a function again does not change its digest."""
+
+
 class CodeDigest:
     """The digest of one function. It is thread-safe.
 
@@ -82,7 +86,6 @@ class CodeDigest:
     def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
         self._namespace: Namespace = inspect.unwrap(function).__globals__
-        self._digests = WeakKeyDictionary[object, tuple[str, list[_Binding]]]()
         self._has_warned = False
 
     def current(self, classes: Iterable[type]) -> list[str]:
@@ -90,9 +93,9 @@ class CodeDigest:
         return sorted(map(self._digest, (self._function, *classes)))
 
     def _digest(self, root: Any) -> str:  # noqa: ANN401  # a function or a class
-        known = self._digests.get(root)
+        known = _DIGESTS.get(root)
         if known is None or not all(binding.is_current() for binding in known[1]):
-            known = self._digests[root] = self._compute(root)
+            known = _DIGESTS[root] = self._compute(root)
         return known[0]
 
     def _compute(self, root: Any) -> tuple[str, list[_Binding]]:  # noqa: ANN401  # as above
@@ -163,7 +166,7 @@ class _Walk(ExactEncoder):
             self._ancestors.pop()
 
     def _encode_object(self, value: Any) -> str:  # noqa: ANN401  # of any type
-        kind = type(value)  # unlike `isinstance`, this does not make a lazy proxy load its target
+        kind = type(value)  # `isinstance` would believe a proxy's `__class__`
         if issubclass(kind, type):
             return self._encode_class(value)
         if issubclass(kind, ModuleType):
@@ -286,6 +289,8 @@ class _Walk(ExactEncoder):
         self._bindings.append(_Binding(namespace, path[0], value))
         for name in path[1:]:
             kind = type(value)
+            if kind is list and name in ("append", "extend"):
+                return  # the code only adds to it, as to a log
             is_module = issubclass(kind, ModuleType)
             if not is_module and (issubclass(kind, type) or hasattr(kind, name)):
                 break  # a method or a property may read any attribute

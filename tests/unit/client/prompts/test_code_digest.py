@@ -128,19 +128,19 @@ def test_an_environment_variable_counts(load, monkeypatch, source):
 def test_what_the_function_does_not_read_does_not_count(load):
     source = """import argparse, logging
 log, args = logging.getLogger('shop'), argparse.Namespace(url='a', port={0})
+calls = [{0}]
 def other(): return {0}
-def tool(): log.info(args.url)"""
+def tool(): calls.append(log.info(args.url))"""
     assert digest_of(load(source.format(1))) == digest_of(load("\n\n" + source.format(2)))
 
 
 def test_an_assignment_counts_unless_the_function_made_it(load):
     program = load("URL, calls = 'a', 0\ndef tool():\n  global calls\n  calls += 1\n  return URL")
-    digest = CodeDigest(program.tool)
-    first = digest.current([])
+    first = digest_of(program)
     program.tool()
-    assert digest.current([]) == first
+    assert digest_of(program) == first
     program.URL = "b"
-    assert digest.current([]) != first
+    assert digest_of(program) != first
 
 
 def test_the_class_of_an_argument_counts(load):
@@ -162,9 +162,9 @@ def test_the_class_of_an_argument_counts(load):
 )
 def test_what_cannot_be_described_is_not_shared(load, monkeypatch, caplog, source):
     monkeypatch.setattr(code_digest, "VALUES_MAX", 1000)
-    program = load(f"{source}\ndef tool(): return db")
-    digest = CodeDigest(program.tool)
-    assert digest.current([]) == digest.current([]) != digest_of(program)
+    source += "\ndef tool(): return db"
+    program = load(source)
+    assert digest_of(program) == digest_of(program) != digest_of(load(source))
     assert "not shared with other processes" in caplog.text
 
 
