@@ -28,6 +28,7 @@ from kvorum.client.prompts.records import hashed_name, identifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL, Embedder
 from kvorum.client.prompts.semantic.index import RECORD, distance_limit, signature_of
 from kvorum.client.prompts.semantic.log import IndexLog
+from kvorum.client.prompts.semantic.mentions import sets_text_task
 from kvorum.client.prompts.semantic.verifier import Verifier
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.users import file_value
@@ -44,6 +45,8 @@ TEXT_CHARS_MAX: Final = 8_192
 RESPONSE_BYTES_MAX: Final = 4 << 20
 """A response, as JSON."""
 _INDEX_QUOTA_BYTES: Final = 96 << 20
+_CONTINUING: Final = ("continue_final_message", "echo")
+"""Parameters of vLLM with which the response continues or repeats the last message."""
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")  # tokenizers reject them
 
 Prompt: TypeAlias = str | Sequence[Mapping[str, Any]]
@@ -194,7 +197,7 @@ class SemanticCache:
         Raises:
             InvalidArgumentError: an argument is not JSON, or the response is too large.
         """
-        encoded = _to_json(response, "response").encode()
+        encoded = _to_json(response, "response", separators=(",", ":")).encode()
         if len(encoded) > RESPONSE_BYTES_MAX:
             raise TooLargeError(
                 f"the response has {len(encoded)} bytes",
@@ -272,12 +275,16 @@ class SemanticCache:
         if not isinstance(model := scope.get("model"), str) or not model:
             raise _invalid("model", model, "a non-empty string")
         text, messages = _split_prompt(prompt)
+        params = scope.get("params") or {}
+        user = identifier(scope.get("user"))
+        equal = [model, _fields(params), _exact(scope.get("context")), _exact(user)]
+        messages = [_fields(message) for message in messages]
         is_embeddable = 0 < len(text) <= TEXT_CHARS_MAX and not _SURROGATE.search(text)
+        if self._verifier and _uses_wording(params, [messages, equal]):
+            is_embeddable = False
         vector = self._embed(text) if is_embeddable else None
         if vector is None:
             text, messages, vector = "", [messages, text], np.ones(1, np.float32)
-        user = identifier(scope.get("user"))
-        equal = [model, scope.get("params") or {}, scope.get("context"), user]
         digest = _digest([self.embedder.identity, messages, *equal], "prompt or scope")
         key = self._verifier.key(text) if self._verifier else ""
         record = (
@@ -321,14 +328,41 @@ def _split_prompt(prompt: object) -> tuple[str, list[Any]]:
         raise _invalid("prompt", prompt, "a string or a non-empty list of messages")
     *earlier, last = prompt
     match last:
-        case {"role": "user", "content": str(text) | [{"type": "text", "text": str(text)}], **rest}:
+        case {"role": "user", "content": str(text), **rest}:
             return text, [*earlier, {"role": "user", **rest}]
+        case {"role": "user", "content": [{"type": "text", "text": str(text), **extra}], **rest}:
+            content = {"content": extra} if extra else {}
+            return text, [*earlier, {"role": "user", **content, **rest}]
     return "", [*earlier, last]  # a tool result or an image must be equal
 
 
-def _to_json(value: object, field: str) -> str:
+def _uses_wording(params: object, scope: object) -> bool:
+    """Return whether the response may depend on the prompt's characters, whatever it means."""
+    if isinstance(params, Mapping) and any(map(params.get, _CONTINUING)):
+        return True
+    return sets_text_task(_to_json(scope, "prompt or scope", ensure_ascii=False))
+
+
+def _fields(value: object) -> object:
+    """Prepare parameters or a message for `_digest`. A server reads their fields by name."""
+    if not isinstance(value, Mapping) or value != dict(value):
+        return [_exact(value)]
+    return {
+        name: int(field) if isinstance(field, float) and field.is_integer() else _exact(field)
+        for name, field in value.items()
+    }
+
+
+def _exact(value: object) -> object:
+    """Keep the order of keys within a value, because a model sees a schema or a tool as text."""
+    if isinstance(value, str | int | float | None):
+        return value
+    return {"json": _to_json(value, "prompt or scope", ensure_ascii=False)}
+
+
+def _to_json(value: object, field: str, **options: Any) -> str:  # noqa: ANN401  # of `json.dumps`
     try:
-        return json.dumps(value, separators=(",", ":"), default=_as_dict)
+        return json.dumps(value, default=_as_dict, **options)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgumentError(f"{field} is not JSON: {error}", field=field) from None
 
@@ -340,11 +374,8 @@ def _as_dict(value: object) -> dict[Any, Any]:
 
 
 def _digest(value: object, field: str) -> bytes:
-    """Return the SHA-256 of canonical JSON, in which key order is irrelevant and 1.0 is 1."""
-    plain = json.loads(
-        _to_json(value, field), parse_float=lambda s: int(f) if (f := float(s)).is_integer() else f
-    )
-    return hashlib.sha256(json.dumps(plain, sort_keys=True).encode()).digest()
+    """Return the SHA-256 of JSON with sorted keys."""
+    return hashlib.sha256(_to_json(value, field, sort_keys=True).encode()).digest()
 
 
 def _invalid(field: str, value: object, limit: str) -> InvalidArgumentError:

@@ -1,7 +1,7 @@
 """Splits a text into the terms that the verifier compares.
 
-Synonyms get one spelling. No word of a sentence is dropped, because even an article can be a name
-or a number. Only sentence punctuation is, and courtesies that stand apart at either end. Chinese is
+Every word and mark is a term, as it is written, unless a rule here or in `frame.py` says otherwise.
+Where more than the words can matter, as in code, the whole text is one more term. Chinese is
 compared by character, because its names have no capitals and a segmenter would have to guess them.
 """
 
@@ -9,27 +9,41 @@ from __future__ import annotations
 
 import functools
 import re
-import unicodedata
 from collections.abc import Iterable, Mapping
 from importlib import resources
 from typing import Final, NamedTuple, TypeAlias
 
+from kvorum.client.prompts.semantic import frame
+from kvorum.client.prompts.semantic.mentions import mentions_wording
+
 _HAN: Final = "\u3400-\u9fff"
-# NFKC would also fold superscripts, and so make 2 squared equal to 22.
-_ASCII_FORMS: Final = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | str.maketrans(
-    "\u2018\u2019\u201c\u201d\u300c\u300d\u3001\u3002\u2212", '\'\'"""",.-'
-)
+_CHINESE_MARKS: Final = "\uff0c\u3002\uff1f\uff01\u3001"
 _TOKEN: Final = re.compile(
     rf"""(?P<quoted>"[^"]+"|`[^`]+`|(?<![A-Za-z0-9])'[^']{{1,200}}'(?![A-Za-z]))
-    |(?P<number>\d+(?:[.,:]\d+)*(?:(?:st|nd|rd|th)\b|!)?)
-    |(?P<word>[{_HAN}]|(?i:can(?=not\b)|[a-z]{{1,6}}(?=n't\b)|n't\b|'(?:s|re|m|ve|ll|d)\b)
-        |[^\W\d_{_HAN}]+)
-    |(?P<ignored>[,.?!;:]{{1,8}}(?=\s|$|[{_HAN}])|(?<=[{_HAN}])[,?!;:]|(?<=[a-z]{{2}})-(?=[a-z]{{2}}))
+    |(?P<number>\d+(?:[.,:]\d+)*[^\W{_HAN}]*!?)
+    |(?P<word>[{_HAN}]|[^\W{_HAN}]+(?:'[A-Za-z]+)*)
+    |(?P<pause>,|(?<=[a-z])-(?=[a-z]))
+    |(?P<mark>[.?!](?!\S)|[{_CHINESE_MARKS}])
     |(?P<symbol>\S)""",
     re.VERBOSE,
 )
 _OTHER_LETTER: Final = re.compile(rf"[^\W\d_A-Za-z{_HAN}]")
+_NOT_PROSE: Final = re.compile(
+    rf"""[^A-Za-z0-9{_HAN}{_CHINESE_MARKS}\ ,.?!'-]
+    |^\ |\ \ |[{_HAN}]\ [{_HAN}]              # spaces that do more than separate words
+    |(?<![A-Za-z0-9])['-]|['-](?![A-Za-z])    # a quotation, a flag or a sign
+    |[,.?!](?!\ |$)(?!(?<=\d[,.])\d)          # a mark within a name, such as os.path
+    |\ [?!]|\ \.(?!$)                         # a mark as a word""",
+    re.VERBOSE,
+)
+_CURLY_APOSTROPHE: Final = re.compile(r"(?<=[A-Za-z])\u2019(?=[a-z])")
+_DETACHED_APOSTROPHE: Final = re.compile(r"^([^']*[A-Za-z]) (?='[A-Za-z][^']*$)")
+_DEFINITION: Final = re.compile(r"\b([a-z]\([a-z]\)) ?= ?(?=\w)")  # f(x) = ...
 _THOUSANDS: Final = re.compile(r"\d{1,3}(,\d{3})+(\.\d+)?")
+_CAPITALIZED: Final = re.compile(r"\b[A-Z][a-z]{4,}\b")
+_THIRD_PERSON: Final = re.compile(r"\b(?:[Hh]e|[Ss]he|him|his|her)\b")
+_SPEAKERS: Final = re.compile(r"\b(?:i|me|my|we|our|you|your)\b", re.IGNORECASE)
+_NARRATIVE_WORDS_MIN: Final = 12
 _PHRASE_TOKENS_MAX: Final = 6
 _ENGLISH_UNITS: Final = """zero one two three four five six seven eight nine ten eleven twelve
     thirteen fourteen fifteen sixteen seventeen eighteen nineteen"""
@@ -42,7 +56,7 @@ class Term(NamedTuple):
 
     Attributes:
         text: the spelling that it shares with its synonyms.
-        kind: a kind of `lexicon.txt`, "name" or "symbol".
+        kind: a kind of `lexicon.txt`, "numeral", "symbol" or "verbatim".
     """
 
     text: str
@@ -52,13 +66,9 @@ class Term(NamedTuple):
 Lexicon: TypeAlias = Mapping[tuple[str, ...], Term]
 
 
-def _normalize(text: str) -> str:
-    return unicodedata.normalize("NFC", text).translate(_ASCII_FORMS)
-
-
 def lexicon_of(kind: str, group: Iterable[str]) -> dict[tuple[str, ...], Term]:
     """Return the entries that make the phrases of `group` one term."""
-    keys = [tuple(t[0].lower() for t in _TOKEN.finditer(_normalize(phrase))) for phrase in group]
+    keys = [tuple(token[0] for token in _TOKEN.finditer(phrase)) for phrase in group]
     # `rewording` applies to English only.
     strict = "relation" if kind == "word" else kind
     return {key: Term(" ".join(keys[0]), kind if key[0].isascii() else strict) for key in keys}
@@ -71,84 +81,100 @@ def default_lexicon() -> Lexicon:
     units, tens = _ENGLISH_UNITS.split(), _ENGLISH_TENS.split()
     for number in range(100):
         ten, unit = divmod(number, 10)
-        english = units[number] if ten < 2 else f"{tens[ten - 2]} {units[unit] if unit else ''}"
+        english = units[number] if ten < 2 else tens[ten - 2]
+        if ten >= 2 and unit:
+            english += f"-{units[unit]}"
         chinese = _CHINESE_DIGITS[unit]
         if ten:
             chinese = f"{_CHINESE_DIGITS[ten]}十{chinese}".removeprefix("一").removesuffix("零")
-        lexicon |= lexicon_of("number", [str(number), english, chinese])
+        lexicon |= lexicon_of("numeral", [str(number), english, chinese])
     text = resources.files(__package__).joinpath("lexicon.txt").read_text(encoding="utf-8")
-    for kind, group in re.findall(r"^(\w+): (.+)$", text, re.MULTILINE):
-        lexicon |= lexicon_of(kind, group.split(", "))
+    for kind, groups in re.findall(r"^(\w+): (.+)$", text, re.MULTILINE):
+        for group in groups.split(", "):
+            lexicon |= lexicon_of(kind, group.split(" = "))
     return lexicon
 
 
 def split_terms(text: str, lexicon: Lexicon) -> list[Term]:
     """Return the terms of `text` in order."""
-    text = _normalize(text)
-    if _OTHER_LETTER.search(text):  # neither English nor Chinese: any word may be a negation
-        return [Term(t[0], "name") for t in _TOKEN.finditer(text) if t.lastgroup != "ignored"]
-    tokens: list[re.Match[str]] = []
-    keys: list[str] = []
-    clause_starts = {0}
-    starts_sentence = True
-    for token in _TOKEN.finditer(text):
-        word = token[0]
-        if token.lastgroup != "ignored":
-            is_common = word == "I" or (starts_sentence and word == word.capitalize())
-            tokens.append(token)
-            keys.append(word.lower() if is_common else word)  # a name matches no lexicon entry
-        elif word not in ":-":  # what follows a colon is the subject of the prompt
-            clause_starts.add(len(tokens))
-        starts_sentence = token.lastgroup == "ignored" and word not in ",-"
+    # In a language other than English or Chinese, the rules could mean anything.
+    if "\n" in text.rstrip() or _OTHER_LETTER.search(text) or mentions_wording(text):
+        return [*_terms(text, lexicon), Term(f"={text}", "verbatim")]
+    text = text.rstrip()
+    prose = _DETACHED_APOSTROPHE.sub(r"\1", _CURLY_APOSTROPHE.sub("'", text))
+    prose = frame.with_standard_ending(prose)
+    if _NOT_PROSE.search(prose):
+        text = _DEFINITION.sub(r"\1=", frame.with_standard_opening(text))
+        return [*_terms(text, lexicon), Term(f"={text}", "verbatim")]
+    prose = frame.with_standard_opening(prose)
+    if _is_narrative(prose):
+        prose = _without_optional_capitals(prose, lexicon)
+    return _terms(frame.without_expected_mark(prose), lexicon)
 
+
+def _is_narrative(text: str) -> bool:
+    """Return whether a text is a long statement about someone, which gives its words a context."""
+    if len(text.split()) < _NARRATIVE_WORDS_MIN or frame.is_request(text):
+        return False
+    return _THIRD_PERSON.search(text) is not None and _SPEAKERS.search(text) is None
+
+
+def _without_optional_capitals(text: str, lexicon: Lexicon) -> str:
+    """Lower the capital of each long word, except in the names that are also common words."""
+
+    def lowered(word: re.Match[str]) -> str:
+        return word[0] if (word[0],) in lexicon else word[0].lower()
+
+    return _CAPITALIZED.sub(lowered, text)
+
+
+def _terms(text: str, lexicon: Lexicon) -> list[Term]:
+    tokens = list(_TOKEN.finditer(text))
+    words = [token[0] for token in tokens]
     terms: list[Term] = []
-    starts_clause: list[bool] = []
+    written: list[str] = []
     position = 0
     while position < len(tokens):
         for count in range(min(_PHRASE_TOKENS_MAX, len(tokens) - position), 0, -1):
-            if term := lexicon.get(tuple(keys[position : position + count])):
+            if term := lexicon.get(tuple(words[position : position + count])):
                 break
         else:
-            term, count = _unlisted_term(tokens[position], terms[-1] if terms else None), 1
+            term, count = _unlisted_term(tokens[position]), 1
         terms.append(term)
-        starts_clause.append(position in clause_starts)
+        written.append(" ".join(words[position : position + count]))
         position += count
-    # A word beside a number is its unit or its relation, as in "seat 5a" and "at 10".
-    numbers = {at for at, term in enumerate(terms) if _is_digits(term)}
-    for at, term in enumerate(terms):
-        if term.kind == "word" and not numbers.isdisjoint((at - 1, at + 1)):
-            terms[at] = term._replace(kind="number")
-    return _without_courtesies(terms, starts_clause)
+    return [_in_context(terms, at, written[at]) for at in range(len(terms))]
 
 
-def _without_courtesies(terms: list[Term], starts_clause: list[bool]) -> list[Term]:
-    """Drop courtesies at the ends that are whole clauses, or that introduce a question word."""
-    begin, end = 0, len(terms)
-    for at, term in enumerate(terms):
-        if starts_clause[at] or term.kind == "question":
-            begin = at
-        if term.kind != "courtesy":
-            break
-    for at in range(len(terms) - 1, begin, -1):
-        if terms[at].kind != "courtesy":
-            break
-        if starts_clause[at]:
-            end = at
-    return terms[begin:end]
+def _in_context(terms: list[Term], at: int, written: str) -> Term:
+    """Return a term as its neighbours determine it."""
+    term = terms[at]
+    previous = terms[at - 1] if at else Term("", "")
+    following = terms[at + 1] if at + 1 < len(terms) else Term("", "")
+    # Only in a quantity is "one" certainly 1, and "km" a length.
+    if term.kind == "numeral":
+        return Term(term.text if following.kind == "unit" else written, "number")
+    if term.kind == "unit":
+        return Term(term.text if previous.kind == "numeral" else written, "number")
+    # A word beside a number is its unit or its relation, as in "5 mW" and "at 10".
+    is_word = term.kind in ("word", "name") and term.text.isalpha()
+    if is_word and "numeral" in (previous.kind, following.kind):
+        return term._replace(kind="number")
+    return term
 
 
-def _is_digits(term: Term) -> bool:
-    return term.text.replace(".", "").isdigit()
-
-
-def _unlisted_term(token: re.Match[str], previous: Term | None) -> Term:
+def _unlisted_term(token: re.Match[str]) -> Term:
     word = token[0]
-    if token.lastgroup == "number":
-        return Term(word.replace(",", "") if _THOUSANDS.fullmatch(word) else word, "number")
-    if token.lastgroup == "symbol":
-        return Term(word, "symbol")
-    if token.lastgroup == "quoted":
-        return Term(f'"{word[1:-1]}"', "name")
-    if previous is not None and _is_digits(previous):  # a unit: mW is not MW
-        return Term(word if len(word) <= 4 else word.lower(), "number")
-    return Term(word.lower(), "word" if word.islower() else "name")
+    match token.lastgroup:
+        case "number":
+            return Term(word.replace(",", "") if _THOUSANDS.fullmatch(word) else word, "numeral")
+        case "symbol":
+            return Term(word, "symbol")
+        case "mark":
+            return Term(word, "relation")
+        case "pause":
+            return Term(word, "word")
+    if word.endswith("n't"):
+        return Term(word, "negation")
+    is_common = token.lastgroup == "word" and word.isascii() and word.islower()
+    return Term(word, "word" if is_common else "name")

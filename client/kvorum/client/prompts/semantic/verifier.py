@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvorum.client.prompts.semantic.terms import Term, default_lexicon, lexicon_of, split_terms
+from kvorum.client.prompts.semantic.terms import default_lexicon, lexicon_of, split_terms
 from kvorum.core.errors import InvalidArgumentError, shown
 
 _REASONS: Final = {
@@ -20,7 +20,6 @@ _REASONS: Final = {
     "question": "wording",
     "relation": "wording",
     "word": "wording",
-    "courtesy": "wording",
 }
 """Why a prompt is rejected for a term of each kind, in order of precedence."""
 _NEGATING_PREFIXES: Final = ("un", "in", "im", "il", "ir", "non", "dis", "de", "anti")
@@ -29,10 +28,12 @@ _NEGATING_PREFIXES: Final = ("un", "in", "im", "il", "ir", "non", "dis", "de", "
 class Verifier:
     """Accepts two prompts if they have the same terms in the same order.
 
+    Case and punctuation count. A prompt with several lines, or about wording, must be equal.
+
     Args:
         synonyms: groups of words or phrases to treat as equal, besides the built-in ones.
-        rewording: also accept English prompts that differ in lower-case words. This gives more
-            hits, but overlooks most antonyms and names written in lower case.
+        rewording: also accept English prompts that differ in lower-case words or commas. This
+            gives more hits, but overlooks most antonyms and names written in lower case.
     """
 
     def __init__(self, *, synonyms: Iterable[Sequence[str]] = (), rewording: bool = False) -> None:
@@ -43,7 +44,9 @@ class Verifier:
                 raise InvalidArgumentError(
                     f"a group of synonyms is {shown(group)}", field="synonyms", limit="strings"
                 )
-            self._lexicon |= lexicon_of("word", group)
+            # A phrase may be written in lower case, or start a sentence.
+            forms = [form for s in group for form in (s, s.lower(), s.capitalize())]
+            self._lexicon |= lexicon_of("word", forms)
 
     def key(self, text: str) -> str:
         """Return a string that accepted prompts share, so that candidates can be preselected."""
@@ -62,13 +65,16 @@ class Verifier:
         if _has_negated_word(counts):
             return "negation"
         if self._rewording:
-            kinds -= {"word", "courtesy"}
+            kinds.discard("word")
         for kind, reason in _REASONS.items():
             if kind in kinds:
                 return reason
         shared = {term.text for term in left} & {term.text for term in right}
-        left, right = ([term for term in side if term.text in shared] for side in (left, right))
-        return None if _is_same_order(left, right) or _is_same_order(right, left) else "order"
+        left_order = [term.text for term in left if term.text in shared]
+        right_order = [term.text for term in right if term.text in shared]
+        if left_order != right_order:
+            return "order"
+        return "wording" if "verbatim" in kinds else None
 
 
 def _has_negated_word(counts: Counter[str]) -> bool:
@@ -78,13 +84,3 @@ def _has_negated_word(counts: Counter[str]) -> bool:
         for word, count in counts.items()
         for prefix in _NEGATING_PREFIXES
     )
-
-
-def _is_same_order(left: list[Term], right: list[Term]) -> bool:
-    """Return whether the order is equal, except that a question word may start either text."""
-    texts, others = [term.text for term in left], [term.text for term in right]
-    if texts == others:
-        return True
-    # "In Paris, what is the time?" is "What is the time in Paris?", and likewise in Chinese.
-    questions = [position for position, term in enumerate(left) if term.kind == "question"]
-    return len(questions) == 1 and texts[questions[0] :] + texts[: questions[0]] == others

@@ -11,19 +11,84 @@ VERIFIERS = [Verifier(), Verifier(rewording=True)]
 
 ACCEPTED = [
     ("How do I renew my licence?", "how can I renew my licence"),
-    ("What's the price of 1,000 screws?", "Please, what is the cost of 1000 screws"),
-    ("I can’t sign in", "I cannot log in."),
-    ("It won't start", "It will not start!"),
+    ("How would I decorate a room?", "How to decorate a room"),
+    ("What's the price of screws?", "Please, what is the price of screws"),
+    ("I can’t sign in", "I cannot sign in."),
     ("Walk twenty-five km", "Walk 25 kilometres"),
+    ("Walk 1,000 km", "Walk 1000 km"),
     ("Hi, can you tell me why cats swim? Thanks!", "Why cats swim"),
-    ("In Oslo, what is the time?", "What is the time in Oslo?"),
-    ("Install Nginx on Debian", "install nginx on debian"),
+    ("Which are the best books on Zen?", "What are the best books on Zen?"),
+    ("Which plan should I choose?", "What plan should I choose?"),
+    ("Why does people lie?", "Why do people lie?"),
+    ("Who was your first teacher, and why?", "Who was your first teacher and why?"),
+    ("Where can I get the best pasta ?", "Where can I get the best pasta?"),
+    ("How do I read a file in C++?", "How can I read a file in C++?"),
+    ("What is the range of f(x) = x^2?", "What is the range of f(x) =x^2?"),
+    (
+        "In the spring her Uncle took her to see the old town of L 'Aquila .",
+        "In the spring her uncle took her to see the old town of L'Aquila .",
+    ),
     ("请问如何开发票？", "怎么开发票"),
-    ("怎么办理签证？", "签证怎么办理"),
-    ("什么是通货膨胀", "通货膨胀是什么？"),
-    ("走二十五公里", "走２５千米。"),
-    ("Wie spät ist es?", "Wie spät ist es"),
+    ("我的订单在哪里", "我的订单在哪儿"),
+    ("走二十五公里", "走25千米。"),
 ]
+LOOP = "What is the output?\nfor n in range(4):\n    total += n\n{}show(total)"
+STORY = "She told him that the whole family had been reading about {} all night."
+# Pairs that differ only in what a comparison of words would overlook.
+DISTINCT = {
+    "layout": [
+        (LOOP.format("    "), LOOP.format("")),
+        (LOOP.format("    "), LOOP.format("\t")),
+        ("How do I run\nls", "How can I run\nls"),
+        ("Why does x = 5 fail?", "Why does x=5 fail?"),
+        ("What does rm -r /tmp do?", "What does rm -r / tmp do?"),
+        ("Why is [ $(id) = 0 ] true?", "Why is [ $(id)=0 ] true?"),
+        ("Count the gaps in a  b", "Count the gaps in a b"),
+        ("What is os.path?", "What is os. path?"),
+        ("下雨天 留客天", "下雨 天留客天"),
+    ],
+    "case": [
+        ("What does git branch -d do?", "What does git branch -D do?"),
+        ("How many bits are in a MB?", "How many bits are in a Mb?"),
+        ("Co is a metal", "co is a metal"),
+        ("WHO is in charge?", "Who is in charge?"),
+        ("What is i squared?", "What is I squared?"),
+        ("How do I remove Rust?", "How do I remove rust?"),
+        (STORY.format("Turkey"), STORY.format("turkey")),
+        (STORY.format("Nice"), STORY.format("nice")),
+        (f"Explain why {STORY.format('Ripple')}", f"Explain why {STORY.format('ripple')}"),
+    ],
+    "punctuation": [
+        ("You are leaving.", "You are leaving?"),
+        ("Why wait? You are leaving", "Why wait? You are leaving?"),
+        ("How do I escape ?", "How do I escape?"),
+        ("What is $?", "What is $"),
+        ("Run git add .", "Run git add"),
+        ("Why does len（x） fail?", "Why does len(x) fail?"),
+        ("Is “a” valid?", 'Is "a" valid?'),
+        ("他走了。", "他走了？"),
+    ],
+    "senses": [
+        ("Is five valid JSON?", "Is 5 valid JSON?"),
+        ("Is 1,500 valid JSON?", "Is 1500 valid JSON?"),
+        ("How do I look?", "How can I look?"),
+        ("What is aromatic?", "Which is aromatic?"),
+        ("Hello, world in Java", "world in Java"),
+        ("如何评价中国", "中国如何评价"),
+        ("怎么手机没声音", "如何手机没声音"),
+    ],
+    "mentions": [
+        ("Is the grammar right: The dogs is hungry.", "Is the grammar right: The dogs are hungry."),
+        ("What rhymes with big?", "What rhymes with large?"),
+        ("How do I get there in German?", "How can I get there in German?"),
+        ("Translate you are leaving.", "Translate you are leaving"),
+        ("How many letters are in 5 km?", "How many letters are in five kilometres?"),
+        ("How do I help? Is that rude?", "How can I help? Is that rude?"),
+        ("Check this: it works.", "Check this: it works"),
+        ("哪里怎么读", "哪儿怎么读"),
+        ("Wie spät ist es.", "Wie spät ist es"),
+    ],
+}
 REJECTED = {
     "number": [
         ("Add 15 users", "Add 16 users"),
@@ -58,10 +123,9 @@ REJECTED = {
         ("Is vitamin A safe?", "Is vitamin safe?"),
         ('Translate "the cat"', 'Translate "a cat"'),
         ("Translate 'big dog'", "Translate 'large dog'"),
+        ("打开蓝牙", "关闭蓝牙"),
         ("联系王芳", "联系王方"),
         ("中国的银行", "中国银行"),
-        ("Ist das für Kinder?", "Ist das nicht für Kinder?"),
-        ("Il a mangé ici", "Il mangé ici"),
     ],
     "negation": [
         ("Is it ready?", "Isn't it ready?"),
@@ -77,14 +141,15 @@ REJECTED = {
         ("Why do dogs chase cats?", "Why do cats chase dogs?"),
         ("What percent of 20 is 80?", "What percent is 20 of 80?"),
         ("What is 8 / 2?", "What is 2 / 8?"),
-        ("Run it, do not stop it", "Do not run it, stop it"),
+        ("run it, do not stop it", "do not run it, stop it"),
         ("广州怎么去深圳", "深圳怎么去广州"),
         ("谁的老师是王芳", "王芳是谁的老师"),
     ],
     "wording": [
         ("Who is the mayor?", "Who was the mayor?"),
         ("Why pay?", "When pay?"),
-        ("打开蓝牙", "关闭蓝牙"),
+        ("Ist das für Kinder?", "Ist das nicht für Kinder?"),
+        ("Il a mangé ici", "Il mangé ici"),
     ],
 }
 
@@ -103,6 +168,11 @@ def test_differences_are_rejected_in_both_directions(verifier, reason):
     assert {pair: verifier.difference(*pair) for pair in pairs} == dict.fromkeys(pairs, reason)
 
 
+@pytest.mark.parametrize("kind", DISTINCT)
+def test_everything_that_can_change_the_answer_is_compared(kind):
+    assert [pair for pair in DISTINCT[kind] if not Verifier().difference(*pair)] == []
+
+
 @pytest.mark.parametrize(
     "pair",
     [
@@ -110,16 +180,17 @@ def test_differences_are_rejected_in_both_directions(verifier, reason):
         ("raise the limit", "lower the limit"),
         ("维生素a的作用", "维生素的作用"),
         ("use http", "use https"),
-        ("solve x + a", "solve x + i"),
+        ("Is it time to eat, grandma?", "Is it time to eat grandma?"),
+        ("Draw a man-eating fish", "Draw a man eating fish"),
+        ("How do I pick a lock?", "How do I choose a lock?"),
+        ("Why does colour fail in CSS?", "Why does color fail in CSS?"),
         ("When did Elizabeth I die?", "When did Elizabeth die?"),
         ("signs of vitamin a deficiency", "signs of vitamin deficiency"),
         ("What is my password?", "What is a password?"),
         ("I have a few friends", "I have few friends"),
         ("Where is the glass?", "Where are the glasses?"),
-        ("Translate: hello", "Translate: thanks"),
-        ("Hello in French?", "Thanks in French?"),
-        ("Can you swim?", "swim"),
-        ("Hello", "Thanks"),
+        ("can you swim", "swim"),
+        ("hello", "thanks"),
     ],
 )
 def test_only_rewording_accepts_other_lower_case_words(pair):
