@@ -248,6 +248,17 @@ class TestHook:
         for model in ("any/a", "any/b"):
             assert "kvorum" not in create(proxy, model=model, messages=SYSTEM, user="several").id
 
+    def test_settings_that_litellm_applies_after_the_hook_separate_answers(self, server, proxy):
+        def is_sent(**body):
+            before = len(server.requests)
+            create(proxy, model="declared", user="settings", extra_body=body)
+            return len(server.requests) > before
+
+        assert [is_sent(), is_sent()] == [True, False]
+        for body in ({"ensure_alternating_roles": True}, {"extra_headers": {"x-variant": "b"}}):
+            assert [is_sent(**body), is_sent(**body)] == [True, False]
+        assert all(is_sent(prompt_variables={"name": "ann"}) for _ in range(2))
+
     def test_translated_requests_follow_users_and_cache_controls(self, server, proxy):
         def is_sent(user, **headers):
             before, client = len(server.requests), proxy.copy(default_headers=headers)

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvorum.client.prompts.chat.marks import Json, kvorum_params
+from kvorum.client.prompts.chat.marks import Json, kvorum_params, metadata_of
 from kvorum.client.prompts.schemas import compile_schema
 from kvorum.core.errors import InvalidArgumentError
 
@@ -18,6 +18,20 @@ NO_CACHE: Final = "no-cache"
 _UNCACHED: Final = ("logprobs", "return_token_ids", "audio", "repetition_detection")
 _HAS_REGEX: Final = re.compile('"pattern": "|"patternProperties":')
 _FINISHED: Final = ("stop", "tool_calls")
+_NOT_IN_SCOPE: Final = frozenset(
+    "cache kv_transfer_params messages metadata model prompt_cache_key prompt_cache_options "  # noqa: SIM905
+    "request_id safety_identifier store stream stream_options user".split()
+)
+_ROUTING_METADATA: Final = ("guardrails", "tags")
+"""Keys of `metadata` by which LiteLLM's proxy chooses a deployment, or changes the request."""
+_NEUTRAL_HEADER: Final = re.compile(
+    r"""accept(-encoding)?|connection|content-(length|type)|host|user-agent|x-stainless-.*
+    |cache-control|pragma|idempotency-key|authorization|(x-)?api-key|cookie
+    |x-litellm-(customer|end-user|call|session)-id|.*(request|correlation|trace)-id
+    |traceparent|tracestate|baggage|b3|x-b3-.*|sentry-trace|x-datadog-.*|x-cloud-trace-context""",
+    re.VERBOSE,
+)
+"""Headers for transport, credentials and tracing, and those that the cache reads itself."""
 
 
 def is_ordinary(body: Mapping[str, Any]) -> bool:
@@ -29,6 +43,20 @@ def is_ordinary(body: Mapping[str, Any]) -> bool:
     may_save = kvorum_params(body).get("save", True) is True
     # The parameters of other connectors start transfers, or replace the prompt.
     return may_save and set(body.get("kv_transfer_params") or ()) <= {"kvorum"}
+
+
+def scope_params(body: Mapping[str, Any], headers: Mapping[str, str]) -> Json:
+    """Return what can change the answer, besides the model, the messages and the user.
+
+    An unknown field or header counts, because a gateway may choose the model by it.
+    """
+    params = {name: value for name, value in body.items() if name not in _NOT_IN_SCOPE}
+    metadata = metadata_of(body, "metadata")
+    params |= {f"metadata {name}": metadata[name] for name in _ROUTING_METADATA if name in metadata}
+    for name, value in headers.items():
+        if not _NEUTRAL_HEADER.fullmatch(name.lower()):
+            params[f"header {name.lower()}"] = value
+    return params
 
 
 def directives(headers: Mapping[str, str], controls: object) -> set[str]:

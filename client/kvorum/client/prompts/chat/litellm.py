@@ -26,8 +26,10 @@ from kvorum.client.prompts.chat.litellm_calls import (
     caller_of,
     chunks_of,
     deployment_of,
+    forwarded_headers,
     headers_of,
     may_forward_to_vllm,
+    prompt_settings_of,
     restricted,
     serves_messages,
     team_of,
@@ -66,6 +68,8 @@ _EXTRA_FIELDS: Final = ("cache_salt", "kv_transfer_params")
 _MARKED_FIELDS: Final = ("cache_control", "messages", "tools")
 _REWRITTEN_FIELDS: Final = (*_EXTRA_FIELDS, "cache_control", "extra_body")
 _NOT_FROM_MODEL: Final = ("mock_response", "mock_tool_calls")
+_FROM_TEMPLATE: Final = ("prompt_id", "prompt_variables")
+"""With these, LiteLLM builds the prompt after the hook, from a template that may change."""
 _TRANSPORT_FIELDS: Final = ("timeout", "stream_timeout", "max_retries", "extra_headers")
 _CHUNKS_MAX: Final = 65_536
 
@@ -195,11 +199,16 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
         controls = directives(headers_of(kwargs), cache_controls_of(kwargs))
         # The router sets `caching` itself, so only the caller's own body counts.
         sent = (kwargs.get("proxy_server_request") or {}).get("body") or {}
-        is_mock = any(map(kwargs.get, _NOT_FROM_MODEL))
+        is_unknown = any(map(kwargs.get, (*_NOT_FROM_MODEL, *_FROM_TEMPLATE)))
         is_batch = "," in str(sent.get("model"))  # its concurrent calls share one logging object
-        is_cached = is_chat and not (is_mock or is_batch) and sent.get("caching") is not False
+        is_cached = is_chat and not (is_unknown or is_batch) and sent.get("caching") is not False
         call = CachedCall.of(
-            self._cache if is_cached else None, marked.body, server, users, controls
+            self._cache if is_cached else None,
+            marked.body | prompt_settings_of(kwargs),
+            server,
+            users,
+            controls,
+            headers=forwarded_headers(kwargs),
         )
         if call and (task := asyncio.current_task()):
             task.add_done_callback(lambda done: call.release() if done.cancelled() else None)

@@ -38,6 +38,22 @@ _ROUTE_VARIABLES: Final = {
     "openrouter": ("OPENROUTER_API_BASE",),
 }
 """The environment variables that redirect each vendor's pass-through route."""
+_PROMPT_SETTINGS: Final = (
+    "allowed_openai_params",
+    "assistant_continue_message",
+    "bos_token",
+    "custom_prompt_dict",
+    "ensure_alternating_roles",
+    "eos_token",
+    "final_prompt_value",
+    "hf_model_name",
+    "initial_prompt_value",
+    "litellm_system_prompt",
+    "merge_reasoning_content_in_choices",
+    "roles",
+    "supports_system_message",
+    "user_continue_message",
+)
 _HEALTH_CHECK_TEAM: Final = "litellm-internal-health-check"
 
 
@@ -168,6 +184,16 @@ def headers_of(kwargs: Json) -> dict[str, str]:
     """Return the headers of the request to the proxy, with lowercase names."""
     headers = (kwargs.get("proxy_server_request") or {}).get("headers") or {}
     return {name.lower(): value for name, value in headers.items()}
+
+
+def forwarded_headers(kwargs: Json) -> dict[str, str]:
+    """Return the headers that LiteLLM adds to its request to the deployment."""
+    return {**(kwargs.get("headers") or {}), **(kwargs.get("extra_headers") or {})}
+
+
+def prompt_settings_of(kwargs: Json) -> Json:
+    """Return LiteLLM's own arguments that change the prompt or the response after the hook."""
+    return {name: kwargs[name] for name in _PROMPT_SETTINGS if kwargs.get(name) is not None}
 
 
 def cache_controls_of(kwargs: Json) -> object:

@@ -63,14 +63,18 @@ def users_of(body: Mapping[str, Any], *others: object) -> list[Any]:
     """
     names = [kvorum_params(body).get("user"), *others]
     names += [body.get("user"), body.get("safety_identifier")]
-    for field, name in (("metadata", "user_id"), ("litellm_metadata", "user")):
-        metadata = body.get(field)
-        if isinstance(metadata, str):  # LiteLLM also accepts it as JSON text
-            with suppress(ValueError):
-                metadata = json.loads(metadata)
-        if isinstance(metadata, Mapping):
-            names.append(metadata.get(name))
+    names.append(metadata_of(body, "metadata").get("user_id"))
+    names.append(metadata_of(body, "litellm_metadata").get("user"))
     return [name for at, name in enumerate(names) if name and name not in names[:at]]
+
+
+def metadata_of(body: Mapping[str, Any], field: str) -> Mapping[str, Any]:
+    """Return a request's metadata, which LiteLLM also accepts as JSON text."""
+    metadata = body.get(field)
+    if isinstance(metadata, str):
+        with suppress(ValueError):
+            metadata = json.loads(metadata)
+    return metadata if isinstance(metadata, Mapping) else {}
 
 
 def with_user(body: Json, users: Sequence[object]) -> Json:

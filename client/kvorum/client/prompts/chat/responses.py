@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from kvorum.client.api.named import AsyncNamedValues
-from kvorum.client.prompts.chat.cacheable import NO_CACHE, is_ordinary, is_usable
+from kvorum.client.prompts.chat.cacheable import NO_CACHE, is_ordinary, is_usable, scope_params
 from kvorum.client.prompts.chat.marks import Json
 from kvorum.client.prompts.semantic.cache import Scope, SemanticCache
 
@@ -30,10 +30,6 @@ _QUOTA_BYTES: Final = 4 << 20
 _UNREAD_S: Final = 1.0
 _POLL_S_MIN: Final = 0.02
 _POLL_S_MAX: Final = 0.25
-_NOT_IN_SCOPE: Final = frozenset(
-    "cache kv_transfer_params messages metadata model prompt_cache_key prompt_cache_options "  # noqa: SIM905
-    "request_id safety_identifier store stream stream_options user".split()
-)
 _NO_USAGE: Final = {"prompt_tokens": 0, "completion_tokens": 0, "total_tokens": 0}
 
 
@@ -46,12 +42,13 @@ class CachedCall:
         body: Mapping[str, Any],
         server: object,
         users: Sequence[object] = (),
+        headers: Mapping[str, str] | None = None,
     ) -> None:
         self.hit: Json | None = None
         self.is_read = False
         self._cache = cache
         self._body = body
-        params = {name: value for name, value in body.items() if name not in _NOT_IN_SCOPE}
+        params = scope_params(body, headers or {})
         user, *aliases = users or [None]
         context = [server, *aliases] if aliases else server
         self._scope = Scope(model=body["model"], params=params, context=context, user=user)
@@ -67,6 +64,8 @@ class CachedCall:
         server: object,
         users: Sequence[object],
         directives: set[str],
+        *,
+        headers: Mapping[str, str],
     ) -> CachedCall | None:
         """Return the call for a request, or None if it bypasses the cache.
 
@@ -74,7 +73,7 @@ class CachedCall:
         """
         if cache is None or directives - {NO_CACHE} or not is_ordinary(body):
             return None
-        call = cls(cache, body, server, users)
+        call = cls(cache, body, server, users, headers)
         call._is_refresh = NO_CACHE in directives
         return call
 

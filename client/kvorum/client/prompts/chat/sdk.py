@@ -223,7 +223,10 @@ class _Sender:
         if not is_chat or body.get("caching") is False:  # LiteLLM's older form of no-store
             return marked, None
         controls = directives(request.headers, body.get("cache"))
-        return marked, CachedCall.of(self.cache, marked.body, server, users, controls)
+        call = CachedCall.of(
+            self.cache, marked.body, server, users, controls, headers=request.headers
+        )
+        return marked, call
 
     def _probe(self, request: Any, body: Json) -> Any:
         probe = self._copy(request, body)

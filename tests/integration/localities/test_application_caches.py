@@ -1,0 +1,95 @@
+"""The tool cache and the semantic cache separate calls that can have different answers."""
+
+import openai
+import pytest
+
+from kvorum.client import prompts
+from tests.integration.prompts.fake_vllm import FakeVllm
+
+SAME = prompts.Embedder(lambda _: [1.0, 0.0], "constant")
+
+
+def program(tools, team):
+    """Return the tool of a program that differs from the others in one global."""
+    namespace = {"__name__": "shop", "TEAM": team}
+    source = "import os\ndef lookup(order): return [TEAM, *order, os.urandom(8).hex()]"
+    exec(source, namespace)  # noqa: S102  # as an import does
+    return tools.cached(600)(namespace["lookup"])
+
+
+def test_programs_and_dict_orders_keep_their_own_results_until_invalidated(store, other_store):
+    tools, other_tools = prompts.ToolCache(store), prompts.ToolCache(other_store)
+    calls = [(team, order) for team in ("red", "blue") for order in ("ab", "ba")]
+
+    def results(cache):
+        return [program(cache, team)(dict.fromkeys(order)) for team, order in calls]
+
+    first = results(tools)
+    assert [result[:3] for result in first] == [[team, *order] for team, order in calls]
+    assert results(other_tools) == first
+
+    assert tools.invalidate(program(tools, "green"), dict.fromkeys("ba"))
+    assert store.table("tools", quota_bytes=1).list() == []
+    assert [old for old, new in zip(first, results(tools), strict=True) if old == new] == []
+
+
+def test_deleting_only_the_first_entry_invalidates_the_other_variants(store):
+    """That is what `invalidate` of release 0.7.0 does."""
+    tools = prompts.ToolCache(store)
+    red, blue = program(tools, "red"), program(tools, "blue")
+    old = [red([]), blue([])]
+    store.table("tools", quota_bytes=1).delete(red.cache_key([]))
+    assert red([]) != old[0]
+    assert blue([]) != old[1]
+
+
+def test_the_order_of_keys_counts_within_a_parameter_or_the_context(store):
+    def scope(order, number):
+        properties = dict.fromkeys(order, number)
+        return [{"params": {"schema": properties}}, {"context": properties}]
+
+    with prompts.SemanticCache(store, SAME) as cache:
+        for stored in scope("ab", 1):
+            assert cache.put("Why?", 1, model="m", **stored)
+            assert cache.lookup("Why?", model="m", **stored)
+        others = [*scope("ba", 1), *scope("ab", 1.0)]
+        assert [other for other in others if cache.lookup("Why?", model="m", **other)] == []
+
+
+@pytest.mark.parametrize(
+    ("system", "scope", "is_hit"),
+    [
+        ("Be brief.", {}, True),
+        ("Translate each message.", {}, False),
+        ("请校对。", {}, False),
+        ("Be brief.", {"context": "Proofread it."}, False),
+        ("Be brief.", {"params": {"continue_final_message": True}}, False),
+    ],
+)
+def test_a_text_to_work_on_must_be_equal(store, system, scope, is_hit):
+    def chat(text):
+        return [{"role": "system", "content": system}, {"role": "user", "content": text}]
+
+    with prompts.SemanticCache(store, SAME) as cache:
+        cache.put(chat("How do I pay?"), 1, model="m", **scope)
+        assert cache.lookup(chat("How do I pay?"), model="m", **scope)
+        assert cache.lookup(chat("how can I pay"), model="m", **scope).hit == is_hit
+
+
+def test_headers_and_tags_that_may_choose_a_model_separate_responses(store):
+    requests = [
+        {},
+        {"extra_headers": {"X-Request-Id": "1", "traceparent": "2"}, "metadata": {"run": "3"}},
+        {"extra_headers": {"X-Model-Version": "2"}},
+        {"metadata": {"tags": ["paid"]}},
+    ]
+    with (
+        FakeVllm() as server,
+        openai.OpenAI(base_url=server.url, api_key="dummy") as plain,
+        prompts.SemanticCache(store, SAME) as cache,
+    ):
+        create = prompts.wrap_openai(plain, cache=cache).chat.completions.create
+        messages = [{"role": "user", "content": "Why?"}]
+        answers = [create(model="m", messages=messages, **options) for options in requests]
+    texts = [answer.choices[0].message.content for answer in answers]
+    assert texts == ["answer 1", "answer 1", "answer 2", "answer 3"]
