@@ -25,45 +25,45 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvorum/v1/audit.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x92\x01\n\x12ReportAuditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x15\n\rknown_version\x18\x03 \x01(\x04\x12&\n\x06report\x18\x04 \x01(\x0b\x32\x16.kvorum.v1.AuditReport\"N\n\x13ReportAuditResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12&\n\x06ledger\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.AuditLedger\"z\n\x11WatchAuditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x15\n\rknown_version\x18\x03 \x01(\x04\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\"c\n\x12WatchAuditResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12&\n\x06ledger\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.AuditLedger\x12\x14\n\x0cmay_be_stale\x18\x03 \x01(\x08\"\x9b\x01\n\x13ShareMatchesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0f\n\x07matched\x18\x03 \x03(\x06\x12\x0f\n\x07unknown\x18\x04 \x03(\x06\x12\x0f\n\x07writers\x18\x05 \x03(\r\x12\x12\n\nrunning_ms\x18\x06 \x01(\x04\"\'\n\x14ShareMatchesResponse\x12\x0f\n\x07matched\x18\x01 \x03(\x06\"\x94\x01\n\x0b\x41uditReport\x12\x0e\n\x06\x65ngine\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12)\n\x08opinions\x18\x03 \x03(\x0b\x32\x17.kvorum.v1.AuditOpinion\x12\x0f\n\x07matches\x18\x04 \x01(\x04\x12\x16\n\x0e\x64\x65leted_blocks\x18\x05 \x01(\x04\x12\x13\n\x0bis_advisory\x18\x06 \x01(\x08\"\x8f\x01\n\x0c\x41uditOpinion\x12.\n\ncomparison\x18\x01 \x01(\x0e\x32\x1a.kvorum.v1.AuditComparison\x12\r\n\x05\x62lock\x18\x02 \x01(\x06\x12\x0e\n\x06writer\x18\x03 \x01(\r\x12\x0b\n\x03key\x18\x04 \x01(\x06\x12\x13\n\x0b\x66irst_token\x18\x05 \x01(\r\x12\x0e\n\x06tokens\x18\x06 \x01(\r\"p\n\x0b\x41uditLedger\x12\r\n\x05\x65poch\x18\x01 \x01(\r\x12)\n\x08\x66indings\x18\x02 \x03(\x0b\x32\x17.kvorum.v1.AuditFinding\x12\'\n\x07\x65ngines\x18\x03 \x03(\x0b\x32\x16.kvorum.v1.AuditEngine\"\xbe\x02\n\x0c\x41uditFinding\x12\r\n\x05\x62lock\x18\x01 \x01(\x06\x12\x0e\n\x06writer\x18\x02 \x01(\r\x12\x0b\n\x03key\x18\x03 \x01(\x06\x12\x13\n\x0b\x66irst_token\x18\x04 \x01(\r\x12\x0e\n\x06tokens\x18\x05 \x01(\r\x12\x0e\n\x06reader\x18\x06 \x01(\r\x12\x16\n\x0ereader_matches\x18\x07 \x01(\x04\x12\x10\n\x08\x66ound_ms\x18\x08 \x01(\x04\x12\x12\n\nchanged_ms\x18\t \x01(\x04\x12+\n\x05state\x18\n \x01(\x0e\x32\x1c.kvorum.v1.AuditFindingState\x12\x12\n\nafter_load\x18\x0b \x03(\r\x12\x11\n\tdiffering\x18\x0c \x03(\r\x12\x10\n\x08matching\x18\r \x03(\r\x12\r\n\x05\x65poch\x18\x0e \x01(\r\x12\x1a\n\x12is_writer_informed\x18\x0f \x01(\x08\"\x8d\x01\n\x0b\x41uditEngine\x12\x0e\n\x06\x65ngine\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12*\n\x05state\x18\x03 \x01(\x0e\x32\x1b.kvorum.v1.AuditEngineState\x12\x12\n\nchanged_ms\x18\x04 \x01(\x04\x12\x10\n\x08retry_ms\x18\x05 \x01(\x04\x12\x0e\n\x06pauses\x18\x06 \x01(\r\"\xb3\x01\n\x0b\x41uditStatus\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0f\n\x07unix_ms\x18\x03 \x01(\x04\x12)\n\x08\x66indings\x18\x04 \x03(\x0b\x32\x17.kvorum.v1.AuditFinding\x12-\n\x07\x65ngines\x18\x05 \x03(\x0b\x32\x1c.kvorum.v1.AuditEngineStatus\x12\x16\n\x0e\x64\x65leted_blocks\x18\x06 \x01(\x04\"g\n\x11\x41uditEngineStatus\x12&\n\x06record\x18\x01 \x01(\x0b\x32\x16.kvorum.v1.AuditEngine\x12\x12\n\nis_running\x18\x02 \x01(\x08\x12\x16\n\x0e\x64\x65leted_blocks\x18\x03 \x01(\x04*\xb9\x01\n\x0f\x41uditComparison\x12 \n\x1c\x41UDIT_COMPARISON_UNSPECIFIED\x10\x00\x12\'\n#AUDIT_COMPARISON_DIFFERS_AFTER_LOAD\x10\x01\x12\x1c\n\x18\x41UDIT_COMPARISON_DIFFERS\x10\x02\x12\x1c\n\x18\x41UDIT_COMPARISON_MATCHES\x10\x03\x12\x1f\n\x1b\x41UDIT_COMPARISON_SUPERSEDED\x10\x04*\xc0\x01\n\x11\x41uditFindingState\x12#\n\x1f\x41UDIT_FINDING_STATE_UNSPECIFIED\x10\x00\x12 \n\x1c\x41UDIT_FINDING_STATE_REPORTED\x10\x01\x12 \n\x1c\x41UDIT_FINDING_STATE_DISPUTED\x10\x02\x12!\n\x1d\x41UDIT_FINDING_STATE_DISMISSED\x10\x03\x12\x1f\n\x1b\x41UDIT_FINDING_STATE_REMOVED\x10\x04*\xc1\x01\n\x10\x41uditEngineState\x12\"\n\x1e\x41UDIT_ENGINE_STATE_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x41UDIT_ENGINE_STATE_SERVING\x10\x01\x12\x1d\n\x19\x41UDIT_ENGINE_STATE_PAUSED\x10\x02\x12$\n AUDIT_ENGINE_STATE_FAULTY_READER\x10\x03\x12$\n AUDIT_ENGINE_STATE_FAULTY_WRITER\x10\x04\x32\xf8\x01\n\x0c\x41uditService\x12L\n\x0bReportAudit\x12\x1d.kvorum.v1.ReportAuditRequest\x1a\x1e.kvorum.v1.ReportAuditResponse\x12I\n\nWatchAudit\x12\x1c.kvorum.v1.WatchAuditRequest\x1a\x1d.kvorum.v1.WatchAuditResponse\x12O\n\x0cShareMatches\x12\x1e.kvorum.v1.ShareMatchesRequest\x1a\x1f.kvorum.v1.ShareMatchesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvorum/v1/audit.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\x92\x01\n\x12ReportAuditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x15\n\rknown_version\x18\x03 \x01(\x04\x12&\n\x06report\x18\x04 \x01(\x0b\x32\x16.kvorum.v1.AuditReport\"N\n\x13ReportAuditResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12&\n\x06ledger\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.AuditLedger\"\xab\x01\n\x11WatchAuditRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x15\n\rknown_version\x18\x03 \x01(\x04\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\x12\x15\n\rknown_created\x18\x05 \x01(\x04\x12\x18\n\x10known_generation\x18\x06 \x01(\r\"\x88\x01\n\x12WatchAuditResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12&\n\x06ledger\x18\x02 \x01(\x0b\x32\x16.kvorum.v1.AuditLedger\x12\x14\n\x0cmay_be_stale\x18\x03 \x01(\x08\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x04\x12\x12\n\ngeneration\x18\x05 \x01(\r\"\x9b\x01\n\x13ShareMatchesRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0f\n\x07matched\x18\x03 \x03(\x06\x12\x0f\n\x07unknown\x18\x04 \x03(\x06\x12\x0f\n\x07writers\x18\x05 \x03(\r\x12\x12\n\nrunning_ms\x18\x06 \x01(\x04\"\'\n\x14ShareMatchesResponse\x12\x0f\n\x07matched\x18\x01 \x03(\x06\"\x94\x01\n\x0b\x41uditReport\x12\x0e\n\x06\x65ngine\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12)\n\x08opinions\x18\x03 \x03(\x0b\x32\x17.kvorum.v1.AuditOpinion\x12\x0f\n\x07matches\x18\x04 \x01(\x04\x12\x16\n\x0e\x64\x65leted_blocks\x18\x05 \x01(\x04\x12\x13\n\x0bis_advisory\x18\x06 \x01(\x08\"\x8f\x01\n\x0c\x41uditOpinion\x12.\n\ncomparison\x18\x01 \x01(\x0e\x32\x1a.kvorum.v1.AuditComparison\x12\r\n\x05\x62lock\x18\x02 \x01(\x06\x12\x0e\n\x06writer\x18\x03 \x01(\r\x12\x0b\n\x03key\x18\x04 \x01(\x06\x12\x13\n\x0b\x66irst_token\x18\x05 \x01(\r\x12\x0e\n\x06tokens\x18\x06 \x01(\r\"p\n\x0b\x41uditLedger\x12\r\n\x05\x65poch\x18\x01 \x01(\r\x12)\n\x08\x66indings\x18\x02 \x03(\x0b\x32\x17.kvorum.v1.AuditFinding\x12\'\n\x07\x65ngines\x18\x03 \x03(\x0b\x32\x16.kvorum.v1.AuditEngine\"\xbe\x02\n\x0c\x41uditFinding\x12\r\n\x05\x62lock\x18\x01 \x01(\x06\x12\x0e\n\x06writer\x18\x02 \x01(\r\x12\x0b\n\x03key\x18\x03 \x01(\x06\x12\x13\n\x0b\x66irst_token\x18\x04 \x01(\r\x12\x0e\n\x06tokens\x18\x05 \x01(\r\x12\x0e\n\x06reader\x18\x06 \x01(\r\x12\x16\n\x0ereader_matches\x18\x07 \x01(\x04\x12\x10\n\x08\x66ound_ms\x18\x08 \x01(\x04\x12\x12\n\nchanged_ms\x18\t \x01(\x04\x12+\n\x05state\x18\n \x01(\x0e\x32\x1c.kvorum.v1.AuditFindingState\x12\x12\n\nafter_load\x18\x0b \x03(\r\x12\x11\n\tdiffering\x18\x0c \x03(\r\x12\x10\n\x08matching\x18\r \x03(\r\x12\r\n\x05\x65poch\x18\x0e \x01(\r\x12\x1a\n\x12is_writer_informed\x18\x0f \x01(\x08\"\x8d\x01\n\x0b\x41uditEngine\x12\x0e\n\x06\x65ngine\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12*\n\x05state\x18\x03 \x01(\x0e\x32\x1b.kvorum.v1.AuditEngineState\x12\x12\n\nchanged_ms\x18\x04 \x01(\x04\x12\x10\n\x08retry_ms\x18\x05 \x01(\x04\x12\x0e\n\x06pauses\x18\x06 \x01(\r\"\xb3\x01\n\x0b\x41uditStatus\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0f\n\x07unix_ms\x18\x03 \x01(\x04\x12)\n\x08\x66indings\x18\x04 \x03(\x0b\x32\x17.kvorum.v1.AuditFinding\x12-\n\x07\x65ngines\x18\x05 \x03(\x0b\x32\x1c.kvorum.v1.AuditEngineStatus\x12\x16\n\x0e\x64\x65leted_blocks\x18\x06 \x01(\x04\"g\n\x11\x41uditEngineStatus\x12&\n\x06record\x18\x01 \x01(\x0b\x32\x16.kvorum.v1.AuditEngine\x12\x12\n\nis_running\x18\x02 \x01(\x08\x12\x16\n\x0e\x64\x65leted_blocks\x18\x03 \x01(\x04*\xb9\x01\n\x0f\x41uditComparison\x12 \n\x1c\x41UDIT_COMPARISON_UNSPECIFIED\x10\x00\x12\'\n#AUDIT_COMPARISON_DIFFERS_AFTER_LOAD\x10\x01\x12\x1c\n\x18\x41UDIT_COMPARISON_DIFFERS\x10\x02\x12\x1c\n\x18\x41UDIT_COMPARISON_MATCHES\x10\x03\x12\x1f\n\x1b\x41UDIT_COMPARISON_SUPERSEDED\x10\x04*\xc0\x01\n\x11\x41uditFindingState\x12#\n\x1f\x41UDIT_FINDING_STATE_UNSPECIFIED\x10\x00\x12 \n\x1c\x41UDIT_FINDING_STATE_REPORTED\x10\x01\x12 \n\x1c\x41UDIT_FINDING_STATE_DISPUTED\x10\x02\x12!\n\x1d\x41UDIT_FINDING_STATE_DISMISSED\x10\x03\x12\x1f\n\x1b\x41UDIT_FINDING_STATE_REMOVED\x10\x04*\xc1\x01\n\x10\x41uditEngineState\x12\"\n\x1e\x41UDIT_ENGINE_STATE_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x41UDIT_ENGINE_STATE_SERVING\x10\x01\x12\x1d\n\x19\x41UDIT_ENGINE_STATE_PAUSED\x10\x02\x12$\n AUDIT_ENGINE_STATE_FAULTY_READER\x10\x03\x12$\n AUDIT_ENGINE_STATE_FAULTY_WRITER\x10\x04\x32\xf8\x01\n\x0c\x41uditService\x12L\n\x0bReportAudit\x12\x1d.kvorum.v1.ReportAuditRequest\x1a\x1e.kvorum.v1.ReportAuditResponse\x12I\n\nWatchAudit\x12\x1c.kvorum.v1.WatchAuditRequest\x1a\x1d.kvorum.v1.WatchAuditResponse\x12O\n\x0cShareMatches\x12\x1e.kvorum.v1.ShareMatchesRequest\x1a\x1f.kvorum.v1.ShareMatchesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorum.v1.audit_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_AUDITCOMPARISON']._serialized_start=1877
-  _globals['_AUDITCOMPARISON']._serialized_end=2062
-  _globals['_AUDITFINDINGSTATE']._serialized_start=2065
-  _globals['_AUDITFINDINGSTATE']._serialized_end=2257
-  _globals['_AUDITENGINESTATE']._serialized_start=2260
-  _globals['_AUDITENGINESTATE']._serialized_end=2453
+  _globals['_AUDITCOMPARISON']._serialized_start=1965
+  _globals['_AUDITCOMPARISON']._serialized_end=2150
+  _globals['_AUDITFINDINGSTATE']._serialized_start=2153
+  _globals['_AUDITFINDINGSTATE']._serialized_end=2345
+  _globals['_AUDITENGINESTATE']._serialized_start=2348
+  _globals['_AUDITENGINESTATE']._serialized_end=2541
   _globals['_REPORTAUDITREQUEST']._serialized_start=61
   _globals['_REPORTAUDITREQUEST']._serialized_end=207
   _globals['_REPORTAUDITRESPONSE']._serialized_start=209
   _globals['_REPORTAUDITRESPONSE']._serialized_end=287
-  _globals['_WATCHAUDITREQUEST']._serialized_start=289
-  _globals['_WATCHAUDITREQUEST']._serialized_end=411
-  _globals['_WATCHAUDITRESPONSE']._serialized_start=413
-  _globals['_WATCHAUDITRESPONSE']._serialized_end=512
-  _globals['_SHAREMATCHESREQUEST']._serialized_start=515
-  _globals['_SHAREMATCHESREQUEST']._serialized_end=670
-  _globals['_SHAREMATCHESRESPONSE']._serialized_start=672
-  _globals['_SHAREMATCHESRESPONSE']._serialized_end=711
-  _globals['_AUDITREPORT']._serialized_start=714
-  _globals['_AUDITREPORT']._serialized_end=862
-  _globals['_AUDITOPINION']._serialized_start=865
-  _globals['_AUDITOPINION']._serialized_end=1008
-  _globals['_AUDITLEDGER']._serialized_start=1010
-  _globals['_AUDITLEDGER']._serialized_end=1122
-  _globals['_AUDITFINDING']._serialized_start=1125
-  _globals['_AUDITFINDING']._serialized_end=1443
-  _globals['_AUDITENGINE']._serialized_start=1446
-  _globals['_AUDITENGINE']._serialized_end=1587
-  _globals['_AUDITSTATUS']._serialized_start=1590
-  _globals['_AUDITSTATUS']._serialized_end=1769
-  _globals['_AUDITENGINESTATUS']._serialized_start=1771
-  _globals['_AUDITENGINESTATUS']._serialized_end=1874
-  _globals['_AUDITSERVICE']._serialized_start=2456
-  _globals['_AUDITSERVICE']._serialized_end=2704
+  _globals['_WATCHAUDITREQUEST']._serialized_start=290
+  _globals['_WATCHAUDITREQUEST']._serialized_end=461
+  _globals['_WATCHAUDITRESPONSE']._serialized_start=464
+  _globals['_WATCHAUDITRESPONSE']._serialized_end=600
+  _globals['_SHAREMATCHESREQUEST']._serialized_start=603
+  _globals['_SHAREMATCHESREQUEST']._serialized_end=758
+  _globals['_SHAREMATCHESRESPONSE']._serialized_start=760
+  _globals['_SHAREMATCHESRESPONSE']._serialized_end=799
+  _globals['_AUDITREPORT']._serialized_start=802
+  _globals['_AUDITREPORT']._serialized_end=950
+  _globals['_AUDITOPINION']._serialized_start=953
+  _globals['_AUDITOPINION']._serialized_end=1096
+  _globals['_AUDITLEDGER']._serialized_start=1098
+  _globals['_AUDITLEDGER']._serialized_end=1210
+  _globals['_AUDITFINDING']._serialized_start=1213
+  _globals['_AUDITFINDING']._serialized_end=1531
+  _globals['_AUDITENGINE']._serialized_start=1534
+  _globals['_AUDITENGINE']._serialized_end=1675
+  _globals['_AUDITSTATUS']._serialized_start=1678
+  _globals['_AUDITSTATUS']._serialized_end=1857
+  _globals['_AUDITENGINESTATUS']._serialized_start=1859
+  _globals['_AUDITENGINESTATUS']._serialized_end=1962
+  _globals['_AUDITSERVICE']._serialized_start=2544
+  _globals['_AUDITSERVICE']._serialized_end=2792
 # @@protoc_insertion_point(module_scope)

@@ -192,12 +192,20 @@ class WatchAuditRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     KNOWN_VERSION_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
+    KNOWN_CREATED_FIELD_NUMBER: _builtins.int
+    KNOWN_GENERATION_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """Name of the namespace."""
     known_version: _builtins.int
     """The version of the ledger that the caller has; 0 is an empty ledger."""
     wait_ms: _builtins.int
     """Milliseconds to wait for a later version, at most 60,000."""
+    known_created: _builtins.int
+    """With `known_generation`, the latest values that the caller has. If they are not 0, later ones
+    end the wait too.
+    """
+    known_generation: _builtins.int
+    """See `known_created`."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -209,10 +217,12 @@ class WatchAuditRequest(_message.Message):
         namespace: _builtins.str = ...,
         known_version: _builtins.int = ...,
         wait_ms: _builtins.int = ...,
+        known_created: _builtins.int = ...,
+        known_generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "known_version", b"known_version", "namespace", b"namespace", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "known_created", b"known_created", "known_generation", b"known_generation", "known_version", b"known_version", "namespace", b"namespace", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -227,10 +237,16 @@ class WatchAuditResponse(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     LEDGER_FIELD_NUMBER: _builtins.int
     MAY_BE_STALE_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """As in `ReportAuditResponse`. It is below `known_version` if the replica is behind."""
     may_be_stale: _builtins.bool
     """Whether the replica is starting, halted or without a leader, so that another may know more."""
+    created: _builtins.int
+    """As in `Namespace`: it grows if the namespace is deleted and created again."""
+    generation: _builtins.int
+    """One more than the invalidations of the namespace since then."""
     @_builtins.property
     def ledger(self) -> Global___AuditLedger:
         """Absent unless `version` is above `known_version`."""
@@ -241,10 +257,12 @@ class WatchAuditResponse(_message.Message):
         version: _builtins.int = ...,
         ledger: Global___AuditLedger | None = ...,
         may_be_stale: _builtins.bool = ...,
+        created: _builtins.int = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ledger", b"ledger"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ledger", b"ledger", "may_be_stale", b"may_be_stale", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "generation", b"generation", "ledger", b"ledger", "may_be_stale", b"may_be_stale", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

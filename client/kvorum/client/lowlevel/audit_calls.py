@@ -15,6 +15,7 @@ from typing import Final
 
 from kvorum.client.api.sync import Client
 from kvorum.client.types.metadata import ClusterMetadata
+from kvorum.core.audit.generation import NO_GENERATION, Generation
 from kvorum.core.audit.ledger import MATCHES_MAX, Ledger, Report
 from kvorum.core.errors import (
     InvalidArgumentError,
@@ -44,6 +45,10 @@ class AuditCalls:
 
     Each call tries every member of the control group once. The versions that one instance returns
     never decrease, even if a replica is behind or the cluster is rebuilt.
+
+    Attributes:
+        resets: grows when a `watch` shows that the namespace has lost all its blocks: it was
+            invalidated or deleted, or the cluster was rebuilt.
     """
 
     def __init__(self, client: Client) -> None:
@@ -55,6 +60,9 @@ class AuditCalls:
         self._rebuilds = 0
         self._version = 0
         self._ledger = Ledger()
+        self._generation = NO_GENERATION
+        self._is_deleted = False
+        self.resets = 0
 
     async def report(self, report: Report) -> tuple[int, Ledger]:
         """Send a report, and return the version and the ledger after it.
@@ -92,14 +100,22 @@ class AuditCalls:
         Raises:
             KvorumError: no member responded, or the namespace does not exist.
         """
-        meta = await self._metadata()
+        try:
+            await self._watch(await self._metadata(), known_version)
+        except NamespaceNotFoundError:
+            if self._generation != NO_GENERATION and not self._is_deleted:
+                self._is_deleted = True
+                self.resets += 1
+            raise
+        return self._latest()
+
+    async def _watch(self, meta: ClusterMetadata, known_version: int | None) -> None:
         if known_version is None or self._latest()[0] > known_version:
             await self._read(meta, ends_s=0.0)
-        else:
-            ends_s = time.monotonic() + WAIT_S
-            while self._latest()[0] <= known_version and time.monotonic() < ends_s:
-                await self._read(meta, ends_s)
-        return self._latest()
+            return
+        ends_s = time.monotonic() + WAIT_S
+        while self._latest()[0] <= known_version and time.monotonic() < ends_s:
+            await self._read(meta, ends_s)
 
     async def share_matches(
         self, matched: Sequence[int], writers: Collection[int], unknown: Sequence[int]
@@ -141,6 +157,8 @@ class AuditCalls:
             context=request_context(meta.map_digest),
             namespace=meta.namespace,
             known_version=self._version,
+            known_created=self._generation.created,
+            known_generation=self._generation.number,
         )
         errors = []
         for member in members:
@@ -155,6 +173,7 @@ class AuditCalls:
                 errors.append(error)
             else:
                 self._accept(meta, response)
+                self._follow(meta, Generation(response.created, response.generation))
                 if not response.may_be_stale:
                     return
                 ends_s = 0.0
@@ -168,6 +187,8 @@ class AuditCalls:
         if self._meta is not None and not meta.is_same_cluster(self._meta):
             self._rebuilds += 1
             self._version, self._ledger = 0, Ledger()
+            self._generation = NO_GENERATION
+            self.resets += 1
         self._meta = meta
         members = [member for member in meta.map.members if member.shard == _CONTROL_SHARD]
         if set(members) != set(self._members):
@@ -186,6 +207,16 @@ class AuditCalls:
         is_same_cluster = self._meta is not None and meta.is_same_cluster(self._meta)
         if is_same_cluster and response.version > self._version:
             self._version, self._ledger = response.version, ledger_of(response.ledger)
+
+    def _follow(self, meta: ClusterMetadata, generation: Generation) -> None:
+        is_same_cluster = self._meta is not None and meta.is_same_cluster(self._meta)
+        if not is_same_cluster or generation <= self._generation:
+            return
+        is_counted = self._is_deleted and generation.number == 1  # at the deletion
+        if self._generation != NO_GENERATION and not is_counted:
+            self.resets += 1
+        self._generation = generation
+        self._is_deleted = False
 
     def _latest(self) -> tuple[int, Ledger]:
         return self._rebuilds << _VERSION_BITS | self._version, self._ledger

@@ -3,9 +3,11 @@
 import asyncio
 from types import SimpleNamespace
 
+import pytest
+
 from kvorum.client.lowlevel import audit_calls
 from kvorum.core.audit.ledger import Ledger
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import NamespaceNotFoundError, UnavailableError
 from kvorum.v1.audit_pb2 import WatchAuditResponse
 from tests.unit.consensus.machines.controlling import MEMBERS
 
@@ -71,3 +73,28 @@ def test_a_rebuilt_cluster_replaces_the_ledger_with_a_later_version():
     later, ledger = client.watch(version)
     assert later > version
     assert ledger == Ledger(1)
+    assert client.calls.resets == 1
+
+
+def test_only_a_later_generation_is_a_reset():
+    generations = [(0, 0), (1, 2), (1, 1), (1, 3), (0, 0), (5, 1)]
+    client = FakeClient(*(at(0, created=a, generation=b) for a, b in generations))
+    resets = []
+    for _ in generations:
+        client.watch()
+        resets.append(client.calls.resets)
+    assert resets == [0, 0, 0, 1, 1, 2]
+
+
+@pytest.mark.parametrize("generation", [1, 2])
+def test_a_deletion_is_one_reset_with_the_next_creation(generation):
+    missing = [NamespaceNotFoundError("deleted")] * 6
+    first, later = at(0, created=1, generation=1), at(0, created=3, generation=generation)
+    client = FakeClient(first, *missing, later)
+    client.watch()
+    for _ in range(2):
+        with pytest.raises(NamespaceNotFoundError):
+            client.watch()
+        assert client.calls.resets == 1
+    client.watch()
+    assert client.calls.resets == generation

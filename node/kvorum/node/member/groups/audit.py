@@ -19,6 +19,7 @@ from kvorum.consensus.machines.control.audit import (
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import limits
 from kvorum.core.audit import rules
+from kvorum.core.audit.generation import NO_GENERATION, Generation
 from kvorum.core.audit.ledger import ACTIVE_S, HEARTBEAT_S, EngineState, Ledger, Report
 from kvorum.core.errors import (
     InternalError,
@@ -208,15 +209,25 @@ def _is_due(known: EngineEntry | None, report: Report, now_ms: int, stopped_ms: 
 
 
 class LedgerWatches:
-    """Wakes the watchers of a ledger when it changes. Those of one namespace share an event."""
+    """Wakes the watchers of a ledger when it or its namespace's generation changes.
+
+    Those of one namespace share an event.
+    """
 
     def __init__(self, control: Group[ControlMachine]) -> None:
         self._machine = control.machine
-        self._watched: dict[NamespaceId, tuple[int, asyncio.Event]] = {}
+        self._watched: dict[NamespaceId, tuple[tuple[int, Generation], asyncio.Event]] = {}
         control.subscribe(self._on_event)
 
-    async def wait_newer(self, name: NamespaceId, version: int, wait_s: float) -> NamespaceAudit:
-        """Return the local state once it is later than `version`, or after `wait_s`.
+    def generation(self, name: NamespaceId) -> Generation:
+        """Return the local replica's generation of a namespace."""
+        entry = self._machine.namespaces.find(name.tenant, name.name)
+        return NO_GENERATION if entry is None else Generation(entry.created, entry.generation)
+
+    async def wait_newer(
+        self, name: NamespaceId, version: int, wait_s: float, known: Generation = NO_GENERATION
+    ) -> NamespaceAudit:
+        """Return the local state once it is later than `version` or `known`, or after `wait_s`.
 
         Raises:
             NamespaceNotFoundError: the namespace does not exist, or was deleted meanwhile.
@@ -225,15 +236,18 @@ class LedgerWatches:
         ends_s = loop.time() + wait_s
         while True:
             audit = find_audit(self._machine, name)
-            if audit.version > version or loop.time() >= ends_s:
+            generation = self.generation(name)
+            is_newer = audit.version > version or NO_GENERATION < known < generation
+            if is_newer or loop.time() >= ends_s:
                 return audit
-            _, changed = self._watched.setdefault(name, (audit.version, asyncio.Event()))
+            seen = audit.version, generation
+            _, changed = self._watched.setdefault(name, (seen, asyncio.Event()))
             if not await wait_for_event(changed, ends_s - loop.time()):
                 return find_audit(self._machine, name)
 
     def _on_event(self, _: Event) -> None:
-        for name, (version, changed) in list(self._watched.items()):
+        for name, (seen, changed) in list(self._watched.items()):
             audit = self._machine.audit.find(name.tenant, name.name)
-            if audit is None or audit.version != version:
+            if audit is None or (audit.version, self.generation(name)) != seen:
                 del self._watched[name]
                 changed.set()

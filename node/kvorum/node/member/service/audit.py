@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Final, TypeAlias
 
 from kvorum.consensus.machines.control.audit import NamespaceAudit
+from kvorum.core.audit.generation import Generation
 from kvorum.core.audit.ledger import ENGINES_MAX, MATCHES_MAX
 from kvorum.core.validation import check_name, check_range
 from kvorum.node.control.cluster.group import require_control
@@ -65,13 +66,18 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         """Return the local replica's ledger, once it has changed or the wait is over."""
         name, known = self._authorize(request, context), request.known_version
         check_range(request.wait_ms, 0, WAIT_MS_MAX, "wait_ms")
+        known_generation = Generation(request.known_created, request.known_generation)
+        wait_s = request.wait_ms / 1000
         with self._tenant_watches[name.tenant].enter():
             async with self._watches.register():
-                audit = await self._ledgers.wait_newer(name, known, request.wait_ms / 1000)
+                audit = await self._ledgers.wait_newer(name, known, wait_s, known_generation)
+        generation = self._ledgers.generation(name)
         return audit_pb2.WatchAuditResponse(
             version=audit.version,
             ledger=_ledger_after(audit, known),
             may_be_stale=self._may_be_stale(),
+            created=generation.created,
+            generation=generation.number,
         )
 
     async def ShareMatches(

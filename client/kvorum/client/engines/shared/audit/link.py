@@ -19,7 +19,7 @@ from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.audit_calls import SHARE_S, AuditCalls
 from kvorum.core.audit.ledger import HEARTBEAT_S, OPINIONS_MAX, Ledger, Opinion, Report
 from kvorum.core.audit.rules import DISPUTES_MAX, awaits_report
-from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.errors import KvorumError, NamespaceNotFoundError, UnavailableError
 from kvorum.core.keys import KnownKeys
 from kvorum.core.pacing.backoff import Backoff
 
@@ -42,11 +42,13 @@ class AuditLink:
     Attributes:
         ledger: the latest one that the members have sent.
         is_cut_off: whether the latest report has failed.
+        is_watching: False while the members do not respond, so that `resets` may be behind.
     """
 
     def __init__(self, client: Client, identity: Report) -> None:
         self.ledger = Ledger()
         self.is_cut_off = False
+        self.is_watching = True
         self._client = client
         self._calls = AuditCalls(client)
         self._totals = identity
@@ -58,6 +60,11 @@ class AuditLink:
         self._deleting: dict[bytes, asyncio.Event] = {}
         """By its last key, the end of each running delete."""
         self._running = client.submit(self._run())
+
+    @property
+    def resets(self) -> int:
+        """See `AuditCalls`."""
+        return self._calls.resets
 
     def known_ledger(self) -> Ledger:
         """Return the ledger, or raise `UnavailableError` if the members have not sent it yet."""
@@ -103,11 +110,19 @@ class AuditLink:
 
     async def _watch(self) -> None:
         backoff = Backoff(_RETRY_S_MIN, _FIRST_LEDGER_WAIT_S, random.uniform)
+        is_connected = False
         while True:
             try:
-                await self._adopt(*await self._calls.watch(self._version))
+                # A long poll would show only at its end that the members are back.
+                known_version = self._version if is_connected else None
+                version, ledger = await self._calls.watch(known_version)
+                is_connected = True
+                self.is_watching = True
+                await self._adopt(version, ledger)
                 backoff.reset()
             except KvorumError as error:
+                is_connected = False
+                self.is_watching = isinstance(error, NamespaceNotFoundError)
                 _LOG.debug("audit ledger not read: %s", error)
                 await asyncio.sleep(backoff.next_s())
 
