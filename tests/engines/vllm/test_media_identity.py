@@ -6,12 +6,21 @@ import pytest
 
 pytest.importorskip("vllm")
 
+import torch
 from vllm.config import MultiModalConfig
+from vllm.multimodal.inputs import (
+    MultiModalBatchedField,
+    MultiModalFeatureSpec,
+    MultiModalFieldElem,
+    MultiModalKwargsItem,
+    PlaceholderRange,
+)
 
 from kvorum.client import MediaHash
+from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.vllm import identity
+from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.provenance.request_keys import request_keys
-from kvorum.client.engines.vllm.weights import digest
 
 
 def config_of(**options):
@@ -19,11 +28,16 @@ def config_of(**options):
         architecture="model",
         hf_config=SimpleNamespace(to_dict=dict),
         multimodal_config=MultiModalConfig(**options),
+        max_model_len=4096,
         **dict.fromkeys(identity._MODEL_OPTIONS),
     )
     cache = SimpleNamespace(cache_dtype="auto", enable_prefix_caching=True)
     return SimpleNamespace(
-        model_config=model, cache_config=cache, speculative_config=None, lora_config=None
+        model_config=model,
+        cache_config=cache,
+        speculative_config=None,
+        lora_config=None,
+        attention_config=SimpleNamespace(use_non_causal=False),
     )
 
 
@@ -36,7 +50,25 @@ def media_hash(**options):
     request = SimpleNamespace(
         prompt_embeds=None, resumable=False, cache_salt=None, mm_features=[video]
     )
-    return request_keys(config_of(**options)).extras(request).media[0]
+    keys = request_keys(config_of(**options), trusts_media_ids=True)
+    return keys.extras(request, "", keys.identify_media([video])).media[0]
+
+
+def content_of(tensor, name="pixel_values"):
+    data = MultiModalKwargsItem({name: MultiModalFieldElem(tensor, MultiModalBatchedField())})
+    item = MultiModalFeatureSpec(data, "image", "uuid", PlaceholderRange(0, 9))
+    (content,) = request_keys(config_of()).identify_media([item])
+    return content
+
+
+def test_an_item_is_identified_by_its_tensors():
+    pixels = torch.arange(6, dtype=torch.bfloat16).reshape(2, 3)
+    others = [pixels + 1, pixels.T, pixels.reshape(3, 2), pixels.float(), [pixels], pixels[0, 0]]
+    others += [pixels[:, 0], pixels[:0]]
+    contents = {content_of(tensor) for tensor in [pixels, *others]}
+    assert len(contents - {UNKNOWN}) == 1 + len(others)
+    assert content_of(pixels.T) == content_of(pixels.T.contiguous())
+    assert content_of(None) == content_of(7, "address") == UNKNOWN
 
 
 def test_defaults_add_nothing():

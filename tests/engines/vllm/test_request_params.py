@@ -127,10 +127,12 @@ class TestFamilies:
         assert names == {"gen_ai.request.id", "kvorum.hit_tokens", "kvorum.bytes", "kvorum.ok"}
 
 
-def test_parameters_are_ignored_by_default(cluster, tmp_path):
+def test_only_save_is_honoured_by_default(cluster, tmp_path):
     with start(save_family(tmp_path, "llama", seed=33), cluster) as engine:
         output = send(engine, tokens(300, "off"), {"ttl_s": 600, "save": False})
         assert "request_params is off" in output.kv_transfer_params["kvorum"]["error"]
+        assert engine.generate(tokens(300, "off")).cached_tokens == 0
+        send(engine, tokens(300, "off"), {"ttl_s": 600})
         assert engine.generate(tokens(300, "off")).cached_tokens == 256
         assert not any(stat.pinned for stat in engine.client.stat(tokens(300, "off")))
 

@@ -9,14 +9,17 @@ from tests.integration.vllm import direct_engine, tier_engine
 
 
 class RouteEngine:
-    """`serve` runs a request without the engine's own caches, and returns its cached tokens."""
+    """`serve` runs a request without the engine's own caches, and returns its cached tokens.
+
+    `serve_warm` runs it with them.
+    """
 
     def __init__(self, engine):
         self.engine = engine
         is_direct = isinstance(engine, direct_engine.Engine)
         self.side = engine.side if is_direct else engine.scheduler
         self.submit = engine.add if is_direct else engine.submit
-        self._serve = engine.serve if is_direct else engine.generate
+        self.serve_warm = engine.serve if is_direct else engine.generate
 
     @property
     def meta(self):
@@ -24,7 +27,7 @@ class RouteEngine:
 
     def serve(self, prompt, **fields):
         self.side.provenance.origins.invalidate_all()
-        return self._serve(prompt, **fields)
+        return self.serve_warm(prompt, **fields)
 
 
 @contextlib.contextmanager

@@ -101,7 +101,7 @@ class SchedulerConnector(Connector):
     """The connector in the scheduler's process."""
 
     def bind_kv_cache_manager(self, cache):
-        probes = Probes(Rank.checksum_weights, Rank.held_adapters)
+        probes = Probes(Rank.checksum_weights, Rank.held_adapters, Rank.model_sources)
         self._cache = cache
         revision = self._options.weights_revision
         self._monitor = WeightMonitor(self._config, cache, revision, probes, lambda _: None)
@@ -109,7 +109,8 @@ class SchedulerConnector(Connector):
     def start(self, session, workers):
         """Stand for the handshake, and return the scheduler side."""
         auditor = Auditor(self._options.audit, 16, is_enabled=True)
-        provenance, keys = self._monitor.provenance, RequestKeys(self._config)
+        provenance = self._monitor.provenance
+        keys = RequestKeys(self._config, trusts_media_ids=self._options.trusted_media_ids)
         self._scheduler = Scheduler(
             self._options,
             session,
@@ -149,6 +150,9 @@ class Rank(Connector):
 
     def checksum_weights(self):
         return SimpleNamespace(value=self.weights, is_complete=True)
+
+    def model_sources(self):
+        return SimpleNamespace(code="", has_other_checkpoints=False)
 
     def held_adapters(self, _may_be_written):
         return {lora_id: adapter for lora_id, (adapter, _) in self._adapters.items()}

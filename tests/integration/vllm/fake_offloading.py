@@ -256,6 +256,7 @@ class FakeOffloading:
         context = FakeContext(request.request_id)
         groups = [SimpleNamespace(offload_keys=[], next_stored_chunk_idx=0) for _ in self._windows]
         status = SimpleNamespace(request=request, context=context, group_states=groups)
+        status.max_load_tokens = (request.kv_transfer_params or {}).get("max_load_tokens")
         self._req_status[request.request_id] = status
         self.manager.on_new_request(context)
 
@@ -265,6 +266,8 @@ class FakeOffloading:
             return None, False
         status = self._update_keys(request.request_id)
         count = 0 if max_num_new_tokens == 0 else (request.num_tokens - 1) // PAGE_TOKENS
+        if status.max_load_tokens is not None:
+            count = min(count, (status.max_load_tokens - any(self._windows)) // PAGE_TOKENS)
         is_pending = False
         for group in sorted(range(len(self._windows)), key=lambda at: bool(self._windows[at])):
             results = self._look_up(status, group, count)

@@ -6,9 +6,12 @@ They have vLLM's names. tests/engines/vllm/test_fakes.py compares them with the 
 import hashlib
 import itertools
 import time
+from collections import UserDict
 from dataclasses import dataclass
 from enum import Enum, auto
 from types import SimpleNamespace
+
+import numpy as np
 
 PAGE_TOKENS = 16
 """As on a GPU. With the CPU's 128, a page would be a whole block of Kvorum."""
@@ -41,6 +44,17 @@ def lora(name="a", lora_id=1, path=None):
     )
 
 
+def image(content, identifier=None, offset=0):
+    """Return a `MultiModalFeatureSpec`. Without `content`, the scheduler gets no data."""
+    pixels = SimpleNamespace(data=np.frombuffer((content or "").encode(), np.uint8))
+    return SimpleNamespace(
+        data=content and UserDict(pixel_values=pixels),
+        modality="image",
+        identifier=identifier or hashlib.sha256(content.encode()).hexdigest(),
+        mm_position=SimpleNamespace(offset=offset, length=8, is_embed=None),
+    )
+
+
 def page_hasher(page_tokens):
     """Return a function for the hashes that a request lacks. Each covers its page's prefix."""
 
@@ -50,6 +64,8 @@ def page_hasher(page_tokens):
             previous = hashes[-1] if hashes else request.cache_salt
             tokens = request.all_token_ids[at * page_tokens : (at + 1) * page_tokens]
             inputs = previous, tokens, adapter and (adapter.lora_name, adapter.lora_path)
+            end = (at + 1) * page_tokens
+            inputs += tuple(x.identifier for x in request.mm_features if x.mm_position.offset < end)
             hashes.append(hashlib.sha256(repr(inputs).encode()).digest())
         return hashes[len(request.block_hashes) :]
 
@@ -74,6 +90,8 @@ class FakeRequest:
         self.mm_features = []
         self.prompt_embeds = None
         self.resumable = False
+        self.sampling_params = None
+        self.pooling_params = None
         self.kv_transfer_params = None
         self.trace_headers = None
         self.skip_reading_prefix_cache = False

@@ -2,20 +2,19 @@
 
 import itertools
 import threading
-from types import SimpleNamespace
 
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import KeyExtras, prompts
 from kvorum.client.engines.shared import request_contexts
+from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.shared.request_contexts import RequestContexts
-from kvorum.client.engines.vllm.weights import digest
 from kvorum.client.prompts import contexts
 from tests.integration.support.settling import eventually
 from tests.integration.vllm import both_routes
 from tests.integration.vllm.direct_engine import tokens
-from tests.integration.vllm.fakes import lora
+from tests.integration.vllm.fakes import image, lora
 
 SYSTEM = tokens(530, "system")
 PINNED = 512
@@ -189,8 +188,7 @@ def test_an_unexpected_error_does_not_end_the_thread(start, monkeypatch, caplog)
 
 def test_a_prefix_before_a_shared_image_is_pinned(start):
     engine = start()
-    image = SimpleNamespace(mm_position=SimpleNamespace(offset=540, length=8), identifier="image")
-    ask(engine, mm_features=[image])
+    ask(engine, mm_features=[image("cat", offset=540)])
     pinned_context(engine)
 
 

@@ -1,4 +1,4 @@
-"""Requests whose `kv_transfer_params` may change their KV, on both routes."""
+"""The `kv_transfer_params` that may change a request's KV, or limit it, on both routes."""
 
 import contextlib
 import secrets
@@ -109,3 +109,63 @@ def test_its_nan_casts_no_doubt_on_the_kv_that_it_loaded(shared_cluster, monkeyp
         assert not doubted
         engine.generate(PROMPT)
         assert doubted
+
+
+def serve_with(start, params):
+    """Return the hit of a new engine after a request with these parameters."""
+    start().serve(PROMPT, kv_transfer_params=params)
+    return start().serve(PROMPT)
+
+
+@pytest.mark.parametrize(
+    ("params", "hit"),
+    [
+        ({"max_offload_tokens": 600}, 512),
+        ({"lmcache.skip_save": True}, 0),
+        ({"kvorum": {"save": False}}, 0),
+        ({"kvorum": {"save": False, "user": "ann"}}, 0),
+        ({"kvorum": "save nothing"}, 0),
+        ({"lmcache.tag.user": "ann"}, 0),
+    ],
+)
+def test_both_routes_save_the_same(start, params, hit):
+    assert serve_with(start, params) == hit
+
+
+def test_equal_tags_share_kv(start):
+    start().serve(PROMPT, kv_transfer_params={"lmcache.tag.user": "ann"})
+    assert start().serve(PROMPT, kv_transfer_params={"lmcache.tag.user": "ann"}) >= 1024
+
+
+def test_both_routes_load_the_same(start):
+    start().serve(PROMPT[:513])  # for the window
+    start().serve(PROMPT)
+    for params, hit in [
+        ({"max_load_tokens": 512}, 512),
+        ({"max_load_tokens": 600}, 512),
+        ({"max_load_tokens": 0}, 0),
+        ({"lmcache.skip_load": True}, 0),
+        ({"kv_load_tiers": [{"medium": "cpu"}]}, 0),
+    ]:
+        assert start().serve(PROMPT, kv_transfer_params=params) == hit, params
+
+
+def test_a_request_that_loads_nothing_still_saves(start):
+    assert serve_with(start, {"max_load_tokens": 0}) >= 1024
+
+
+def test_the_caps_apply_to_the_host_cache_too(shared_cluster):
+    with tier_engine.engines(shared_cluster.endpoints) as start:
+        engine = start()
+        engine.generate(PROMPT, kv_transfer_params={"max_offload_tokens": 600})
+        assert engine.generate(PROMPT) == 512
+        assert engine.generate(PROMPT, kv_transfer_params={"max_load_tokens": 512}) == 512
+
+
+def test_a_request_that_saves_nothing_is_still_audited(start, monkeypatch):
+    start().serve(PROMPT)
+    engine, audits = start(), []
+    monkeypatch.setattr(engine.side.auditor.policy, "admit_whole", lambda *_, **__: True)
+    monkeypatch.setattr(engine.side.auditor, "conclude", lambda _, audit: audits.append(audit))
+    engine.serve(PROMPT, kv_transfer_params={"max_offload_tokens": 0})
+    assert [audit.has_gaps for audit in audits] == [False]

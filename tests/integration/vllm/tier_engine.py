@@ -29,6 +29,7 @@ from kvorum.client.engines.vllm.provenance.adapters import AdapterMonitor
 from kvorum.client.engines.vllm.provenance.foreign_pages import ForeignPages
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
+from kvorum.client.engines.vllm.provenance.transfer_params import params_for_offload
 from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.engines.vllm.tier.audit import AuditedGroups
 from kvorum.client.engines.vllm.tier.hooks import SchedulerHooks
@@ -150,7 +151,10 @@ class TierEngine:
         adapters = AdapterMonitor(config, lambda **_: [{1: Adapter(self.adapter)}])
         forget_row_keys = functools.partial(releases.forget_row_keys, self.offloading)
         self.provenance = Provenance(adapters, ForeignPages(None), forget_row_keys)
-        idle = IdleWait(self.provenance.steps)
+        idle, auditor = (
+            IdleWait(self.provenance.steps),
+            Auditor(AuditMode.STOP, 16, is_enabled=True),
+        )
         self.share_workers = []
         if shares:
             for worker in self.workers:
@@ -161,11 +165,11 @@ class TierEngine:
             memory, threads = memoryview(self.workers[0].memory), settings.transfer_threads
             self.movers = Mover(self.rows, memory, Assignment(spans), threads, idle.wake)
 
-        auditor = Auditor(AuditMode.STOP, 16, is_enabled=True)
+        keys = RequestKeys(config, trusts_media_ids=settings.trusted_media_ids)
         self.scheduler = self.offloading.manager.scheduler = TierScheduler(
             settings,
             self.rows,
-            EngineContext(RequestKeys(config), self.provenance, auditor, idle, lambda: False),
+            EngineContext(keys, self.provenance, auditor, idle, lambda: False),
             primary=self.host_cache,
             movers=self.movers,
             audited_groups=AuditedGroups(set(spans)),
@@ -190,7 +194,8 @@ class TierEngine:
     def submit(self, prompt, **fields):
         request = FakeRequest(prompt, **fields)
         self.requests.append(request)
-        self.offloading.on_new_request(request)
+        with params_for_offload(request):
+            self.offloading.on_new_request(request)
         self.scheduler.arrived(request)
         return request
 

@@ -123,7 +123,7 @@ class HostStore:
             if not (found := self._locate(at, key_of(name))):
                 break
             blocks += found
-        return blocks
+        return blocks, None
 
     def _locate(self, index, key):
         version = None if self.is_late else self._cluster.find(key, self._host)

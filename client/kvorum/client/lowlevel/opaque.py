@@ -84,8 +84,8 @@ class OpaqueOps:
 
     def lookup_prefix(
         self, names: Sequence[bytes], tokens: int, budget_s: float | None
-    ) -> Sequence[LocatedBlock]:
-        """Lease and return the leading blocks of a prompt that are present."""
+    ) -> tuple[Sequence[LocatedBlock], MissReason | None]:
+        """Lease and return the leading blocks of a prompt that are present, and why they end."""
         keys = OpaqueKeys(names, tokens, independent=False)
         budget_s = budget_s or self._driver.planner.settings.lookup_budget_s
         call = LookupCall(
@@ -94,7 +94,7 @@ class OpaqueOps:
         hit = self._client.run_lookup(call)
         if isinstance(hit.located, PartLocations):
             self._locations.add(names[: len(hit.blocks)], hit.located)
-        return hit.blocks
+        return hit.blocks, hit.reason
 
     def store(
         self, blocks: Sequence[OpaqueBlock], tokens: int, after: Sequence[bytes] | None = None

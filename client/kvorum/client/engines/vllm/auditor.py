@@ -25,6 +25,7 @@ from kvorum.client.engines.shared.audit.quarantine import Quarantine, audit_exte
 from kvorum.client.engines.shared.audit.sampler import REQUEST_KEY, AuditMode, AuditPolicy
 from kvorum.client.engines.shared.settings import process_metrics
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.provenance.transfer_params import params_of
 from kvorum.client.engines.vllm.request_state import Audit, Lookup, RequestState
 from kvorum.client.monitoring.metrics import AuditResult, Unloaded
 from kvorum.core import limits
@@ -76,6 +77,7 @@ class Auditor:
         self._namespace = ""
         self._state_in_ledger = EngineState.SERVING
         self._has_suspect_cache = False
+        self._earlier_resets = 0
         self._own_pauses = 0
         self._paused_until_s = 0.0
 
@@ -84,9 +86,20 @@ class Auditor:
         """Whether the engine may neither load nor save."""
         return self.state is not EngineState.SERVING
 
+    @property
+    def resets(self) -> int:
+        """Grows when the namespace is invalidated or deleted."""
+        return self._earlier_resets + (self.link.resets if self.link else 0)
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether `resets` is current."""
+        return self.link is not None and self.link.is_watching
+
     def connect(self, client: Client) -> None:
         """Follow the ledger of a client's namespace, instead of any earlier one."""
         self.close()
+        self._earlier_resets = self.resets
         name = f"{socket.gethostname()}:{os.getpid()}"
         self.link = AuditLink(client, Report(self.engine, name, is_advisory=self._is_advisory))
         self._evidence = Evidence(self.engine)
@@ -232,8 +245,7 @@ class Auditor:
         """Choose whether a request computes the tokens from `start` to the `end` of its hit."""
         if start < state.local_tokens or not self._may_audit(state, end):
             return
-        params = state.request.kv_transfer_params
-        is_marked = isinstance(params, dict) and bool(params.get(REQUEST_KEY))
+        is_marked = bool(params_of(state.request).get(REQUEST_KEY))
 
         def is_new() -> bool:
             return self._is_new(state, is_whole=start == 0)

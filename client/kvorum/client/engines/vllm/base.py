@@ -27,13 +27,14 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from kvorum.client.engines.shared.audit.kv_distance import Span
+from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.shared.settings import data_path
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events.host_pages import HostPages
 from kvorum.client.engines.vllm.events.own_pages import OwnPages
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.loaded_weights import checksum_weights
+from kvorum.client.engines.vllm.loaded_weights import checksum_weights, model_sources
 from kvorum.client.engines.vllm.messages import (
     Coverage,
     Formats,
@@ -46,9 +47,9 @@ from kvorum.client.engines.vllm.planning.planner import EngineContext, Planner
 from kvorum.client.engines.vllm.precision import arithmetic_bits
 from kvorum.client.engines.vllm.provenance.held_adapters import held_adapters
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys, request_keys
+from kvorum.client.engines.vllm.provenance.transfer_params import params_for_offload
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor, WeightsId
-from kvorum.client.engines.vllm.weights import digest
 from kvorum.core.errors import KvorumError
 
 _LOG: Final = logging.getLogger("vllm.kvorum")  # vLLM prints only its own at the info level
@@ -113,7 +114,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         """Identify the weights while the engine starts, before anything can update them."""
         super().bind_kv_cache_manager(kv_cache_manager)
         revision = self._options.weights_revision
-        probes = Probes(checksum_weights, held_adapters)
+        probes = Probes(checksum_weights, held_adapters, model_sources)
         self._monitor = WeightMonitor(
             self._vllm_config, kv_cache_manager, revision, probes, self._on_rehash
         )
@@ -128,7 +129,8 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         is_off = not all(page.prefix_caching for page in metadata.values())
         if is_off and vllm.envs.VLLM_BATCH_INVARIANT:
             reason = "vLLM turns prefix caching off for batch invariance"
-        keys = request_keys(self._vllm_config, reason)
+        is_trusted = self._options.trusted_media_ids
+        keys = request_keys(self._vllm_config, reason, trusts_media_ids=is_trusted)
         release = self._options.compatible_release
         earlier = release and identity.stored_fingerprints(
             self._vllm_config, self._options, self._monitor.revision, release
@@ -181,7 +183,8 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
 
     def on_new_request(self, request: Request) -> None:
         """Start the request's lookup."""
-        super().on_new_request(request)
+        with params_for_offload(request):
+            super().on_new_request(request)
         if self._scheduler:
             self._scheduler.arrived(request)
 

@@ -249,6 +249,13 @@ def skips_loads(request: Request) -> bool:
     return bool(getattr(request, name if hasattr(request, name) else "skip_reading_prefix_cache"))
 
 
+def has_other_inputs(request: Request) -> bool:
+    """Return whether a request has options that make its KV depend on more than earlier tokens."""
+    sampling = getattr(getattr(request, "sampling_params", None), "extra_args", None) or {}
+    pooling = getattr(getattr(request, "pooling_params", None), "extra_kwargs", None) or {}
+    return "prefix_lm_len" in sampling or "compressed_token_type_ids" in pooling
+
+
 def lookahead_tokens(vllm_config: Any) -> int:
     """Return the tokens after a block that vLLM includes in its hash, for a draft model's KV."""
     if hasattr(vllm_config, "num_hash_lookahead_tokens"):  # since 0.34

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.audit.evidence import Part
@@ -15,9 +15,13 @@ from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.sources import SourceRun
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
+from kvorum.client.engines.vllm.provenance.adapters import resolved
 from kvorum.client.engines.vllm.provenance.origins import Origin
+from kvorum.client.engines.vllm.provenance.transfer_params import TransferLimits
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch
 from kvorum.client.monitoring.metrics import Unloaded
+
+_NO_MEDIA: Final[futures.Future[Sequence[str]]] = resolved(())
 
 
 class _Prefix(Protocol):
@@ -36,6 +40,7 @@ class Lookup(NamedTuple, Generic[Found]):
         blocks: lists the blocks of `found`, which a request without a load may not need.
         suspects: the ids of a faulty writer's blocks. If there are any, nothing may be loaded.
         is_late: whether it has used up its time, and so may have missed stored blocks.
+        deleted_end: the end of the first missing block, if a node knows that it was deleted; or 0.
     """
 
     found: Found
@@ -45,6 +50,7 @@ class Lookup(NamedTuple, Generic[Found]):
     blocks: Callable[[], HitBlocks]
     suspects: Sequence[int] = ()
     is_late: bool = False
+    deleted_end: int = 0
 
     def replaces(self, earlier: Lookup[Found]) -> bool:
         """Return whether to prefer it to an earlier one. A timeout is no proof of an eviction."""
@@ -158,10 +164,12 @@ class RequestState(Generic[Found]):
         restarts: how often it has become outdated since it last ran.
         usable_tokens: its tokens but the last, which vLLM must compute itself.
         adapter: the adapter that it is expected to run with, and so is looked up for.
+        media: the identities of its `mm_features`.
         prefetch: copies the remote blocks of its hit until it has pages.
-        origin: set once `adapter` is known, and before it gets pages.
-        params: what its caller asked for.
-        error: why that is ignored.
+        origin: set once `adapter` and `media` are known, and before it gets pages.
+        params: what its caller asked of Kvorum.
+        limits: what its other `kv_transfer_params` allow.
+        error: why some of those are ignored.
         unknown_param: a key of its `kv_transfer_params` that may change its KV. It then only loads.
         pending: the lookup in progress. Its result is None if the request bypasses the cache.
         lookup: the latest finished lookup.
@@ -171,12 +179,16 @@ class RequestState(Generic[Found]):
         found_tokens: end of the stored tokens that it could use.
         loadable_tokens: end of those that also have a window or state, if the model needs one.
         start_tokens: where its computation started; None until then.
+        reused_tokens: end of the KV that its saves would take from a cache, not from its steps.
         end_tokens: where its latest step ends.
         local_tokens: tokens found in vLLM's own cache.
         hit_tokens: end of the tokens that were offered to vLLM.
         sources: where those come from, once it has pages for them.
         saved_tokens: leading tokens that the cluster holds or that are being saved.
         complete_tokens: leading tokens that were ready to be saved.
+        is_bypassing: whether its own inputs keep its KV from being identified.
+        is_unverified: whether it may have reused KV of vLLM's caches that must not be saved.
+        is_reuse_checked: whether that KV has been compared with its lookup.
         is_finite: False once a worker has found a NaN or an infinity in its KV.
         is_disputed: whether its hit may be wrong. It then neither loads nor saves.
     """
@@ -187,12 +199,14 @@ class RequestState(Generic[Found]):
     usable_tokens: int
     adapter: futures.Future[Adapter]
     pending_since_s: float
+    media: futures.Future[Sequence[str]] = _NO_MEDIA
     prefetch: Prefetch = field(default_factory=Prefetch)
     phase: Phase = Phase.WAITING
     load: LoadPhase = LoadPhase.UNDECIDED
     save: SavePhase = SavePhase.SAVING
     origin: Origin | None = None
     params: RequestParams = field(default_factory=RequestParams)
+    limits: TransferLimits = field(default_factory=TransferLimits)
     error: str | None = None
     unknown_param: str | None = None
     pending: futures.Future[Lookup[Found] | None] | None = None
@@ -203,14 +217,23 @@ class RequestState(Generic[Found]):
     found_tokens: int = 0
     loadable_tokens: int = 0
     start_tokens: int | None = None
+    reused_tokens: int = 0
     end_tokens: int = 0
     local_tokens: int = 0
     hit_tokens: int = 0
     sources: Sequence[SourceRun] = ()
     saved_tokens: int = 0
     complete_tokens: int = 0
+    is_bypassing: bool = False
+    is_unverified: bool = False
+    is_reuse_checked: bool = False
     is_finite: bool = True
     is_disputed: bool = False
+
+    @property
+    def save_tokens_max(self) -> int:
+        """The leading tokens that its caller allows to be saved."""
+        return self.limits.save_tokens if self.params.save else 0
 
     def advance(self, phase: Phase) -> None:
         """Enter a phase unless it has passed: vLLM allocates again after a load, for example."""

@@ -60,11 +60,11 @@ class Options(ConnectorSettings):
     """The contents of `kv_connector_extra_config`; docs/guides/vllm.md describes them."""
 
     route: str = choice(AUTO, (AUTO, DIRECT, TIER))
-    weights_revision: str | None = None
     compatible_release: str | None = None
     cpu_bytes_to_use: int | None = setting(None, SIZE)
     canonical_layout: bool = False
     request_params: bool = False
+    trusted_media_ids: bool = False
     shared_contexts: bool = False
     pin_ttl_max_s: float = setting(3600.0, DURATION, 0)
     pin_bytes_max: int = setting(4 << 30, SIZE)
@@ -81,10 +81,8 @@ class Options(ConnectorSettings):
         """Parse the options; raises `InvalidArgumentError`."""
         extra: Mapping[str, Any] = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
         given = {str(name).replace("-", "_"): value for name, value in extra.items()}
-        # These two are part of the fingerprint, so `parse` must not strip or convert them.
-        revision = str(given.pop("weights_revision", None) or "") or None
         release = _parse_release(given.pop("compatible_release", None))
-        return replace(cls.parse(given), weights_revision=revision, compatible_release=release)
+        return replace(cls.parse(given), compatible_release=release)
 
     @property
     def pin_limits(self) -> PinLimits:

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvorum.client import Client, Fingerprint, Hit, KeyExtras
+from kvorum.client import Client, Fingerprint, Hit, KeyExtras, MissReason
 from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks, Placed
@@ -76,8 +76,13 @@ class _RunningLoad:
 
 @dataclass(slots=True)
 class _RunningSave:
+    """A save or an audit from the token `start` on, and the `Deletions.resets` of its plan."""
+
     state: RequestState[Hit]
     pages: list[Any]
+    extras: KeyExtras
+    start: int
+    resets: int
     audit: Audit | None = None
     holds_pages: bool = True
     is_dropped: bool = False
@@ -100,6 +105,9 @@ class _BlockFinder:
     def extent(self, found: Hit, usable_tokens: int) -> tuple[int, int]:
         end = min(usable_tokens, found.tokens - self._dropped_tokens)
         return end, end
+
+    def deleted_end(self, found: Hit) -> int:
+        return found.tokens + self._block_tokens if found.reason is MissReason.INVALIDATED else 0
 
     def list_blocks(self, found: Hit, epoch: int) -> HitBlocks:
         starts = np.arange(0, found.tokens, self._block_tokens)
@@ -174,6 +182,7 @@ class Scheduler(Planner[Hit]):
         self._workers = workers
         self._new_loads: list[Load] = []
         self._aborted_loads: list[str] = []
+        self._cancelled_saves: list[int] = []
         self._loads: dict[str, _RunningLoad] = {}
         self._saves: dict[int, _RunningSave] = {}
         self._unsent: dict[int, tuple[int, Save]] = {}
@@ -195,10 +204,11 @@ class Scheduler(Planner[Hit]):
             return 0
         if self.lookups.is_waiting(state):  # also to save only: its first step may be its last
             return None
-        if state.lookup is None or not self.load_policy.is_enabled:
+        if state.lookup is None or not self.load_policy.allows(state):
             return 0
         if self.starts_whole_audit(state, state.lookup.found.tokens):
             return None
+        usable = min(usable, self._whole_blocks(local_tokens + state.limits.load_tokens))
         return self._tokens_to_load(state, state.lookup.found, usable)
 
     def allocated(self, request: Request, pages: list[int], external_tokens: int) -> None:
@@ -232,6 +242,8 @@ class Scheduler(Planner[Hit]):
         confirmed = self._take_confirmed()
         self.observe_step(output)
         dropped = self._drop_saves(output.num_scheduled_tokens, is_engine_waiting=self.is_paused())
+        dropped += self._cancelled_saves
+        self._cancelled_saves = []
         saves = []
         for request_id in output.num_scheduled_tokens:
             state = self.states[request_id]
@@ -290,6 +302,13 @@ class Scheduler(Planner[Hit]):
             if self.states[key].phase is Phase.LOADING
         }
 
+    def cancel_saves(self) -> None:
+        """Give up all saves that have not started. The next step tells the workers."""
+        for save_id, save in self._saves.items():
+            if not save.is_dropped:
+                save.is_dropped = True
+                self._cancelled_saves.append(save_id)
+
     def saving_requests(self) -> set[str]:
         """Return the ids of the requests whose saves have not all ended."""
         return {save.state.request.request_id for save in self._saves.values()}
@@ -303,7 +322,7 @@ class Scheduler(Planner[Hit]):
     def release_pages(self, call_workers: Callable[..., list[int]]) -> None:
         """Wait for the saves, and release their pages without the step that reports them."""
         if self._held_pages:
-            dropped = self._drop_saves({}, is_engine_waiting=True)
+            dropped = self._cancelled_saves + self._drop_saves({}, is_engine_waiting=True)
             last_id = min(call_workers(finish_saves, args=(self._session.writer, dropped)))
             if self._unsent and last_id >= self._last_sent_id:  # else a step has earlier ones
                 self.send_saves(call_workers)
@@ -400,11 +419,16 @@ class Scheduler(Planner[Hit]):
         if not self.save_policy.allows(state):
             return []
         # `num_tokens` excludes draft tokens and those that are still being sampled.
-        tokens = self._whole_blocks(min(state.end_tokens, request.num_tokens))
+        tokens = self._whole_blocks(
+            min(state.end_tokens, request.num_tokens, state.save_tokens_max)
+        )
         if lookup or (state.pending and tokens > state.local_tokens):
             state.complete_tokens = tokens
         first, end = state.saved_tokens // self._block_tokens, tokens // self._block_tokens
         if lookup is None or state.save is SavePhase.STOPPED or first >= end:
+            return []
+        self.deletions.check_reuse(state, lookup, tokens, time.monotonic())
+        if state.is_unverified:
             return []
         (table,) = output.kv_connector_block_state.get_block_ids(request.request_id)
         while first < end and self._is_saved(table[(first + 1) * self._block_pages - 1], lookup):
@@ -432,8 +456,10 @@ class Scheduler(Planner[Hit]):
         pages = [self._pool.blocks[page_id] for page_id in page_ids]
         self._pool.touch(pages)
         self._held_pages += len(pages)
-        save_id = next(self._save_ids)
-        self._saves[save_id] = _RunningSave(state, pages, audit)
+        save_id, start = next(self._save_ids), blocks.start * self._block_tokens
+        self._saves[save_id] = _RunningSave(
+            state, pages, lookup.extras, start, self.deletions.resets, audit
+        )
         token_ids = np.array(
             state.request.all_token_ids[: blocks.stop * self._block_tokens], np.uint32
         )
@@ -541,6 +567,8 @@ class Scheduler(Planner[Hit]):
             self.end_audit(save.state, save.audit)
             self._release(save, 0.0)
             return
+        if any(result.seconds for result in save.results):  # else no worker has started it
+            self.deletions.end_save(save.state, save.extras, save.start, save.resets)
         refused = [one.non_finite_block for one in save.results if one.non_finite_block is not None]
         if refused:
             self._refuse(save, min(refused))

@@ -12,6 +12,11 @@ from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.request_pins import PinBudget, PinLimits, RequestPins
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.reports import OnceLog
+from kvorum.client.engines.vllm.provenance.transfer_params import (
+    params_of,
+    transfer_limits,
+    unknown_param,
+)
 from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
@@ -115,7 +120,7 @@ class RequestActions:
 
 
 class ParamsReader:
-    """Sets the `params` and the `error` of each new state, in the scheduler's thread."""
+    """Reads the `kv_transfer_params` of each new state, in the scheduler's thread."""
 
     def __init__(self, *, is_enabled: bool) -> None:
         self._is_enabled = is_enabled
@@ -127,14 +132,20 @@ class ParamsReader:
         self,
         state: RequestState[Any],
         earlier: RequestState[Any] | None,
-        given: object,
         actions: RequestActions | None,
     ) -> None:
-        """Parse the `given` parameters, or take them from the request's `earlier` state."""
-        if earlier is not None:
-            state.params, state.error = earlier.params, earlier.error
-        elif given is not None:
+        """Parse a request's parameters, or take them from its `earlier` state."""
+        if earlier is not None:  # other connectors change the keys while the request runs
+            state.params, state.limits = earlier.params, earlier.limits
+            state.unknown_param, state.error = earlier.unknown_param, earlier.error
+            return
+        state.unknown_param = unknown_param(state.request)
+        state.limits = transfer_limits(state.request)
+        if (given := params_of(state.request).get("kvorum")) is not None:
             state.params, state.error = self._parse(given, actions)
+        if state.limits.error:
+            state.error = state.limits.error
+            self._warnings.warn("Kvorum found an invalid cap: the request is %s", state.error)
         if name := state.unknown_param:  # such a request neither pins nor files
             if state.params.pins or state.params.user is not None:
                 state.error = f"not saved, because of the key {name} in kv_transfer_params"
@@ -145,16 +156,19 @@ class ParamsReader:
         self, given: object, actions: RequestActions | None
     ) -> tuple[RequestParams, str | None]:
         """Return a request's parameters, and why they are ignored."""
-        if actions is None or not self._is_enabled:
-            error = "the connector's option request_params is off"
-            self._warnings.warn("Kvorum ignores a request's parameters: %s", error)
-            return RequestParams(), error
         try:
             params = RequestParams.parse(given)
         except InvalidArgumentError as invalid:  # it may have been meant for a user, or not to save
             message = "Kvorum does not save a request with an invalid %s"
             self._warnings.warn(message, str(invalid.field))
             return _UNSAVED, str(invalid)
+        if actions is None or not self._is_enabled:
+            honoured = RequestParams(save=params.save)
+            if params == honoured:
+                return params, None
+            error = "the connector's option request_params is off"
+            self._warnings.warn("Kvorum ignores a request's parameters other than save: %s", error)
+            return honoured, error
         if params.user is not None and not actions.filing.is_working:
             return _UNSAVED, "not saved, because the conversation index is unavailable"
         return params, None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import time
@@ -53,6 +54,9 @@ class HitFinder(Protocol[Found]):
     def extent(self, found: Found, usable_tokens: int) -> tuple[int, int]:
         """Return a request's `found_tokens` and `loadable_tokens`."""
 
+    def deleted_end(self, found: Found) -> int:
+        """Return a `Lookup.deleted_end`."""
+
     def list_blocks(self, found: Found, epoch: int) -> HitBlocks:
         """Return the blocks that a lookup has found."""
 
@@ -79,7 +83,7 @@ class BackgroundLookups(Generic[Found]):
     it. The result stays in `pending` until `poll` applies it, in the scheduler's thread.
 
     Attributes:
-        threads: they also identify the requests' adapters.
+        threads: they also identify the requests' adapters and media.
         is_stopped: whether `Auditor.must_stop` has been applied.
     """
 
@@ -180,6 +184,16 @@ class BackgroundLookups(Generic[Found]):
         state.audit_wait_s = state.audit_wait_s or now_s
         return now_s < state.audit_wait_s + _LOOKUP_WAIT_S_MAX
 
+    def warn_of_bypass(self, reason: str) -> None:
+        """Log why a request bypasses the cache, once for each reason. For any thread."""
+        if not self.is_suspended:  # the connector has logged that
+            self._warnings.warn("request bypasses Kvorum: %s", reason)
+
+    def submit(self, task: Callable[..., object], *args: object) -> None:
+        """Run a task that blocks in one of the threads, unless they are closed."""
+        with contextlib.suppress(RuntimeError):
+            self.threads.submit(task, *args)
+
     def end_step(self) -> None:
         """Allow the next step its own `_FRESH_WAIT_S`."""
         self._waited_s = 0.0
@@ -215,14 +229,15 @@ class BackgroundLookups(Generic[Found]):
             ended_s = time.monotonic()
             self._tracer.span("lookup", request, started_s, ended_s, hit_tokens=found.tokens)
             is_late = budget_s is not None and ended_s - started_s > _LATE_SHARE * budget_s
-            lookup = self._screen(request, found, extras, started_s)._replace(is_late=is_late)
+            deleted_end = finder.deleted_end(found)
+            lookup = self._screen(request, found, extras, started_s)
+            lookup = lookup._replace(is_late=is_late, deleted_end=deleted_end)
             _, loadable_tokens = finder.extent(lookup.found, state.usable_tokens)
             if not lookup.suspects and self._load_policy.should_prefetch(state, loadable_tokens):
                 blocks = finder.blocks_to_load(lookup.found, state.usable_tokens)
                 prefetcher.start(state.prefetch, client, blocks)
         except (KvorumError, OSError) as error:
-            if not self.is_suspended:  # the connector has logged that
-                self._warnings.warn("request bypasses Kvorum: %s", str(error))
+            self.warn_of_bypass(str(error))
         except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
             _LOG.exception("Kvorum lookup failed")
         else:
@@ -232,7 +247,8 @@ class BackgroundLookups(Generic[Found]):
     def _compute_extras(self, state: RequestState[Found]) -> KeyExtras:
         if self.is_stopped:
             raise UnavailableError("audits have stopped this engine's use of the cache")
-        return self.keys.extras(state.request, state.adapter.result().identity)
+        adapter, media = state.adapter.result().identity, state.media.result()
+        return self.keys.extras(state.request, adapter, media, state.limits.tags)
 
     def _screen(
         self, request: Request, found: Found, extras: KeyExtras, started_s: float

@@ -5,7 +5,7 @@ lookup, unless the engine has nothing to compute. The calls for one request are,
 
 1. `arrived` starts its lookup, and that the copy of its remote blocks to the host node.
 2. `before_step` precedes every step, and undoes its load if its adapter or the weights changed,
-   or audits have found wrong KV.
+   the namespace was invalidated, or audits have found wrong KV.
 3. The route's `match` is repeated in each step until vLLM has room, and decides what to load.
 4. The route's `allocated` follows when it has pages, and again after a load.
 5. `observe_step` follows every step in which it runs. After a preemption, it is back at 3.
@@ -26,13 +26,15 @@ from kvorum.client.engines.shared.sources import count_by_source
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.actions import ParamsReader, RequestActions
+from kvorum.client.engines.vllm.planning.deletions import Deletions
+from kvorum.client.engines.vllm.planning.inputs import RequestInputs
 from kvorum.client.engines.vllm.planning.lookups import BackgroundLookups, HitFinder
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy, SavePolicy
 from kvorum.client.engines.vllm.planning.reports import RequestMeter, TokenReport, Tracer
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
-from kvorum.client.engines.vllm.provenance.transfer_params import unknown_param
+from kvorum.client.engines.vllm.provenance.transfer_params import params_of
 from kvorum.client.engines.vllm.request_state import Audit, Found, LoadPhase, Phase, RequestState
 from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
@@ -79,6 +81,7 @@ class Planner(ABC, Generic[Found]):
         lookups: finds the hits with the route's `finder`, in its own threads.
         load_policy: decides which hits are loaded, and has the prefetches.
         save_policy: decides which requests save.
+        deletions: keeps KV that was deleted from being saved again.
         meter: counts the tokens that the cluster has supplied, and times the requests.
         token_report: counts the tokens that were not loaded or not saved.
         actions: set if requests may have parameters for Kvorum, or shared contexts are pinned.
@@ -114,6 +117,10 @@ class Planner(ABC, Generic[Found]):
             states=self.states,
             on_end=self.idle.wake,
         )
+        self.deletions = Deletions(
+            self.provenance.origins, self.auditor, finder, self.lookups.submit
+        )
+        self._inputs = RequestInputs(self.provenance, self.lookups, self.states)
         self.announcers: list[Announcer] = []
         self._params = ParamsReader(is_enabled=options.request_params)
         self.actions = self._open_actions()
@@ -125,6 +132,10 @@ class Planner(ABC, Generic[Found]):
     @abstractmethod
     def has_transfers(self) -> bool:
         """Return whether any transfer is running."""
+
+    @abstractmethod
+    def cancel_saves(self) -> None:
+        """Give up all saves that have not started."""
 
     @abstractmethod
     def saving_requests(self) -> set[str]:
@@ -140,10 +151,10 @@ class Planner(ABC, Generic[Found]):
     def arrived(self, request: Request) -> None:
         """Start the lookup of a new request."""
         self.idle.stay_awake()
-        self._follow_audits()  # an idle engine takes no steps
+        self._follow_cluster()  # an idle engine takes no steps
         state = self.state(request)
-        if state.origin is None and state.adapter.done():
-            self.provenance.assign(state)  # in `match`, new hashes would cost a step
+        if state.origin is None and state.adapter.done() and state.media.done():
+            self._inputs.assign(state)  # in `match`, new hashes would cost a step
 
     def hit_sources(self, request: Request, external_tokens: int) -> Counter[Source]:
         """Divide the tokens for which a request has just got pages by their source."""
@@ -155,7 +166,7 @@ class Planner(ABC, Generic[Found]):
         """Wait if the step would be empty, and undo the loads whose KV must not be used."""
         if self.idle.may_wait and self._awaits_cache():
             self.idle.wait(has_other_events=self._has_other_events())
-        self._follow_audits()
+        self._follow_cluster()
 
         def free_if_outdated(request: Request) -> bool:
             state = self.states[request.request_id]
@@ -179,9 +190,12 @@ class Planner(ABC, Generic[Found]):
             if state.start_tokens is None:
                 state.advance(Phase.RUNNING)
                 state.start_tokens = state.request.num_computed_tokens
+                state.reused_tokens = state.start_tokens
                 self.meter.start_prefill(state, client)
         self.meter.computed_tokens += step_tokens
-        self.provenance.observe_step(self.states[at] for at in output.num_scheduled_tokens)
+        scheduled = [self.states[at] for at in output.num_scheduled_tokens]
+        self._inputs.observe_step(scheduled)
+        self.provenance.observe_step(scheduled)
 
     def finished(self, request: Request) -> dict[str, Any] | None:
         """Record a request's metrics, file it, and return the `kv_transfer_params` to respond."""
@@ -283,9 +297,9 @@ class Planner(ABC, Generic[Found]):
         state.local_tokens = local_tokens
         if state.origin is not None:
             return state
-        if self.lookups.wait_briefly(state, state.adapter):
+        if self._inputs.is_waiting(state):
             return None
-        if not self.provenance.assign(state):
+        if not self._inputs.assign(state):
             return state
         # With other hashes, vLLM's own hit is no longer `local_tokens`.
         self.idle.stay_awake(RETRY_STEPS)
@@ -361,16 +375,14 @@ class Planner(ABC, Generic[Found]):
             adapter=self.provenance.expect(request, restarts, self.lookups.threads),
             pending_since_s=time.monotonic(),
             prefetch=Prefetch((request.priority, request.arrival_time)),
-            # Other connectors add keys of their own while the request runs.
-            unknown_param=earlier.unknown_param if earlier else unknown_param(request),
         )
         self.states[request.request_id] = state
         self.meter.start(request.request_id)
-        given = request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
-        if given.get("do_remote_prefill"):
+        self._inputs.start(state)
+        self._params.read(state, earlier, self.actions)
+        if params_of(request).get("do_remote_prefill"):
             state.load = LoadPhase.REMOTE
             return state
-        self._params.read(state, earlier, given.get("kvorum"), self.actions)
         self.lookups.start(state)
         return state
 
@@ -391,11 +403,17 @@ class Planner(ABC, Generic[Found]):
         statuses = {state.request.status.name for state in self.states.values()}
         return self.provenance.foreign.has_other_connectors or not statuses <= _OWN_WAITS
 
-    def _follow_audits(self) -> None:
+    def _follow_cluster(self) -> None:
+        if self.deletions.follow_resets():
+            self.cancel_saves()
+            for announcer in self.announcers:
+                announcer.withdraw()
         if self.auditor.refresh():
             self.provenance.origins.invalidate_all()  # vLLM's own caches have the earlier hits
         if self.auditor.must_stop and not self.lookups.is_stopped:
             self.drop_lookups()
+        if self.lookups.is_stopped and not self.auditor.must_stop:
+            self.provenance.origins.invalidate_all()  # its requests have bypassed the cache
         self.lookups.is_stopped = self.auditor.must_stop
 
     def _open_actions(self) -> RequestActions | None:
@@ -423,7 +441,7 @@ class Planner(ABC, Generic[Found]):
         if state.params.pins and (extras := self.lookups.extras(state)):
             self.actions.pin(request, state.params, extras)
         contexts = self.actions.contexts
-        may_keep = state.params.save and not (state.unknown_param or state.is_disputed)
+        may_keep = state.save_tokens_max and not (state.unknown_param or state.is_disputed)
         if contexts and may_keep and (extras := self.lookups.extras(state)):
-            end = min(request.num_prompt_tokens, contexts.tokens_max)
+            end = min(request.num_prompt_tokens, contexts.tokens_max, state.save_tokens_max)
             contexts.submit(request.all_token_ids[:end], extras)

@@ -47,9 +47,15 @@ class LoadPolicy:
         self._auditor = auditor
         self._uses_break_even = uses_break_even
 
+    def allows(self, state: RequestState[Any]) -> bool:
+        """Return whether a request may load anything from the cluster. For any thread."""
+        return self.is_enabled and state.limits.allows_cluster and state.limits.load_tokens > 0
+
     def should_prefetch(self, state: RequestState[Any], loadable_tokens: int) -> bool:
         """Run in a thread. A copy of a hit that is then computed would only load the network."""
-        if not self.is_enabled or releases.skips_loads(state.request):
+        if not self.allows(state) or releases.skips_loads(state.request):
+            return False
+        if loadable_tokens > state.limits.load_tokens:  # vLLM's own hit decides what is loaded
             return False
         tokens = loadable_tokens - state.local_tokens
         if tokens <= 0 or not self._uses_break_even:
@@ -117,7 +123,7 @@ class SavePolicy:
 
     def wants(self, state: RequestState[Any]) -> bool:
         """Return whether a request would save, if the origin of its KV were known."""
-        return self.is_enabled and state.params.save and not state.is_disputed
+        return self.is_enabled and state.save_tokens_max > 0 and not state.is_disputed
 
     def allows(self, state: RequestState[Any]) -> bool:
         """Return whether it may save. The caller also checks `Provenance.is_known`."""

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from concurrent import futures
-from typing import Any
+from typing import Any, TypeVar
 
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.provenance.adapter_files import UNKNOWN_ADAPTER, Adapter, Versions
 from kvorum.client.engines.vllm.provenance.origins import Origin
+
+Result = TypeVar("Result")
 
 
 class AdapterMonitor:
@@ -104,8 +106,8 @@ class AdapterMonitor:
         self._unconfirmed.clear()
 
 
-def resolved(adapter: Adapter) -> futures.Future[Adapter]:
+def resolved(result: Result) -> futures.Future[Result]:
     """Return a future that already has its result."""
-    future = futures.Future[Adapter]()
-    future.set_result(adapter)
+    future = futures.Future[Result]()
+    future.set_result(result)
     return future

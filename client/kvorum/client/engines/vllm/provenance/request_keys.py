@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Sequence
 from typing import Any, Final
 
 from kvorum.client import KeyExtras, MediaHash
+from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.provenance.media import MediaDigests
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
-from kvorum.client.engines.vllm.weights import digest
 from kvorum.core.errors import FingerprintError
+
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _VIDEO_LOADER: Final = "opencv"
 
 
-def request_keys(vllm_config: Any, bypass_reason: str | None = None) -> RequestKeys:
+def request_keys(
+    vllm_config: Any, bypass_reason: str | None = None, *, trusts_media_ids: bool = False
+) -> RequestKeys:
     """Return the keys of the engine in this process."""
     video_loader = getattr(releases.envs(), "VLLM_VIDEO_LOADER_BACKEND", _VIDEO_LOADER)
-    return RequestKeys(vllm_config, bypass_reason, video_loader)
+    return RequestKeys(vllm_config, bypass_reason, video_loader, trusts_media_ids=trusts_media_ids)
 
 
 class RequestKeys:
@@ -28,50 +35,81 @@ class RequestKeys:
     Attributes:
         variant: identifies weights that the fingerprint does not.
         suspended: why every request bypasses the cache for now.
+        trusts_media_ids: whether vLLM's identifier of an item stands for its content.
     """
 
     def __init__(
-        self, vllm_config: Any, bypass_reason: str | None = None, video_loader: str = _VIDEO_LOADER
+        self,
+        vllm_config: Any,
+        bypass_reason: str | None = None,
+        video_loader: str = _VIDEO_LOADER,
+        *,
+        trusts_media_ids: bool = False,
     ) -> None:
         self._bypass_reason = bypass_reason
         media = vllm_config.model_config.multimodal_config
         # With both of its caches off, vLLM numbers media instead of hashing them.
-        self._hashes_media = bool(
-            vllm_config.cache_config.enable_prefix_caching
-            or (media and media.mm_processor_cache_gb)
+        hashes_media = vllm_config.cache_config.enable_prefix_caching or (
+            media and media.mm_processor_cache_gb
         )
+        self.trusts_media_ids = bool(trusts_media_ids and hashes_media)
+        self._digests = MediaDigests()
+        # Such a connector supplies an encoder's output by its identifier.
+        self._has_remote_encoder = getattr(vllm_config, "ec_transfer_config", None) is not None
         self._decoder = _decoder_settings(media, video_loader)
         lora = vllm_config.lora_config
         self._adapts_encoder = bool(lora and lora.enable_tower_connector_lora)
         self.variant = ""
         self.suspended: str | None = None
 
-    def extras(self, request: Request, adapter: str = "") -> KeyExtras:
-        """Return the key extras of a request that runs with the adapter of this identity.
+    def identify_media(self, items: Sequence[Any]) -> list[str]:
+        """Return the identity of each of a request's `mm_features`, or `UNKNOWN`. It blocks."""
+        if self.trusts_media_ids:
+            return [digest(item.identifier, *self._decoder) for item in items]
+        if self._has_remote_encoder:
+            return [UNKNOWN] * len(items)
+        try:
+            return [self._digests.of(item) for item in items]
+        except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
+            _LOG.exception("Kvorum cannot read a request's media")
+            return [UNKNOWN] * len(items)
+
+    def obstacle(self, request: Request, adapter: str, media: Sequence[str]) -> str | None:
+        """Return why the KV of this request cannot be identified, although that of others can."""
+        if request.prompt_embeds is not None or request.resumable:
+            return "the request has prompt embeddings or streaming input"
+        if releases.has_other_inputs(request):
+            return "the request has a bidirectional prefix or token types"
+        if UNKNOWN in media:
+            return "vLLM's scheduler does not have the content of its media; see trusted_media_ids"
+        if adapter and request.mm_features and self._adapts_encoder:
+            return "vLLM's encoder cache may have outputs of an earlier adapter"
+        return None
+
+    def extras(
+        self,
+        request: Request,
+        adapter: str = "",
+        media: Sequence[str] = (),
+        tags: Sequence[tuple[str, str]] = (),
+    ) -> KeyExtras:
+        """Return the key extras of a request whose adapter and media have these identities.
 
         Raises:
             KvorumError: the request's KV cannot be identified, so it must bypass the cache.
         """
-        if reason := self._bypass_reason or self.suspended:
+        reason = self._bypass_reason or self.suspended or self.obstacle(request, adapter, media)
+        if reason:
             raise FingerprintError(reason)
-        if request.prompt_embeds is not None or request.resumable:
-            raise FingerprintError("the request has prompt embeddings or streaming input")
-        if request.mm_features and not self._hashes_media:
-            raise FingerprintError("vLLM does not hash media while both of its caches are off")
         if adapter == UNKNOWN:
             raise FingerprintError("its LoRA adapter cannot be identified")
-        if adapter and request.mm_features and self._adapts_encoder:
-            raise FingerprintError("vLLM's encoder cache may have outputs of an earlier adapter")
+        is_salted = request.cache_salt or tags
         return KeyExtras(
-            cache_salt=digest(request.cache_salt) if request.cache_salt else None,
+            cache_salt=digest(request.cache_salt or None, *tags) if is_salted else None,
             adapter=self.variant + adapter or None,
             media=[
-                MediaHash(
-                    item.mm_position.offset,
-                    item.mm_position.length,
-                    digest(item.identifier, *self._decoder),
-                )
-                for item in request.mm_features
+                MediaHash(item.mm_position.offset, item.mm_position.length, identity)
+                for item, identity in zip(request.mm_features, media, strict=True)
             ],
         )
 

@@ -31,7 +31,7 @@ class Provenance:
         self.steps = Steps()
         self._on_rehash = on_rehash
         self._unsaved: weakref.WeakKeyDictionary[Origin, Origin] = weakref.WeakKeyDictionary()
-        """For each origin, that of the requests which also have an unknown transfer parameter."""
+        """By origin, that of its requests which bypass or have an unknown transfer parameter."""
 
     def expect(
         self, request: Request, restarts: int, threads: futures.Executor
@@ -44,11 +44,8 @@ class Provenance:
 
     def assign(self, state: RequestState[Any]) -> bool:
         """Set a request's origin, and return whether that has changed its block hashes."""
-        if not state.adapter.done():
-            state.adapter = resolved(UNKNOWN_ADAPTER)
-            state.drop_lookup()
         origin = self.origins.get(state.request.lora_request, state.adapter.result().identity)
-        if state.unknown_param:
+        if state.unknown_param or state.is_bypassing:
             origin = self._unsaved_origin(origin)
         return self._set_origin(state, origin)
 
@@ -81,7 +78,7 @@ class Provenance:
 
     def is_known(self, state: RequestState[Any]) -> bool:
         """Return whether all of a request's KV belongs to the identity in its keys."""
-        if not state.is_finite:
+        if not state.is_finite or state.is_bypassing or state.is_unverified:
             return False
         is_foreign = state.request.request_id in self.foreign.requests
         return state.origin is not None and state.origin.is_known and not is_foreign

@@ -1,4 +1,4 @@
-"""Finds the keys of a request's `kv_transfer_params` that may change its KV.
+"""Reads a request's `kv_transfer_params`: the keys that may change its KV, and its limits.
 
 vLLM passes that object on to its model runner, and its block hashes do not cover it. For example,
 `mrope_position_delta` shifts every position. So a key is harmless only if it is listed here.
@@ -6,10 +6,16 @@ vLLM passes that object on to its model runner, and its block hashes do not cove
 
 from __future__ import annotations
 
-from typing import Final
+import contextlib
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
 
 from kvorum.client.engines.shared.audit.sampler import REQUEST_KEY
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.core import limits
+
+UNLIMITED: Final = 1 << 40
+"""More tokens than any request has."""
 
 _HARMLESS_BY_READER: Final = {
     "Kvorum": f"kvorum {REQUEST_KEY}",
@@ -25,24 +31,56 @@ _HARMLESS_BY_READER: Final = {
     "Mooncake": "remote_bootstrap_addr",
     "MoRIIO": "is_request_leader remote_dp_rank remote_dp_rank_override remote_dp_size "
     "remote_dp_size_local remote_handshake_port remote_hosts remote_notify_port remote_tp_size",
-    "LMCache": "cached_token_stats disagg_spec ret_first_tok",
+    # Not all of its keys: `lmcache.token_drop` rewrites a request's pages.
+    "LMCache": "cached_token_stats disagg_spec ret_first_tok lmcache.max_offload_tokens "
+    "lmcache.skip_load lmcache.skip_save",
     "Dynamo": "kv_hint router_hint",
 }
-"""These say where KV is sent or loaded from. What another connector loads is marked as foreign."""
+"""Each is either part of `TransferLimits`, or tells another connector where to send or load KV.
+
+What another connector loads is marked as foreign.
+"""
 _HARMLESS: Final = frozenset(" ".join(_HARMLESS_BY_READER.values()).split())
-_LMCACHE_PREFIX: Final = "lmcache."
+_TAG_PREFIX: Final = "lmcache.tag."
+_SAVE_CAPS: Final = ("max_offload_tokens", "lmcache.max_offload_tokens")
+_LOAD_CAP: Final = "max_load_tokens"
+_MEDIA: Final = ("STORAGE", "CPU")
+_LOCALITIES: Final = ("REMOTE", "LOCAL")
+"""The values in `kv_load_tiers`. The first of each describes the cluster."""
 _POSITION_DELTA: Final = "mrope_position_delta"
 _NAME_CHARS_MAX: Final = 64
 
 
+class TransferLimits(NamedTuple):
+    """What a caller allows. The caps are whole blocks, so that both routes round them equally.
+
+    Attributes:
+        save_tokens: the leading tokens that may be saved.
+        load_tokens: the tokens that may be loaded beyond vLLM's own hit.
+        allows_cluster: False if those may come only from the host cache.
+        tags: only requests with equal ones share KV through the cluster.
+        error: why nothing is saved.
+    """
+
+    save_tokens: int = UNLIMITED
+    load_tokens: int = UNLIMITED
+    allows_cluster: bool = True
+    tags: tuple[tuple[str, str], ...] = ()
+    error: str | None = None
+
+
+def params_of(request: Request) -> dict[Any, Any]:
+    """Return a request's parameters; none if they are not an object."""
+    params = request.kv_transfer_params
+    return params if isinstance(params, dict) else {}
+
+
 def unknown_param(request: Request) -> str | None:
     """Return the first key that may change a request's KV, shortened and quoted for the log."""
-    params = request.kv_transfer_params
-    if not isinstance(params, dict):  # vLLM's runner ignores it
-        return None
+    params = params_of(request)
     for key, value in params.items():
         name = str(key)
-        if name in _HARMLESS or name.startswith(_LMCACHE_PREFIX):
+        if name in _HARMLESS or name.startswith(_TAG_PREFIX):
             continue
         # A prefill engine reports the delta. A decode engine that has the media ignores it.
         is_ignored = request.mm_features and params.get("do_remote_prefill")
@@ -50,3 +88,79 @@ def unknown_param(request: Request) -> str | None:
             continue
         return ascii(name[:_NAME_CHARS_MAX])
     return None
+
+
+def transfer_limits(request: Request) -> TransferLimits:
+    """Read the limits of any values. An invalid limit of loads is ignored, as vLLM does."""
+    params = params_of(request)
+    save_tokens = 0 if params.get("lmcache.skip_save") else UNLIMITED
+    error = None
+    for name in _SAVE_CAPS:
+        cap = _parse_cap(params.get(name))
+        if cap is None:  # its caller may have meant to keep something out of the cache
+            error = f"not saved, because {name} is not a whole number of at least 0"
+        save_tokens = min(save_tokens, cap or 0)
+    load_tokens = 0 if params.get("lmcache.skip_load") else _parse_cap(params.get(_LOAD_CAP))
+    tags = [(str(key), str(params[key])) for key in params if str(key).startswith(_TAG_PREFIX)]
+    return TransferLimits(
+        save_tokens,
+        UNLIMITED if load_tokens is None else load_tokens,
+        _allows_cluster(params.get("kv_load_tiers")),
+        tuple(sorted(tags)),
+        error,
+    )
+
+
+@contextlib.contextmanager
+def params_for_offload(request: Request) -> Iterator[None]:
+    """Replace the caps of a request while vLLM's offload reads them, which it does once."""
+    params = params_of(request)
+    # With a cap on saves, the offload fails an assertion at a recurrent state beyond it.
+    replaced = {key: params[key] for key in params if key not in (*_SAVE_CAPS, _LOAD_CAP)}
+    load_tokens = transfer_limits(request).load_tokens
+    if load_tokens < UNLIMITED:
+        # It subtracts one token if the model has windows or state, and then rounds down.
+        replaced[_LOAD_CAP] = load_tokens + 1
+    original = request.kv_transfer_params
+    request.kv_transfer_params = replaced
+    try:
+        yield
+    finally:
+        # Anything but an object would stop vLLM's scheduler, which reads it next.
+        request.kv_transfer_params = original if isinstance(original, dict) else None
+
+
+def _parse_cap(value: object) -> int | None:
+    """Return a cap in whole blocks; None if it is invalid."""
+    if value is None:
+        return UNLIMITED
+    if isinstance(value, float) and value.is_integer():  # protobuf's Struct has no integers
+        value = int(value)
+    if type(value) is not int or value < 0:
+        return None
+    return min(value - value % limits.BLOCK_TOKENS_DEFAULT, UNLIMITED)
+
+
+def _allows_cluster(tiers: object) -> bool:
+    """Apply `kv_load_tiers` like vLLM's offload, which skips the entries that are invalid."""
+    if not isinstance(tiers, list):
+        return True
+    matches = []
+    for entry in tiers:
+        if not isinstance(entry, dict):
+            continue
+        medium = _choice(entry.get("medium"), _MEDIA)
+        locality = _choice(entry.get("locality"), _LOCALITIES)
+        if medium and locality:
+            matches.append(medium == _MEDIA[0] and locality == _LOCALITIES[0])
+    if tiers and not matches:
+        return True
+    return any(matches)
+
+
+def _choice(value: object, names: tuple[str, ...]) -> str | None:
+    """Return the name that a value selects: the first for None, and None if it is invalid."""
+    if value is None:
+        return names[0]
+    name = value.upper() if isinstance(value, str) else None
+    return name if name in names else None

@@ -122,7 +122,7 @@ class SchedulerHooks:
         if not scheduler.may_use_host_cache(request_id):
             return prepare([], req_context, **options)
         # vLLM also offers pages that a preempted, aborted or failed request has not written.
-        end = scheduler.written_tokens(request_id)
+        end = scheduler.copyable_tokens(request_id)
         settled, wanted = scheduler.settled_ends(request_id), []
         for key in keys:
             group = self._primary.group_of(key)
@@ -131,6 +131,7 @@ class SchedulerHooks:
                 continue
             if group not in self._chunked_groups or scheduler.ends_a_hit(key, req_context):
                 wanted.append(key)
+        scheduler.observe_offer(wanted, req_context)
         if (result := prepare(wanted, req_context, **options)) is not None:
             scheduler.observe_copy(request_id, result.keys_to_store)
         return result

@@ -33,7 +33,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from kvorum.client import KeyExtras
+from kvorum.client import KeyExtras, MissReason
 from kvorum.client.engines.shared.audit.hit_blocks import Placed
 from kvorum.client.engines.shared.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
 from kvorum.client.engines.shared.request_contexts import StoredPrefix
@@ -114,6 +114,7 @@ class StoredRows:
         windows: for each position that was checked, the sparse rows that a hit there needs.
         chains: the blocks of each part of the full-attention groups, packs before single rows.
         sparse_blocks: the blocks of the rows in `sparse`.
+        deleted_ends: the ends of the runs at which a chain stops because they were deleted.
     """
 
     groups: Mapping[int, RowGroup]
@@ -123,6 +124,7 @@ class StoredRows:
     windows: dict[int, list[Row]] = field(default_factory=dict)
     chains: list[_Chain] = field(default_factory=list)
     sparse_blocks: dict[Row, list[LocatedBlock]] = field(default_factory=dict)
+    deleted_ends: list[int] = field(default_factory=list)
 
     def __contains__(self, row: Row) -> bool:
         return row.number < self.leading.get(row.group, 0) or row in self.sparse
@@ -468,10 +470,13 @@ class RowStore:
         located = []
         for part, part_bytes in enumerate(self.part_bytes):
             names = [_name(found.names, run, part) for run in runs]
-            blocks = self.store.locate_prefix(names, size * part_bytes, tokens, budget_s)
+            blocks, reason = self.store.locate_prefix(names, size * part_bytes, tokens, budget_s)
             pieces = count_pieces(size * part_bytes)
             located.append((pieces, blocks))
-            runs = runs[: len(blocks) // pieces]
+            count = len(blocks) // pieces
+            if reason is MissReason.INVALIDATED and count < len(runs):
+                found.deleted_ends.append(self.end_of(runs[count].last))
+            runs = runs[:count]
             tokens = 0  # the metrics count the prompt's tokens once
             budget_s = limits.LOOKUP_BUDGET_S_CAP
         for pieces, blocks in located:

@@ -94,6 +94,7 @@ class _Job:
         sources: where the lookup has found the rows of a load.
         offered: the rows of a save, while it is unknown which of them the cluster lacks.
         selection: what is saved of those.
+        resets: the value of `Deletions.resets` when that was decided.
         move_id: the load or save, once it is queued.
         unfinished: the moves that still read or write its rows, including an audit.
         audit: the audit that compares its `parts`, which have these `contents`.
@@ -105,6 +106,7 @@ class _Job:
     sources: dict[Row, Source] = field(default_factory=dict)
     offered: Places = field(default_factory=dict)
     selection: Selection = field(default_factory=Selection)
+    resets: int = 0
     key_count: int = 0
     move_id: int | None = None
     result: MoveResult | None = None
@@ -134,6 +136,9 @@ class _RowFinder:
 
     def extent(self, found: StoredRows, usable_tokens: int) -> tuple[int, int]:
         return min(found.tokens, self._rows.hit_end(usable_tokens)), found.restorable(usable_tokens)
+
+    def deleted_end(self, found: StoredRows) -> int:
+        return min(found.deleted_ends, default=0)
 
     def list_blocks(self, found: StoredRows, epoch: int) -> HitBlocks:
         hidden_keys = functools.partial(self._rows.hidden_keys, found.names)
@@ -220,7 +225,7 @@ class TierScheduler(Planner[StoredRows]):
             state.unloaded = Unloaded.LOOKUP_LATE
         elif self.lookups.is_waiting(state):
             return Match.RETRY
-        may_load = self.load_policy.is_enabled
+        may_load = self.load_policy.allows(state)
         if may_load and self.starts_whole_audit(state, self._rows.round_up(state.loadable_tokens)):
             return Match.RETRY
         end = self._choose_hit(state) if may_load else 0
@@ -238,10 +243,17 @@ class TierScheduler(Planner[StoredRows]):
             return False
         return self.provenance.is_known(state)
 
-    def written_tokens(self, request_id: str) -> int:
-        """Return the tokens that a request's pages have once its steps have succeeded."""
+    def copyable_tokens(self, request_id: str) -> int:
+        """Return the leading tokens of a request that may enter the host cache.
+
+        Its pages have them once its steps have succeeded.
+        """
         state = self.states[request_id]
-        return state.end_tokens if state.preemptions == state.request.num_preemptions else 0
+        if state.preemptions != state.request.num_preemptions:
+            return 0
+        # An audit compares rows of the host cache, and only for tokens that the cluster has.
+        allowed = max(state.save_tokens_max, state.audit.end if state.audit else 0)
+        return min(state.end_tokens, allowed)
 
     def settled_ends(self, request_id: str) -> dict[int, range]:
         """Return, by group, the ends of the rows of a hit that both caches are known to have."""
@@ -258,6 +270,16 @@ class TierScheduler(Planner[StoredRows]):
         """Record that a request's KV is not finite."""
         if state := self.states.get(request_id):
             state.is_finite = False
+
+    def observe_offer(self, keys: Iterable[bytes], context: Any) -> None:
+        """Record the rows that the host cache already has. vLLM saves those, not the new pages."""
+        state = self.states[context.req_id]
+        if not self.deletions.needs_reuse(state):
+            return
+        for key in keys:
+            end = context.get_offload_key_position(key) or 0
+            if end > state.reused_tokens and self._host_keys.primary.has(key, context.req_id):
+                state.reused_tokens = end
 
     def observe_copy(self, request_id: str, keys: Iterable[bytes]) -> None:
         """Record that vLLM fills these rows from a request's pages."""
@@ -318,6 +340,10 @@ class TierScheduler(Planner[StoredRows]):
             ends = set(audited)
         if adds_last:
             ends.add(self._rows.hit_end(request.num_prompt_tokens - 1))
+        if state.save_tokens_max < request.num_prompt_tokens and not state.audit:
+            ends = {end for end in ends if end < state.save_tokens_max}
+            if is_missing(last := self._rows.hit_end(state.save_tokens_max)):
+                ends.add(last)
         later = sorted(end for end in ends if end > computed_tokens)
         # The window of vLLM's own hit is still in its pages, even if the cluster has lost it.
         boundaries = self._boundaries[request.request_id] = later or shared[:1]
@@ -364,7 +390,8 @@ class TierScheduler(Planner[StoredRows]):
                 request.shared_prefix_boundary = later[0]
             if self.save_policy.allows(state) and state.lookup is not None:
                 # To count the rows that vLLM never offers, because the host cache is full.
-                state.complete_tokens = self._rows.hit_end(min(end, request.num_prompt_tokens - 1))
+                saved_end = min(end, request.num_prompt_tokens - 1, state.save_tokens_max)
+                state.complete_tokens = self._rows.hit_end(saved_end)
         jobs, self._unallocated = self._unallocated, []
         for job in jobs:
             self.load(job)
@@ -426,7 +453,9 @@ class TierScheduler(Planner[StoredRows]):
             running.rows = {}
             return
         self._start_audit(running, state)
-        running.offered, running.rows = running.rows, {}
+        end_max = state.save_tokens_max  # an audit may have copied rows beyond it
+        rows, running.rows = running.rows, {}
+        running.offered = {row: rows[row] for row in rows if self._rows.end_of(row) <= end_max}
         self._start_saves()
 
     def _start_saves(self, *, may_wait: bool = True) -> None:
@@ -444,13 +473,15 @@ class TierScheduler(Planner[StoredRows]):
         lookup = self.lookups.poll(state)
         if not (self.save_policy.allows(state) and (lookup or state.pending)):
             return
+        end = max(map(self._rows.end_of, offered), default=0)
+        if lookup and self.provenance.is_known(state):
+            self.deletions.check_reuse(state, lookup, end, time.monotonic())
         if not self.provenance.is_known(state):  # as after a removal while its lookup ran
             return
         rows = offered
         if lookup:
             running.selection = self._packer.select(state, lookup, offered, running.job.req_context)
             rows = running.selection.rows
-        end = max(map(self._rows.end_of, offered), default=0)
         is_saving = state.save is SavePhase.SAVING
         is_admitted = rows and lookup and is_saving and self._admits(state, len(rows), end)
         state.saved_tokens = max(state.saved_tokens, end)
@@ -461,6 +492,7 @@ class TierScheduler(Planner[StoredRows]):
             self.token_report.count_unsaved(self._tokens_in(rows))
             return
         running.rows = rows
+        running.resets = self.deletions.resets
         self._held_rows += len(rows)
         self._packer.start(running.selection)
         running.move_id = self._move(running, MoveKind.SAVE, rows, lookup, SAVE_QUEUE_S_MAX)
@@ -563,9 +595,11 @@ class TierScheduler(Planner[StoredRows]):
         if state.lookup is None:
             return 0
         tokens_max = min(state.request.num_tokens - 1, state.local_tokens + self.capacity_tokens)
-        end = state.lookup.found.restorable(tokens_max)
-        if end < state.loadable_tokens:
+        if state.lookup.found.restorable(tokens_max) < state.loadable_tokens:
             state.unloaded = Unloaded.HOST_CACHE
+        allowed = state.local_tokens + state.limits.load_tokens
+        allowed -= allowed % self._rows.round_up(1)
+        end = state.lookup.found.restorable(min(tokens_max, allowed))
         tokens = end - state.local_tokens
         if tokens <= 0 or not self.load_policy.should_load(state, tokens):
             return 0
@@ -624,7 +658,7 @@ class TierScheduler(Planner[StoredRows]):
 
     def _rows_to_come(self, state: RequestState[StoredRows]) -> int:
         """Return the rows of a prompt that vLLM has not offered yet."""
-        end = self._rows.hit_end(state.request.num_prompt_tokens)
+        end = self._rows.hit_end(min(state.request.num_prompt_tokens, state.save_tokens_max))
         is_saving = state.save is SavePhase.SAVING and state.saved_tokens < end
         return self._rows.count(state.saved_tokens, end) if is_saving else 0
 
@@ -639,6 +673,12 @@ class TierScheduler(Planner[StoredRows]):
         kept = self.save_policy.admission.count_admitted(sizes, _HELD_SHARE_MAX * self._host.slots)
         for jobs in prompts[kept:]:
             for running in jobs:
+                self._cancel(running)
+
+    def cancel_saves(self) -> None:
+        """Give up all saves that have not started."""
+        for running in self._jobs:
+            if not running.job.is_promotion:
                 self._cancel(running)
 
     def saving_requests(self) -> set[str]:
@@ -755,9 +795,13 @@ class TierScheduler(Planner[StoredRows]):
             self.save_policy.admission.observe(len(result.rows), seconds)
             self._held_rows -= len(running.rows)
             stored_s = running.queued_s + result.seconds if is_stored else 0.0
+        state = running.state
+        if running.rows and state and state.lookup and not result.is_given_up:
+            start = min(map(state.lookup.found.start_of, running.rows))
+            self.deletions.end_save(state, state.lookup.extras, start, running.resets)
         self._packer.end(running.selection, stored_s)
-        if not is_stored and running.state is not None:
-            running.state.stop_saving()
+        if not is_stored and state is not None:
+            state.stop_saving()
             self.token_report.count_unsaved(self._tokens_in(running.rows))
         return JobEnd(running.job.job_id, is_stored)
 

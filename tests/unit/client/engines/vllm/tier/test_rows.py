@@ -19,7 +19,7 @@ def test_a_lookup_probes_few_rows_of_small_windows():
         probes.append(len(names))
         return [[name] if name in stored else [] for name in names]
 
-    store = SimpleNamespace(locate_prefix=lambda names, *_: names, locate=locate)
+    store = SimpleNamespace(locate_prefix=lambda names, *_: (names, None), locate=locate)
     rows, prompt = RowStore(store, groups, 1, 0, {1: 2, 2: 2}), [7] * 100_000
     names = rows.names(prompt, KeyExtras())
     for end in (25_600, 99_840):
