@@ -79,11 +79,6 @@ def with_standard_ending(text: str) -> str:
     return _SECOND_QUESTION.sub("", _LOOSE_ENDING.sub(r"\1?", text))
 
 
-def is_request(text: str) -> bool:
-    """Return whether a prompt starts like a question or a command, or has a question mark."""
-    return "?" in text or _OPENING.match(text) is not None
-
-
 def without_expected_mark(text: str) -> str:
     """Drop the question mark of a question, or the period of any other sentence."""
     is_question = re.match(_QUESTION, text) or _CHINESE_QUESTION.search(text)

@@ -37,13 +37,8 @@ _NOT_PROSE: Final = re.compile(
     re.VERBOSE,
 )
 _CURLY_APOSTROPHE: Final = re.compile(r"(?<=[A-Za-z])\u2019(?=[a-z])")
-_DETACHED_APOSTROPHE: Final = re.compile(r"^([^']*[A-Za-z]) (?='[A-Za-z][^']*$)")
 _DEFINITION: Final = re.compile(r"\b([a-z]\([a-z]\)) ?= ?(?=\w)")  # f(x) = ...
 _THOUSANDS: Final = re.compile(r"\d{1,3}(,\d{3})+(\.\d+)?")
-_CAPITALIZED: Final = re.compile(r"\b[A-Z][a-z]{4,}\b")
-_THIRD_PERSON: Final = re.compile(r"\b(?:[Hh]e|[Ss]he|him|his|her)\b")
-_SPEAKERS: Final = re.compile(r"\b(?:i|me|my|we|our|you|your)\b", re.IGNORECASE)
-_NARRATIVE_WORDS_MIN: Final = 12
 _PHRASE_TOKENS_MAX: Final = 6
 _ENGLISH_UNITS: Final = """zero one two three four five six seven eight nine ten eleven twelve
     thirteen fourteen fifteen sixteen seventeen eighteen nineteen"""
@@ -101,31 +96,13 @@ def split_terms(text: str, lexicon: Lexicon) -> list[Term]:
     if "\n" in text.rstrip() or _OTHER_LETTER.search(text) or mentions_wording(text):
         return [*_terms(text, lexicon), Term(f"={text}", "verbatim")]
     text = text.rstrip()
-    prose = _DETACHED_APOSTROPHE.sub(r"\1", _CURLY_APOSTROPHE.sub("'", text))
+    prose = _CURLY_APOSTROPHE.sub("'", text)
     prose = frame.with_standard_ending(prose)
     if _NOT_PROSE.search(prose):
         text = _DEFINITION.sub(r"\1=", frame.with_standard_opening(text))
         return [*_terms(text, lexicon), Term(f"={text}", "verbatim")]
     prose = frame.with_standard_opening(prose)
-    if _is_narrative(prose):
-        prose = _without_optional_capitals(prose, lexicon)
     return _terms(frame.without_expected_mark(prose), lexicon)
-
-
-def _is_narrative(text: str) -> bool:
-    """Return whether a text is a long statement about someone, which gives its words a context."""
-    if len(text.split()) < _NARRATIVE_WORDS_MIN or frame.is_request(text):
-        return False
-    return _THIRD_PERSON.search(text) is not None and _SPEAKERS.search(text) is None
-
-
-def _without_optional_capitals(text: str, lexicon: Lexicon) -> str:
-    """Lower the capital of each long word, except in the names that are also common words."""
-
-    def lowered(word: re.Match[str]) -> str:
-        return word[0] if (word[0],) in lexicon else word[0].lower()
-
-    return _CAPITALIZED.sub(lowered, text)
 
 
 def _terms(text: str, lexicon: Lexicon) -> list[Term]:

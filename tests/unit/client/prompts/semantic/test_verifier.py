@@ -24,10 +24,6 @@ ACCEPTED = [
     ("Where can I get the best pasta ?", "Where can I get the best pasta?"),
     ("How do I read a file in C++?", "How can I read a file in C++?"),
     ("What is the range of f(x) = x^2?", "What is the range of f(x) =x^2?"),
-    (
-        "In the spring her Uncle took her to see the old town of L 'Aquila .",
-        "In the spring her uncle took her to see the old town of L'Aquila .",
-    ),
     ("请问如何开发票？", "怎么开发票"),
     ("我的订单在哪里", "我的订单在哪儿"),
     ("走二十五公里", "走25千米。"),
@@ -56,7 +52,7 @@ DISTINCT = {
         ("How do I remove Rust?", "How do I remove rust?"),
         (STORY.format("Turkey"), STORY.format("turkey")),
         (STORY.format("Nice"), STORY.format("nice")),
-        (f"Explain why {STORY.format('Ripple')}", f"Explain why {STORY.format('ripple')}"),
+        (STORY.format("Ripple"), STORY.format("ripple")),
     ],
     "punctuation": [
         ("You are leaving.", "You are leaving?"),
