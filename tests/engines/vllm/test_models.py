@@ -188,12 +188,14 @@ def test_other_media_share_only_the_blocks_before_them(cluster, listener, route)
         other.assert_equals(engine.recompute(prompt, **audio(2)))
 
 
-def test_media_that_vllm_does_not_hash_bypass_the_cache(cluster, listener):
+def test_media_are_shared_by_content_and_not_by_their_identifier(cluster, listener):
     model, prompt = listener
     arguments = {"enable_prefix_caching": False, "mm_processor_cache_gb": 0}
     with start(model, cluster, skip_tokenizer_init=False, **arguments) as engine:
-        engine.assert_restores([300, *prompt], 0, **audio(1))
-        assert engine.client.stats.lookup_tokens == 0
+        prompt, named = [300, *prompt], {"multi_modal_uuids": {"audio": ["clip"]}}
+        engine.assert_restores(prompt, 384, **audio(1))  # vLLM only numbers these
+        assert engine.generate(prompt, **audio(1), **named).cached_tokens == 384
+        assert engine.generate(prompt, **audio(2), **named).cached_tokens == 0
 
 
 def test_prompt_embeddings_bypass_the_cache(cluster, llama):

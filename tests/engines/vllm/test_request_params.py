@@ -152,3 +152,24 @@ def test_a_prompt_with_media_is_pinned(cluster, listener, route):
     with accepting(model, cluster, route, skip_tokenizer_init=False) as engine:
         send(engine, [300, *prompt], {"name": "a"}, **audio(3))
         assert len(pinned_keys(engine)) == 3
+
+
+@pytest.mark.parametrize("family", ["llama", "gemma3_text"])
+def test_caps_have_the_same_effect_on_both_routes(cluster, tmp_path, family):
+    model = save_family(tmp_path, family, seed=35)
+    with start(model, cluster, **FAMILIES[family].arguments) as engine:
+        prompt = tokens(900, "caps")
+
+        def cached_tokens(**params):
+            engine.forget()
+            options = sampling(extra_args={"kv_transfer_params": params})
+            (output,) = engine.llm.generate({"prompt_token_ids": prompt}, options, use_tqdm=False)
+            engine.settle()
+            return output.num_cached_tokens
+
+        assert cached_tokens(max_offload_tokens="600") == 0
+        assert cached_tokens(max_offload_tokens=600) == 0
+        assert cached_tokens(kv_load_tiers=[], max_offload_tokens=0) == 0
+        assert cached_tokens() == 512
+        assert cached_tokens(max_load_tokens=512) == 512
+        assert cached_tokens() == 896
