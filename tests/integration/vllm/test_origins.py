@@ -230,7 +230,7 @@ class TestMedia:
     def test_an_identifier_with_two_contents_bypasses(self, start, earlier):
         engine, cat = start(), [image("cat", "uuid")]
         engine.serve_warm(FIRST, mm_features=[image(earlier, "uuid")])
-        engine.serve_warm(FIRST, mm_features=cat)
+        engine.serve_warm(FIRST + NEXT_TURN, mm_features=cat)
         assert start().serve(FIRST, mm_features=cat) == 0
 
     def test_a_later_piece_of_a_stream_stops_the_saves_of_its_identifier(self, start):
