@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 import tempfile
+import time
 import types
 from functools import partial
 from pathlib import Path
@@ -19,7 +20,7 @@ from safetensors.torch import load_file, save_file
 
 from kvorum.core import limits
 from tests.engines.sglang import cpu
-from tests.engines.sglang.engines import LATER_PROMPT, PROMPT, backend, generate, start
+from tests.engines.sglang.engines import FROM_KVORUM, LATER_PROMPT, PROMPT, backend, generate, start
 from tests.engines.vllm.models import SIZES, save_model
 from tests.integration.support.settling import eventually
 
@@ -106,6 +107,19 @@ def inputs(launch, endpoints, other):
         yield "new_weights_at_the_same_path_miss", not generate(engine, PROMPT).cached
 
 
+def invalidation(launch, endpoints, _other):
+    sampling = {"temperature": 0, "max_new_tokens": 1}
+    with launch(endpoints) as engine:
+        generate(engine, PROMPT)
+        engine.generate(input_ids=PROMPT, sampling_params=sampling)  # stays in SGLang's caches
+        assert engine.loop.run_until_complete(engine.tokenizer_manager.clear_hicache_storage())
+        time.sleep(1.5)  # the backend reads the generation once a second
+        generate(engine, PROMPT + LATER_PROMPT)
+        generate(engine, PROMPT)
+        output = generate(engine, PROMPT + LATER_PROMPT)
+        yield "invalidated_pages_are_not_continued", output.cached == FROM_KVORUM
+
+
 def adapters(launch, endpoints, other):
     path = other.parent / "adapter"
     lora = lora_arguments(path)
@@ -190,7 +204,9 @@ def updates(launch, endpoints, other):
 
 def main(endpoints, *names):
     limits.LOOKUP_BUDGET_S_DEFAULT = limits.LOOKUP_BUDGET_S_CAP = 30.0  # a busy machine is no miss
-    scenarios = {one.__name__: one for one in (inputs, updates, loaders, adapters, ranks)}
+    scenarios = {
+        one.__name__: one for one in (inputs, invalidation, updates, loaders, adapters, ranks)
+    }
     checks = {}
     with tempfile.TemporaryDirectory() as root:
         models = {

@@ -16,16 +16,16 @@ from vllm.multimodal.inputs import (
     PlaceholderRange,
 )
 
-from kvorum.client import MediaHash
-from kvorum.client.engines.shared.model_files import digest
 from kvorum.client.engines.vllm import identity
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.client.engines.vllm.provenance.request_keys import request_keys
 
 
-def config_of(**options):
+def config_of(directory="/nonexistent", **options):
     model = SimpleNamespace(
         architecture="model",
+        model=str(directory),
+        revision=None,
         hf_config=SimpleNamespace(to_dict=dict),
         multimodal_config=MultiModalConfig(**options),
         max_model_len=4096,
@@ -34,6 +34,7 @@ def config_of(**options):
     cache = SimpleNamespace(cache_dtype="auto", enable_prefix_caching=True)
     return SimpleNamespace(
         model_config=model,
+        instance_id="",
         cache_config=cache,
         speculative_config=None,
         lora_config=None,
@@ -54,10 +55,10 @@ def media_hash(**options):
     return keys.extras(request, "", keys.identify_media([video])).media[0]
 
 
-def content_of(tensor, name="pixel_values"):
+def content_of(tensor, name="pixel_values", **options):
     data = MultiModalKwargsItem({name: MultiModalFieldElem(tensor, MultiModalBatchedField())})
     item = MultiModalFeatureSpec(data, "image", "uuid", PlaceholderRange(0, 9))
-    (content,) = request_keys(config_of()).identify_media([item])
+    (content,) = request_keys(config_of(**options)).identify_media([item])
     return content
 
 
@@ -71,9 +72,18 @@ def test_an_item_is_identified_by_its_tensors():
     assert content_of(None) == content_of(7, "address") == UNKNOWN
 
 
+def test_the_processors_files_separate_media_within_a_namespace(tmp_path):
+    def identities(mean):
+        (tmp_path / "preprocessor_config.json").write_text(f'{{"image_mean": {mean}}}')
+        return media_hash(directory=tmp_path), content_of(torch.ones(2), directory=tmp_path)
+
+    assert len({*identities(0.5), *identities(0.25), *identities(0.5)}) == 4
+    assert fingerprint(directory=tmp_path) == fingerprint()
+
+
 def test_defaults_add_nothing():
     assert not identity._encoder_settings(MultiModalConfig(video_pruning_rate=0.5))
-    assert media_hash(media_io_kwargs={"video": {}}) == MediaHash(0, 9, digest("video"))
+    assert media_hash(media_io_kwargs={"video": {}}) == media_hash()
 
 
 def test_the_pruning_method_counts_only_if_videos_are_pruned():

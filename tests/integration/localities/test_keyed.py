@@ -12,6 +12,7 @@ import pytest
 import trustme
 
 from kvorum.client import Client, ClientSettings
+from kvorum.client.engines.sglang.resets import Resets
 from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared import settings as connector_settings
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
@@ -332,3 +333,18 @@ def test_values_are_not_billed_because_they_have_no_requests(open_store):
     data = fill(store, names(2), 100)
     assert read(store, names(2), 100) == data
     assert not store.client.core.operations.usage._has_usage
+
+
+def test_sglang_stores_nothing_between_an_invalidation_of_its_loads_and_a_flush(open_store):
+    store, flushes = open_store(), []
+    loaded, idle = (Resets(store.client, flushes.__len__) for _ in range(2))
+    eventually(lambda: loaded._reading.done() and idle._reading.done(), "the first generation")
+    loaded.record_load()
+    assert loaded.may_store()
+    store.clear()
+    eventually(lambda: not loaded.may_store(), "the invalidation is noticed")
+    assert idle.may_store()
+    flushes.append("flush")
+    assert loaded.may_store()
+    loaded.record_load()
+    assert loaded.may_store()

@@ -30,6 +30,7 @@ from sglang.srt.runtime_context import get_parallel
 from kvorum.client.buffers.tensors import byte_view
 from kvorum.client.engines.sglang import identity, updates
 from kvorum.client.engines.sglang.finite import PageScanner, checked_format
+from kvorum.client.engines.sglang.resets import Resets
 from kvorum.client.engines.shared.floats import has_non_finite
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, model_keyspace
 from kvorum.client.engines.shared.model_files import digest
@@ -102,6 +103,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         """What the user calls the weights after an update."""
         self._model_prefix = ""
         self._store: KeyedStore
+        self._resets: Resets
 
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
         """Derive the fingerprint from the model and the pool, and connect.
@@ -120,6 +122,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         name, model = self._identify_model()
         fingerprint, self._model_prefix = model_keyspace(self._settings, name, page_format, model)
         self._store = KeyedStore(self._settings.with_dtype(pool.dtype), fingerprint, page_tokens)
+        self._resets = Resets(self._store.client, updates.count_flushes)
         self._pools[PoolName.KV] = _Pool(pool, self._prefix(is_sharded=False))
         _LOG.info("Kvorum storage is ready: namespace=%s", self._store.client.namespace)
 
@@ -140,6 +143,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         """Return how many leading pages are present, and lease them."""
         if self._must_bypass():
             return 0
+        self._resets.refresh()
         return [*self._store.exists(self._pools[PoolName.KV].keys(keys)), False].index(False)
 
     def batch_exists_v2(
@@ -295,6 +299,8 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
         if self._must_bypass():
             return [False] * len(pages)
         found, config = self._store.get(pages), self._config
+        if any(found):
+            self._resets.record_load()
         if not (config.tp_rank or config.pp_rank or config.attn_cp_rank):
             # SGLang stops at a missing page. No page of a side pool is passed to `exists`.
             keys = [page.key for page in pages[: [*found, False].index(False)]]
@@ -312,7 +318,7 @@ class KvorumStorage(HiCacheStorage):  # type: ignore[misc]  # SGLang is untyped 
 
         The pages from the first non-finite one on fail, which makes SGLang end the backup.
         """
-        if self._must_bypass():
+        if self._must_bypass() or not self._resets.may_store():
             self._record_unverified(pages)
             return [True] * len(pages)  # as if evicted at once; SGLang logs every failed write
         finite = count_finite()

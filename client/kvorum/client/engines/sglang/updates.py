@@ -40,6 +40,7 @@ class _History:
     outdated: set[str | None] = field(default_factory=set)
     is_updated: bool = False
     needs_flush: bool = False
+    flushes: int = 0
 
 
 _history: Final = _History()
@@ -80,6 +81,11 @@ def is_updated() -> bool:
     return _history.is_updated
 
 
+def count_flushes() -> int:
+    """Return how often SGLang's own caches were emptied."""
+    return _history.flushes
+
+
 def is_outdated(name: str | None) -> bool:
     """Return whether this process may hold KV of other weights than those with this name."""
     return _history.needs_flush or name in _history.outdated
@@ -106,6 +112,7 @@ def _watch_server(scheduler: Scheduler) -> None:
     def clear_and_record() -> None:
         clear()
         _history.needs_flush = False
+        _history.flushes += 1
 
     pool.clear = clear_and_record
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from kvorum.client import KeyExtras, MediaHash
 from kvorum.client.engines.shared.model_files import digest
-from kvorum.client.engines.vllm import releases
+from kvorum.client.engines.vllm import identity, releases
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.provenance.media import MediaDigests
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
@@ -24,7 +24,13 @@ def request_keys(
 ) -> RequestKeys:
     """Return the keys of the engine in this process."""
     video_loader = getattr(releases.envs(), "VLLM_VIDEO_LOADER_BACKEND", _VIDEO_LOADER)
-    return RequestKeys(vllm_config, bypass_reason, video_loader, trusts_media_ids=trusts_media_ids)
+    return RequestKeys(
+        vllm_config,
+        bypass_reason,
+        video_loader,
+        processors=identity.processors(vllm_config),
+        trusts_media_ids=trusts_media_ids,
+    )
 
 
 class RequestKeys:
@@ -44,6 +50,7 @@ class RequestKeys:
         bypass_reason: str | None = None,
         video_loader: str = _VIDEO_LOADER,
         *,
+        processors: str = "",
         trusts_media_ids: bool = False,
     ) -> None:
         self._bypass_reason = bypass_reason
@@ -56,6 +63,7 @@ class RequestKeys:
         self._digests = MediaDigests()
         # Such a connector supplies an encoder's output by its identifier.
         self._has_remote_encoder = getattr(vllm_config, "ec_transfer_config", None) is not None
+        self._processors = processors
         self._decoder = _decoder_settings(media, video_loader)
         lora = vllm_config.lora_config
         self._adapts_encoder = bool(lora and lora.enable_tower_connector_lora)
@@ -65,14 +73,16 @@ class RequestKeys:
     def identify_media(self, items: Sequence[Any]) -> list[str]:
         """Return the identity of each of a request's `mm_features`, or `UNKNOWN`. It blocks."""
         if self.trusts_media_ids:
-            return [digest(item.identifier, *self._decoder) for item in items]
+            return [digest(item.identifier, self._processors, *self._decoder) for item in items]
         if self._has_remote_encoder:
             return [UNKNOWN] * len(items)
         try:
-            return [self._digests.of(item) for item in items]
+            contents = [self._digests.of(item) for item in items]
         except Exception:  # noqa: BLE001  # raising it in the scheduler would stop the engine
             _LOG.exception("Kvorum cannot read a request's media")
             return [UNKNOWN] * len(items)
+        # An encoder may also read the processors' files, and so give equal tensors other KV.
+        return [one if one == UNKNOWN else digest(one, self._processors) for one in contents]
 
     def obstacle(self, request: Request, adapter: str, media: Sequence[str]) -> str | None:
         """Return why the KV of this request cannot be identified, although that of others can."""
