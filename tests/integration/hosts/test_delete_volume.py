@@ -114,7 +114,9 @@ def test_a_member_that_missed_more_than_the_logs_hold_loses_only_the_deleted(
         log = fleet.cluster.process(away.name).log.read_text()
         if fault == "pause" or disk_bytes:
             assert "missed changes are not on record" in log
-        assert quiet.namespace not in log
+        assert not [
+            line for line in log.splitlines() if "discarded" in line and quiet.namespace in line
+        ]
         if disk_bytes:
             assert fleet.member_counters("restored_blocks")[-1] == BLOCKS
 

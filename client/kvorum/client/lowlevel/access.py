@@ -57,7 +57,7 @@ async def copy_to_home(
     client: Client, meta: ClusterMetadata, blocks: Sequence[LocatedBlock], deadline: float
 ) -> Sequence[int]:
     """Have the home copy and lease a `copy_window`; see `RemoteHits.copy`. On the client's loop."""
-    remote_hits = client.core.operations.remote_hits
+    remote_hits = client.core.use().remote_hits
     return await remote_hits.copy(meta, blocks, limits.LEASE_S_DEFAULT, deadline)
 
 
@@ -65,4 +65,4 @@ async def delete(
     client: Client, keys: KnownKeys, first_block: int = 0, unconfirmed: set[str] | None = None
 ) -> int:
     """Delete the blocks from `first_block` on; see `BlockOps.delete`. On the client's loop."""
-    return await client.core.operations.delete(keys, None, first_block, unconfirmed)
+    return await client.core.use().delete(keys, None, first_block, unconfirmed)
