@@ -61,7 +61,7 @@ def computation(
         values["max_model_len"] = context_tokens
     if files:
         values["files"] = named_digest(files)
-    if code := code_digest(filter(_computes_fields, type(config).__mro__)):
+    if code := code_digest(one for one in type(config).__mro__ if _computes_fields(one)):
         values["config_code"] = code
     return values
 
@@ -139,9 +139,10 @@ def _imported_files(source: Path, package: str) -> Iterator[Path]:
             starts, names = roots, [alias.name for alias in node.names]
         else:
             continue
+        is_relative = isinstance(node, ast.ImportFrom) and node.level > 0
         for name in names:
             parts = [part for part in name.split(".") if part]
-            is_own = parts[:1] == [package] or getattr(node, "level", 0)
+            is_own = is_relative or parts[:1] == [package]
             if starts and parts and is_own:
                 path = starts[0].joinpath(*parts)
                 yield from filter(Path.is_file, (path.with_suffix(".py"), path / "__init__.py"))

@@ -109,7 +109,7 @@ def deviations(model: Model, snapshot: Snapshot, fingerprint: Fingerprint) -> di
 
 def _foreign_code(base: Model, snapshot: Snapshot) -> set[Hashable]:
     """Return the remote code, subclasses, patches and attention functions that a model runs."""
-    classes = set(map(type, snapshot.modules.values()))
+    classes: set[Any] = set(map(type, snapshot.modules.values()))
     functions = {one.forward for one in classes}
     functions.add(transformers.AttentionInterface().get(text_config(base)._attn_implementation))  # noqa: SLF001
     patches = {one for one in functions if one and package_of(one) not in _KNOWN_PACKAGES}

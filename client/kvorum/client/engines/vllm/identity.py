@@ -248,27 +248,6 @@ def _quantization_files(vllm_config: Any) -> list[Path]:
     return model_files.quantization_files(directory)
 
 
-def processors(vllm_config: Any) -> str:
-    """Identify the files that turn media into KV; empty for a text model.
-
-    It is part of the key of each item instead of the fingerprint, so that engines with different
-    processors still share the KV of text.
-
-    Raises:
-        FingerprintError: a file cannot be read.
-    """
-    model = vllm_config.model_config
-    if not model.multimodal_config:
-        return ""
-    # Not in --download-dir, which is only for the weights.
-    files = model_files.media_files(weights.locate(model.model, model.revision))
-    identity = digest(model_identity.named_digest(files))
-    if weights.changed_since_start(vllm_config, files):
-        _LOG.warning("the processors' files changed while vLLM started, so media are not shared")
-        return secrets.token_hex(32)
-    return identity
-
-
 def _encoder_settings(media: Any) -> dict[str, Any]:
     """Return further options that change the KV of media. Omitting defaults keeps namespaces."""
     settings = {}

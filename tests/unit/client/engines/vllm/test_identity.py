@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.client.engines.vllm import identity
+from kvorum.client.engines.vllm.provenance.media import processors_identity
 
 
 def engine_config(directory, fields=None, *, non_causal=False, **options):
@@ -90,9 +91,9 @@ def test_processors_are_identified_by_files_that_the_engine_has_read(tmp_path):
     config = engine_config(tmp_path, multimodal_config=object())
     file = tmp_path / "preprocessor_config.json"
     file.write_text('{"image_mean": 0.5}')
-    before = identity.processors(config)
-    assert identity.processors(config) == before
+    before = processors_identity(config)
+    assert processors_identity(config) == before
     file.write_text('{"image_mean": 0.25}')
-    assert identity.processors(config) != before
+    assert processors_identity(config) != before
     config.instance_id = 0
-    assert identity.processors(config) != identity.processors(config)
+    assert processors_identity(config) != processors_identity(config)

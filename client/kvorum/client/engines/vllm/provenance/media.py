@@ -10,18 +10,45 @@ from __future__ import annotations
 import hashlib
 import importlib
 import itertools
+import logging
+import secrets
 import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import numpy as np
 
+from kvorum.client.engines.shared import model_files, model_identity
+from kvorum.client.engines.vllm import weights
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
+
+_LOG: Final = logging.getLogger("vllm.kvorum")
 
 _IDENTIFIERS_MAX: Final = 131_072
 """About 20 MB. Half of them are far more than vLLM's encoder cache holds."""
 _SHARED_MEMORY_FIELD: Final = "address"
 """An item that has it is only a handle, as with `--mm-processor-cache-type shm`."""
+
+
+def processors_identity(vllm_config: Any) -> str:
+    """Identify the files that turn media into KV; empty for a text model.
+
+    It is part of the key of each item instead of the fingerprint, so that engines with different
+    processors still share the KV of text.
+
+    Raises:
+        FingerprintError: a file cannot be read.
+    """
+    model = vllm_config.model_config
+    if not model.multimodal_config:
+        return ""
+    # Not in --download-dir, which is only for the weights.
+    files = model_files.media_files(weights.locate(model.model, model.revision))
+    identity = model_files.digest(model_identity.named_digest(files))
+    if weights.changed_since_start(vllm_config, files):
+        _LOG.warning("the processors' files changed while vLLM started, so media are not shared")
+        return secrets.token_hex(32)
+    return identity
 
 
 class _UnreadableError(Exception):

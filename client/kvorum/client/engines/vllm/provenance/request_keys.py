@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from kvorum.client import KeyExtras, MediaHash
 from kvorum.client.engines.shared.model_files import digest
-from kvorum.client.engines.vllm import identity, releases
+from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.provenance.media import MediaDigests
+from kvorum.client.engines.vllm.provenance.media import MediaDigests, processors_identity
 from kvorum.client.engines.vllm.provenance.origins import UNKNOWN
 from kvorum.core.errors import FingerprintError
 
@@ -28,7 +28,7 @@ def request_keys(
         vllm_config,
         bypass_reason,
         video_loader,
-        processors=identity.processors(vllm_config),
+        processors=processors_identity(vllm_config),
         trusts_media_ids=trusts_media_ids,
     )
 
