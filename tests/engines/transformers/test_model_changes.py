@@ -1,6 +1,9 @@
 """Every change to the KV changes the keys or bypasses the cache; other changes keep hits."""
 
+import functools
+import io
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -65,6 +68,90 @@ def test_a_patched_class_shares_nothing_with_the_original(serve, monkeypatch, be
     reused(generator)
     monkeypatch.setattr(type(mlp(model)), "forward", lambda _, x: x)
     assert reused(serve(model) if before == "generator" else generator, make_prompt(60)) == 0
+
+
+class Scaled(torch.nn.Module):
+    def __init__(self, holder, read):
+        super().__init__()
+        self._holder, self._read = holder, read
+
+    def forward(self, x):
+        return x * self._read(self._holder)
+
+
+SETTINGS = {}
+
+
+def scale_in_a_closure(layer, scale):
+    original = layer.forward
+    layer.forward = functools.wraps(original)(lambda x: original(x) * scale)
+
+
+def scale_in_a_global(layer, scale):
+    SETTINGS["scale"] = scale
+    layer.forward = lambda x: x * SETTINGS["scale"]
+
+
+def scale_in_an_attribute(hold, read):
+    return lambda layer, scale: setattr(layer, "act_fn", Scaled(hold(scale), read).eval())
+
+
+SCALINGS = {
+    "closure": scale_in_a_closure,
+    "global": scale_in_a_global,
+    "dict": scale_in_an_attribute(lambda scale: {"by": scale}, lambda one: one["by"]),
+    "object": scale_in_an_attribute(lambda scale: SimpleNamespace(by=scale), lambda one: one.by),
+    "tensor": scale_in_an_attribute(torch.tensor, lambda one: one),
+}
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("place", SCALINGS)
+def test_the_state_of_custom_code_counts(serve, place):
+    def reused_with(scale):
+        model = make_model()
+        SCALINGS[place](mlp(model), scale)
+        return reused(serve(model))
+
+    assert [reused_with(scale) for scale in (2.0, 3.0, 2.0)] == [0, 0, 32]
+
+
+@pytest.mark.smoke
+def test_custom_state_that_changes_or_is_hidden_bypasses_the_cache(serve):
+    changed, hidden = make_model(), make_model()
+    scale_in_a_global(mlp(changed), 2.0)
+    generator = serve(changed)
+    reused(generator)
+    SETTINGS["scale"] = 3.0
+    assert reused(generator) == 0
+
+    mlp(hidden).act_fn = Scaled(io.StringIO("2"), lambda file: float(file.getvalue())).eval()
+    generator = serve(hidden)
+    assert [reused(generator) for _ in range(2)] == [0, 0]
+
+
+@pytest.mark.smoke
+def test_a_subclass_of_a_model_shares_with_its_replicas(serve):
+    class Own(transformers.LlamaForCausalLM):
+        pass
+
+    def own_model():
+        model = make_model()
+        model.__class__ = Own
+        return model
+
+    first = serve(own_model())
+    assert [reused(first), reused(first), reused(serve(own_model()))] == [0, 32, 32]
+
+
+@pytest.mark.smoke
+def test_a_buffer_that_is_not_saved_with_the_weights_counts(serve):
+    def reused_with(scale):
+        model = make_model()
+        mlp(model).register_buffer("scale", torch.tensor(scale), persistent=False)
+        return reused(serve(model))
+
+    assert [reused_with(scale) for scale in (2.0, 3.0, 2.0)] == [0, 0, 32]
 
 
 @pytest.mark.smoke

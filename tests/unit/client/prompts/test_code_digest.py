@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from kvorum.client.prompts import code_digest
+from kvorum.client.prompts import code_walk
 from kvorum.client.prompts.code_digest import CodeDigest
 
 # Two programs differ in the text that replaces @. Files after the first start with "# NAME".
@@ -44,6 +44,8 @@ class Settings(pydantic.BaseModel): url: str = '@'
 def tool(): return Settings().url""",
     "array": "import numpy\nA = numpy.array(['@'])\ndef tool(): return A[0]",
     "globals": "URL = '@'\ndef tool(): return globals()['URL']",
+    "docstring": "def f(): pass\nf.__doc__ = '@'\ndef tool(): return f.__doc__",
+    "class docstring": "class A:\n  '@'\ndef tool(): return A.__doc__",
     "module": "import config\ndef tool(): return config.URL\n# config\nURL = '@'",
     "whole module": "import config\ndef tool(): return vars(config)\n# config\nURL = '@'",
     "late import": "def tool():\n  from config import URL\n  return URL\n# config\nURL = '@'",
@@ -114,6 +116,10 @@ def test_only_replicas_agree(load, kind, caplog):
     "source",
     [
         "import os\ndef tool(): return os.environ['SHOP_URL']",
+        "import os\ndef get(x): return os.environ['SHOP_' + x]\ndef tool(): return get('URL')",
+        "from os import getenv\ndef tool(): return getenv('shop_url'.upper())",
+        "from os import environ as env\ndef tool(name='URL'): return env[f'SHOP_{name}']",
+        "import os\ndef tool(): return os.path.expandvars('$SHOP_URL')",
         "import io, os\ndb = io.StringIO(os.getenv('SHOP_URL'))\ndef tool(): return db.getvalue()",
     ],
 )
@@ -123,6 +129,47 @@ def test_an_environment_variable_counts(load, monkeypatch, source):
         monkeypatch.setenv("SHOP_URL", url)
         digests.append(digest_of(load(source)))
     assert digests[0] == digests[2] != digests[1]
+
+
+@pytest.mark.parametrize(
+    "read",
+    ["os.environ['A']", "os.environ.get('A', 1)", "os.getenv('A', default)", "'A' in os.environ"],
+)
+def test_other_environment_variables_do_not_count(load, monkeypatch, read):
+    digests = []
+    for host in "ab":
+        monkeypatch.setenv("POD_NAME", host)
+        digests.append(digest_of(load(f"import os\ndef tool(default=0): return {read}")))
+    assert digests[0] == digests[1]
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "user = contextvars.ContextVar('user')\nlogin = user.set\ndef tool(): return user.get()",
+        "state = threading.local()\ndef login(x): state.user = x\ndef tool(): return state.user",
+        "class State: user = ''\ndef login(x): State.user = x\ndef tool(): return State.user",
+        # A library's object that holds the variable, as Flask's `request` does.
+        """request = logging.__spec__.__class__('request', contextvars.ContextVar('user'))
+login = request.loader.set
+def tool(): return request""",
+    ],
+)
+def test_the_current_user_counts(load, source):
+    program, digests = load(f"import contextvars, logging, threading\n{source}"), []
+    for user in ("ann", "bob", "ann"):
+        program.login(user)
+        digests.append(digest_of(program))
+    assert digests[0] == digests[2] != digests[1]
+
+
+def test_a_context_with_hidden_state_is_never_reused(load, caplog):
+    source = """import contextvars, io
+request = contextvars.ContextVar('request', default=io.StringIO())
+def tool(): return request.get().read()"""
+    program = load(source)
+    assert digest_of(program) != digest_of(program)
+    assert "not reused" in caplog.text
 
 
 def test_what_the_function_does_not_read_does_not_count(load):
@@ -155,13 +202,16 @@ def test_the_class_of_an_argument_counts(load):
     "source",
     [
         "db = [0] * 1000",
+        "import importlib\ndef db(): return importlib.import_module('config')",
+        "import sys\ndef db(): return sys.modules['config']",
+        "class Plugin: pass\ndef db(): return Plugin.__subclasses__()",
         "db = object()\ndel __file__",
         "import io\ndef connect(url):\n  global db\n  db = io.StringIO(url)\nconnect('a')",
         "db = None\nimport program\nprogram.db = object()",
     ],
 )
 def test_what_cannot_be_described_is_not_shared(load, monkeypatch, caplog, source):
-    monkeypatch.setattr(code_digest, "VALUES_MAX", 1000)
+    monkeypatch.setattr(code_walk, "VALUES_MAX", 1000)
     source += "\ndef tool(): return db"
     program = load(source)
     assert digest_of(program) == digest_of(program) != digest_of(load(source))

@@ -18,7 +18,7 @@ from typing import Any, Final
 from kvorum.client.engines.shared.model_files import files_digest
 from kvorum.core.errors import FingerprintError
 
-_REMOTE_CODE: Final = "transformers_modules"
+REMOTE_CODE: Final = "transformers_modules"
 """The package into which transformers imports the code of a model's repository."""
 
 _CONFIG_IGNORED: Final = ("_name_or_path", "name_or_path", "_commit_hash", "transformers_version")
@@ -55,7 +55,7 @@ def computation(
     Raises:
         FingerprintError: a file cannot be read.
     """
-    fields = _without_paths(config.to_dict())
+    fields = without_paths(config.to_dict())
     values = {**options, "config": fields}
     if "long_factor" in str(fields):  # LongRoPE selects its factors by the maximum length
         values["max_model_len"] = context_tokens
@@ -71,9 +71,10 @@ def named_digest(files: Sequence[Path]) -> list[str]:
     return [*(file.name for file in files), files_digest(files)]
 
 
-def _without_paths(config: Mapping[Any, Any]) -> dict[str, Any]:
+def without_paths(config: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return a configuration's fields, except those that say where and by what it was loaded."""
     return {
-        str(name): _without_paths(value) if isinstance(value, Mapping) else value
+        str(name): without_paths(value) if isinstance(value, Mapping) else value
         for name, value in config.items()
         if name not in _CONFIG_IGNORED
     }
@@ -81,7 +82,7 @@ def _without_paths(config: Mapping[Any, Any]) -> dict[str, Any]:
 
 def _computes_fields(config_class: type) -> bool:
     """Return whether remote code gives a configuration values that `to_dict` does not show."""
-    is_remote = package_of(config_class) == _REMOTE_CODE
+    is_remote = package_of(config_class) == REMOTE_CODE
     return is_remote and any(isinstance(one, property) for one in vars(config_class).values())
 
 
@@ -99,7 +100,7 @@ def foreign_classes(classes: Iterable[type], known_packages: Collection[str]) ->
 def engine_code(model: Any, engine_package: str) -> str:  # noqa: ANN401  # a torch module
     """Identify the remote code or the plug-in of a serving engine's model; empty without any."""
     # Not every foreign layer: those of kernel libraries differ between hosts that share KV.
-    remote = [type(layer) for layer in model.modules() if package_of(type(layer)) == _REMOTE_CODE]
+    remote = [type(layer) for layer in model.modules() if package_of(type(layer)) == REMOTE_CODE]
     known = (engine_package, "torch", "transformers")
     return code_digest(foreign_classes([type(model), *remote], known))
 

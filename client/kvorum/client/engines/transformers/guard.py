@@ -8,6 +8,7 @@ Any other change to the model after the guard was created bypasses the cache.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 import math
@@ -22,8 +23,8 @@ import torch
 import transformers
 
 from kvorum.client.buffers.weights import checksums, tensors_checksum, versions
-from kvorum.client.engines.shared.model_identity import code_digest, foreign_classes, package_of
-from kvorum.client.engines.transformers import identity, rope
+from kvorum.client.engines.shared.model_identity import code_digest
+from kvorum.client.engines.transformers import custom_code, identity, rope
 from kvorum.client.engines.transformers.kv_cache import Model, base_model, text_config
 from kvorum.client.engines.transformers.snapshot import WRAPPED, Snapshot
 from kvorum.core.errors import FingerprintError
@@ -56,7 +57,6 @@ _HARMLESS_PEFT_FIELDS: Final = frozenset(
     {"auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"}
 )
 _ADAPTER_DIGESTS_MAX: Final = 1024
-_KNOWN_PACKAGES: Final = ("torch", "transformers")
 _OBSERVERS: Final = ("transformers.", "kvorum.client.engines.")
 """Packages whose forward hooks do not change the KV."""
 
@@ -90,7 +90,7 @@ def deviations(model: Model, snapshot: Snapshot, fingerprint: Fingerprint) -> di
     """Return what separates `model` from the reference of `fingerprint`; empty if nothing does."""
     base, fields = snapshot.modules[""], config_fields(model)
     found: dict[str, Any] = {}
-    if code := code_digest(_foreign_code(base, snapshot)):
+    if code := custom_code.source_digest(snapshot):
         found["code"] = code
     try:
         found |= _module_edits(base, snapshot)
@@ -105,15 +105,6 @@ def deviations(model: Model, snapshot: Snapshot, fingerprint: Fingerprint) -> di
     except Exception as error:  # noqa: BLE001  # constructors of any model; separate keys are safe
         _LOG.debug("no reference configuration: %r", error)
     return found | {"config": fields, "transformers": transformers.__version__}
-
-
-def _foreign_code(base: Model, snapshot: Snapshot) -> set[Hashable]:
-    """Return the remote code, subclasses, patches and attention functions that a model runs."""
-    classes: set[Any] = set(map(type, snapshot.modules.values()))
-    functions = {one.forward for one in classes}
-    functions.add(transformers.AttentionInterface().get(text_config(base)._attn_implementation))  # noqa: SLF001
-    patches = {one for one in functions if one and package_of(one) not in _KNOWN_PACKAGES}
-    return patches | foreign_classes(classes, _KNOWN_PACKAGES)
 
 
 def _is_from_hub(base: Model) -> bool:
@@ -150,6 +141,10 @@ def _module_edits(base: Model, snapshot: Snapshot) -> dict[str, Any]:
         if snapshot.attributes.get(name) != value
     }
     for path, module in snapshot.modules.items():
+        # The checksum of the weights omits these, such as the scale of Gemma's embeddings.
+        unsaved = () if hasattr(module, "rope_type") else module._non_persistent_buffers_set  # noqa: SLF001
+        for name in snapshot.tensors.keys() & {path + name for name in unsaved}:
+            edits[name] = tensors_checksum({name: snapshot.tensors[name]})
         if forward := snapshot.attributes.get(f"{path}forward"):
             name = getattr(forward, "__qualname__", "replaced")
             if name != type(module).forward.__qualname__:  # not merely wrapped, as by accelerate
@@ -170,6 +165,13 @@ def _module_edits(base: Model, snapshot: Snapshot) -> dict[str, Any]:
 
 class UncacheableError(Exception):
     """The request must run without the cache; the message is the reason."""
+
+
+def _custom_state(snapshot: Snapshot) -> str:
+    try:
+        return custom_code.state_digest(snapshot)
+    except Exception as error:  # reading a program's objects can run any code
+        raise UncacheableError("custom code reads state that cannot be identified") from error
 
 
 class ModelGuard:
@@ -200,6 +202,11 @@ class ModelGuard:
         self._checksums = checksums(snapshot.tensors)
         self._versions: dict[str, Hashable] = {}
         self._deviations = deviations(model, snapshot, fingerprint)
+        self._custom_state: str | None = None
+        with contextlib.suppress(UncacheableError):  # then every request gets that error
+            self._custom_state = _custom_state(snapshot)
+        if self._custom_state:
+            self._deviations["custom state"] = self._custom_state
         if not identity.has_revision(model, fingerprint.weights_revision, self._checksums):
             self._deviations["weights"] = tensors_checksum(snapshot.tensors)
         self._adapter_digests: dict[str, str] = {}
@@ -227,6 +234,8 @@ class ModelGuard:
             raise UncacheableError("an earlier request stretched the rotary embedding")
         if snapshot.attributes != self._attributes or config_fields(self._model) != self._config:
             raise UncacheableError("the configuration changed since the model was connected")
+        if _custom_state(snapshot) != self._custom_state:
+            raise UncacheableError("the state of custom code changed since the model was connected")
         current = versions(snapshot.tensors)
         if (self._verify_weights and not quick) or current != self._versions:
             if checksums(snapshot.tensors) != self._checksums:

@@ -21,6 +21,11 @@ _IGNORED_ATTRIBUTES: Final = re.compile(
 _SCALARS: Final = (bool, int, float, str, type(None))
 
 
+def is_ignored_attribute(name: str) -> bool:
+    """Return whether an attribute of one of transformers' modules leaves the KV unchanged."""
+    return _IGNORED_ATTRIBUTES.fullmatch(name) is not None
+
+
 class Snapshot:
     """The modules of a model, named as they would be without PEFT layers.
 
@@ -61,7 +66,7 @@ class Snapshot:
         derived = rope.depends_on_length(state.get("rope_type"))
         for name, value in {**state, **state["_parameters"], **state["_buffers"]}.items():
             if isinstance(value, _SCALARS):
-                if not _IGNORED_ATTRIBUTES.fullmatch(name):
+                if not is_ignored_attribute(name):
                     self.attributes[path + name] = value
             elif isinstance(value, torch.Tensor) and name != "rope_deltas":
                 if not derived or "original" in name:

@@ -28,7 +28,7 @@ from kvorum.client.prompts.records import hashed_name, identifier
 from kvorum.client.prompts.semantic.embedder import DEFAULT_MODEL, Embedder
 from kvorum.client.prompts.semantic.index import RECORD, distance_limit, signature_of
 from kvorum.client.prompts.semantic.log import IndexLog
-from kvorum.client.prompts.semantic.mentions import sets_text_task
+from kvorum.client.prompts.semantic.mentions import asks_for_answers, sets_text_task
 from kvorum.client.prompts.semantic.verifier import Verifier
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.users import file_value
@@ -278,9 +278,9 @@ class SemanticCache:
         params = scope.get("params") or {}
         user = identifier(scope.get("user"))
         equal = [model, _fields(params), _exact(scope.get("context")), _exact(user)]
-        messages = [_fields(message) for message in messages]
         is_embeddable = 0 < len(text) <= TEXT_CHARS_MAX and not _SURROGATE.search(text)
-        if self._verifier and _uses_wording(params, [messages, equal]):
+        earlier, messages = messages[:-1], [_fields(message) for message in messages]
+        if self._verifier and _uses_wording(params, earlier, [messages, equal]):
             is_embeddable = False
         vector = self._embed(text) if is_embeddable else None
         if vector is None:
@@ -336,9 +336,12 @@ def _split_prompt(prompt: object) -> tuple[str, list[Any]]:
     return "", [*earlier, last]  # a tool result or an image must be equal
 
 
-def _uses_wording(params: object, scope: object) -> bool:
+def _uses_wording(params: object, earlier: list[Any], scope: object) -> bool:
     """Return whether the response may depend on the prompt's characters, whatever it means."""
     if isinstance(params, Mapping) and any(map(params.get, _CONTINUING)):
+        return True
+    # The first message is the system prompt, or else a turn that may be an example of a task.
+    if earlier and not asks_for_answers(_to_json(earlier[0], "prompt", ensure_ascii=False)):
         return True
     return sets_text_task(_to_json(scope, "prompt or scope", ensure_ascii=False))
 

@@ -44,6 +44,24 @@ _MENTION: Final = re.compile(
 )
 
 
+_TEXT_TASK: Final = re.compile(
+    "|".join(
+        [
+            *_TASKS,
+            rf"\b(?:{'|'.join(_STEMS)})",
+            r"\b(?:repeat|echo|convert|count|slug|(?:upper|lower).?case|checksum|hash|tradu[cisz])",
+            r"\b(?:each|every|user'?s?'?|their|incoming) (?:message|text|input|sentence|prompt)",
+            "重复|复述|转换|字数|拼音|原样",
+        ]
+    )
+)
+_ANSWERING: Final = re.compile(
+    r"\b(?:assistant|answer|help|support|question|advi[cs]|expert|agent|chatbot|brief|concise)"
+    "|助手|助理|客服|回答|解答|简洁|简短"
+)
+"""Words of instructions for a model that answers questions."""
+
+
 def mentions_wording(prompt: str) -> bool:
     """Return whether a prompt may ask about words, as "What rhymes with big?" does."""
     return _MENTION.search(prompt.lower()) is not None
@@ -51,5 +69,12 @@ def mentions_wording(prompt: str) -> bool:
 
 def sets_text_task(instructions: str) -> bool:
     """Return whether instructions may make a prompt the text to work on, as a translator's do."""
-    lowered = instructions.lower()
-    return any(task in lowered for task in _TASKS)
+    return _TEXT_TASK.search(instructions.lower()) is not None
+
+
+def asks_for_answers(instructions: str) -> bool:
+    """Return whether a system prompt is known to make a prompt a question or a request.
+
+    Any other may set a task that works on the text: no list has them all, in all languages.
+    """
+    return _ANSWERING.search(instructions.lower()) is not None

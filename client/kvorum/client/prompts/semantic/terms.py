@@ -120,7 +120,12 @@ def _terms(text: str, lexicon: Lexicon) -> list[Term]:
         terms.append(term)
         written.append(" ".join(words[position : position + count]))
         position += count
-    return [_in_context(terms, at, written[at]) for at in range(len(terms))]
+    found = [_in_context(terms, at, written[at]) for at in range(len(terms))]
+    # A prompt with two spellings of one term may ask which is right: "Is it 5 km or five km?"
+    spellings = set(zip((term.text for term in found), written, strict=True))
+    if len(spellings) > len({term.text for term in found}):
+        found.append(Term(f"={text}", "verbatim"))
+    return found
 
 
 def _in_context(terms: list[Term], at: int, written: str) -> Term:

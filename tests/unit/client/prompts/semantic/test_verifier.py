@@ -218,3 +218,9 @@ def test_any_text_is_accepted_for_itself_and_verdicts_are_symmetric(first, secon
         accepted = verifier.difference(first, second) is None
         assert accepted == (verifier.difference(second, first) is None)
         assert not accepted or verifier.key(first) == verifier.key(second)
+
+
+def test_two_spellings_of_one_quantity_keep_their_order():
+    first, second = "Is it 5 km or five kilometres?", "Is it five kilometres or 5 km?"
+    assert Verifier().difference(first, second) == "wording"
+    assert Verifier().difference(first, first) is None
