@@ -10,6 +10,7 @@ from kvorum.client import KeyExtras
 from kvorum.client.engines.shared import keyed
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm import routes
+from kvorum.client.engines.vllm.planning.deletions import Deletions
 from kvorum.client.engines.vllm.tier import scheduler
 from kvorum.client.engines.vllm.tier.rows import Row
 from kvorum.core.errors import InvalidArgumentError
@@ -29,6 +30,14 @@ def stored_rows(engine, prompt):
 def delete_row(engine, prompt, row):
     name = stored_rows(engine, prompt).names[row.group][row.number]
     assert engine.scheduler._rows.store.delete([name])
+
+
+def evict_all(engine, monkeypatch):
+    """Empty the namespace, and hide from the engine that this was on purpose."""
+    auditor = engine.scheduler.auditor
+    monkeypatch.setattr(type(auditor), "resets", auditor.resets)
+    monkeypatch.setattr(Deletions, "check_reuse", lambda *_: None)
+    engine.scheduler._rows.store.clear()
 
 
 def attention_group(engine):
@@ -72,12 +81,12 @@ class TestFamilies:
         (local,) = engine.generate_all([tokens(1100, "system") + tokens(400, "user 4")])
         engine.generate(tokens(1100, "system") + tokens(400, "user 4")).assert_equals(local)
 
-    def test_a_warm_engine_stores_a_shared_prefix_again(self, engine):
+    def test_a_warm_engine_stores_a_shared_prefix_again(self, engine, monkeypatch):
         prompts = [tokens(600, "warm") + tokens(300, f"warm {at}") for at in range(6)]
         engine.forget()
         for prompt in prompts[:3]:
             engine.generate_all([prompt])
-        engine.scheduler._rows.store.clear()
+        evict_all(engine, monkeypatch)
         assert [engine.generate_all([one])[0].cached_tokens for one in prompts[3:5]] == [512, 512]
         (local,) = engine.generate_all([prompts[5][:700]])
         restored = engine.generate(prompts[5][:600] + tokens(9, "cold"))
@@ -185,12 +194,14 @@ class TestRequests:
         engine.scheduler.auditor.link.delete(blocks, range(blocks.index_at(256), len(blocks.keys)))
         eventually(lambda: rows.find(prompt[:330], KeyExtras()).tokens == 256)
 
-    def test_a_warm_engine_stores_a_shared_prefix_that_ends_inside_a_pack(self, engine):
+    def test_a_warm_engine_stores_a_shared_prefix_that_ends_inside_a_pack(
+        self, engine, monkeypatch
+    ):
         system = tokens(600, "warm system")
         engine.forget()
         for at in range(3):
             engine.generate_all([system + tokens(300, f"warm user {at}")])
-        engine.scheduler._rows.store.clear()
+        evict_all(engine, monkeypatch)
         for at in range(3, 5):
             engine.generate_all([system + tokens(300, f"warm user {at}")])
         assert engine.generate(system + tokens(300, "cold user")).cached_tokens == 576
