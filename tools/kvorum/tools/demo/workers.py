@@ -238,9 +238,10 @@ class WorkerServer:
 
     def _await_replicas(self, request: AwaitReplicas) -> ReplicaCount:
         tokens = self._prompts[request.question]
+        extras = self._generator.key_extras()
         deadline = time.monotonic() + request.timeout_s
         while True:
-            zones = min(len(block.zones) for block in self._client.stat(tokens))
+            zones = min(len(block.zones) for block in self._client.stat(tokens, extras=extras))
             if zones >= request.zones or time.monotonic() >= deadline:
                 return ReplicaCount(zones)
             time.sleep(_POLL_S)
