@@ -16,7 +16,8 @@ from vllm.model_executor import model_loader
 from vllm.model_executor.parameter import SharedWeightParameter
 
 from kvorum.client import KeyExtras, prompts
-from kvorum.client.engines.vllm import loaded_weights, weights
+from kvorum.client.engines.shared import model_files
+from kvorum.client.engines.vllm import loaded_weights
 from kvorum.client.engines.vllm.provenance import adapter_files
 from kvorum.client.engines.vllm.request_state import Phase
 from tests.engines.vllm.engine import metric, sampling, start
@@ -167,7 +168,7 @@ class TestAdapters:
     def test_the_keys_are_those_of_earlier_releases(self, engine, paths, lora, prompt):
         files = [Path(paths[0], f"adapter_{x}") for x in ("model.safetensors", "config.json")]
         engine.generate(prompt, lora=lora)
-        extras = KeyExtras(adapter=weights.files_digest(files))
+        extras = KeyExtras(adapter=model_files.files_digest(files))
         assert engine.scheduler.finder.find(prompt, extras).tokens == HIT
 
     def test_an_engine_that_applies_only_a_part_has_other_keys(self, engine, lora, monkeypatch):
