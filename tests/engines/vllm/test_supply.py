@@ -8,6 +8,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client
 from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.client.engines.vllm.waiting.prefetch import Prefetcher
 from tests.engines.vllm.engine import intercept, start
 from tests.engines.vllm.models import save_family, tokens
 from tests.integration.support.settling import eventually
@@ -91,6 +92,7 @@ def test_only_loaded_tokens_count_and_vllm_names_their_source(
                 fetches.append(True)
                 cluster.kill("host-0")
 
+        intercept(monkeypatch, "start", lose_holder, Prefetcher)
         intercept(monkeypatch, "fetch", lose_holder, Client)
         intercept(monkeypatch, "get", lose_holder, KeyedStore)
         assert check(lost, {})["local_compute"] == PROMPT
