@@ -269,7 +269,7 @@ def test_a_model_for_which_vllm_turns_prefix_caching_off_bypasses_the_cache(
         ({"endpont": "x"}, {}, InvalidArgumentError, "option 'endpont'.*did you mean endpoints"),
         ({"memory_bytes": "1MiB"}, {"block_size": 1024}, InvalidArgumentError, "at least 2097152"),
         ({"route": "direct", "canonical_layout": True}, {}, InvalidArgumentError, "auto or tier"),
-        ({"route": "teir"}, {}, InvalidArgumentError, "auto, direct or tier"),
+        ({"route": "teir"}, {}, InvalidArgumentError, "one of auto, direct, tier"),
         (
             {"route": "tier", "cpu_bytes_to_use": "64KiB"},
             {},
