@@ -92,8 +92,7 @@ def test_only_loaded_tokens_count_and_vllm_names_their_source(
                 fetches.append(True)
                 cluster.kill("host-0")
 
-        intercept(monkeypatch, "start", lose_holder, Prefetcher)
-        intercept(monkeypatch, "fetch", lose_holder, Client)
-        intercept(monkeypatch, "get", lose_holder, KeyedStore)
+        for owner, method in ((Prefetcher, "start"), (Client, "fetch"), (KeyedStore, "get")):
+            intercept(monkeypatch, method, lose_holder, owner)
         assert check(lost, {})["local_compute"] == PROMPT
         assert fetches
