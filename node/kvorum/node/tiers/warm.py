@@ -6,8 +6,8 @@ A namespace's codec policy says which blocks:
     auto       the next eviction victims, while the arena is nearly full
     raw        none, except in *compaction*, which takes the colder half of all namespaces
 
-Encoding runs in threads, mostly without the GIL. It pauses for a namespace whose measured savings
-are too small. A reader never sees the result, because `Promoter` decodes it first.
+Encoding runs in threads, mostly without the GIL. `SavingsTracker` limits what it spends on blocks
+that do not compress. A reader never sees the result, because `Promoter` decodes it first.
 """
 
 from __future__ import annotations
@@ -78,9 +78,10 @@ class WarmSettings:
         stop_below: arena usage below which it stops.
         compact_above: arena usage above which compaction runs, if it is on.
         compact_idle_s: time without use after which a block that has had a hit may be taken.
-        gain_min: fraction of bytes that encoding must save, per block and per namespace.
-        sample_bytes: raw bytes over which a namespace's savings are measured.
-        retry_s: pause for a namespace whose savings are too small.
+        gain_min: fraction of bytes that encoding must save of a block.
+        futile_bytes_max: raw bytes that a namespace may encode in a row without such a gain.
+            The default covers the samples of 8,192 blocks, a prompt of a million tokens.
+        futile_bytes_s: the rate at which it encodes after that, until a block compresses.
         round_bytes_max: raw bytes per round and thread.
         round_blocks_max: blocks per round.
         period_s: interval between checks of arena usage.
@@ -92,8 +93,8 @@ class WarmSettings:
     compact_above: float = setting(0.50, NUMBER, 0, below=1)
     compact_idle_s: float = setting(10.0, DURATION, above=0, high=86_400)
     gain_min: float = setting(0.10, NUMBER, 0, below=1)
-    sample_bytes: int = setting(16 * _MIB, SIZE, 1)
-    retry_s: float = setting(600.0, DURATION, above=0, high=86_400)
+    futile_bytes_max: int = setting(256 * _MIB, SIZE, 1)
+    futile_bytes_s: int = setting(_MIB, SIZE, 1)
     round_bytes_max: int = setting(16 * _MIB, SIZE, 1)
     round_blocks_max: int = setting(64, INTEGER, 1)
     period_s: float = setting(0.5, DURATION, above=0, high=86_400)
@@ -120,13 +121,27 @@ class MemoryPressure:
 
 
 class SavingsTracker:
-    """Measures one namespace's compression savings and pauses it if they are too small."""
+    """Limits the work that one namespace wastes on blocks that do not compress.
+
+    After such a block, a small sample of each next one decides whether it is encoded. So even a
+    long prompt is passed over quickly. Only a run that wastes `futile_bytes_max` is slowed down,
+    and the first block that compresses ends that.
+    """
 
     def __init__(self, settings: WarmSettings) -> None:
         self._settings = settings
-        self._raw_bytes = 0
-        self._saved_bytes = 0
+        self._futile_bytes = 0
         self._paused_until_s = 0.0
+
+    @property
+    def needs_sample(self) -> bool:
+        """Whether the last block did not compress."""
+        return self._futile_bytes > 0
+
+    @property
+    def is_throttled(self) -> bool:
+        """Whether no block has compressed for long."""
+        return self._futile_bytes > self._settings.futile_bytes_max
 
     def is_enabled(self, now_s: float) -> bool:
         """Return whether to encode more."""
@@ -136,15 +151,22 @@ class SavingsTracker:
         """Return whether encoding saved enough to keep the encoded block."""
         return encoded_bytes <= raw_bytes * (1.0 - self._settings.gain_min)
 
-    def record(self, now_s: float, raw_bytes: int, encoded_bytes: int) -> None:
-        """Record a block's sizes, and re-evaluate the namespace after each full sample."""
-        self._raw_bytes += raw_bytes
-        self._saved_bytes += max(raw_bytes - encoded_bytes, 0)
-        if self._raw_bytes < self._settings.sample_bytes:
-            return
-        if self._saved_bytes < self._settings.gain_min * self._raw_bytes:
-            self._paused_until_s = now_s + self._settings.retry_s
-        self._raw_bytes = self._saved_bytes = 0
+    def may_save(self, raw_bytes: int, encoded_bytes: int) -> bool:
+        """Return whether a sample's block is worth a try. A sample compresses a little worse."""
+        return encoded_bytes <= raw_bytes * (1.0 - self._settings.gain_min / 2)
+
+    def record_saving(self) -> None:
+        """Record a block that compresses."""
+        self._futile_bytes = 0
+        self._paused_until_s = 0.0
+
+    def record_futile(self, now_s: float, raw_bytes: int) -> None:
+        """Record that a block or its sample, of `raw_bytes`, was encoded to no effect."""
+        was_throttled = self.is_throttled
+        self._futile_bytes += raw_bytes
+        if was_throttled:
+            pause_s = raw_bytes / self._settings.futile_bytes_s
+            self._paused_until_s = max(self._paused_until_s, now_s) + pause_s
 
 
 @dataclass(slots=True)
@@ -228,7 +250,8 @@ class WarmTier:
     def lossless(self) -> list[NamespaceId]:
         """Return the namespaces whose new blocks are being compressed."""
         self._refresh_namespaces(includes_raw=self._includes_raw)
-        return self._enabled(CodecPolicy.LOSSLESS)
+        names = self._enabled(CodecPolicy.LOSSLESS)
+        return [name for name in names if not self._namespaces[name].gain.is_throttled]
 
     def status(self) -> dict[str, int]:
         """Return the counters and the current savings by name."""
@@ -315,6 +338,11 @@ class WarmTier:
     async def _recode(self, block: Recodable, state: _NamespaceState) -> bool:
         """Compress a block, and keep the result if it saves enough."""
         counters, apply = self.counters, self._driver.apply
+        if state.gain.needs_sample:
+            raw_bytes, encoded_bytes = await self._encode_sample(block, state.elements)
+            if not state.gain.may_save(raw_bytes, encoded_bytes):
+                self._leave_raw(block, state, raw_bytes)
+                return False
         parts = await self._encode(block, state.elements)
         if isinstance(parts, KvorumError):
             apply(AbortRecode(block.id, is_futile=True))
@@ -322,11 +350,10 @@ class WarmTier:
             return False
         raw_bytes = sum(extent.size for extent in block.extents)
         encoded_bytes = sum(part.size for part in parts)
-        state.gain.record(self._now_s(), raw_bytes, encoded_bytes)
         if not state.gain.saves(raw_bytes, encoded_bytes):
-            counters.futile_blocks += 1
-            apply(AbortRecode(block.id, is_futile=True))
+            self._leave_raw(block, state, raw_bytes)
             return False
+        state.gain.record_saving()
         extents = apply(StageRecode(block.id, [one.part for one in parts], _coding().CODEC))
         if extents is None:
             counters.outdated += 1
@@ -341,6 +368,17 @@ class WarmTier:
         counters.recoded_bytes += raw_bytes
         counters.saved_bytes += raw_bytes - encoded_bytes
         return True
+
+    def _leave_raw(self, block: Recodable, state: _NamespaceState, wasted_bytes: int) -> None:
+        state.gain.record_futile(self._now_s(), wasted_bytes)
+        self.counters.futile_blocks += 1
+        self._driver.apply(AbortRecode(block.id, is_futile=True))
+
+    async def _encode_sample(self, block: Recodable, elements: Elements) -> tuple[int, int]:
+        """Return the size of a sample of a block, before and after encoding."""
+        raw = self._driver.view(block.extents[0])
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._pool, _coding().sample_sizes, elements, raw)
 
     async def _encode(
         self, block: Recodable, elements: Elements

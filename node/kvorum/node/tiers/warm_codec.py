@@ -31,6 +31,8 @@ _FRAME_BYTES: Final = 1 << 20
 """Large enough that Python's time per frame is small, and still within a core's cache."""
 _OPAQUE_ROWS: Final = 16, 128
 """Tokens and elements that stand for a head of an opaque part, whose channels are unknown."""
+_SAMPLE_BYTES: Final = 32 << 10
+"""Encoding less would not be much faster, and the codec's tables would hide the gain."""
 
 
 class Elements(NamedTuple):
@@ -90,6 +92,17 @@ def encode(
     size = sum(map(len, pieces))
     checksum = packed_checksums([memoryview(piece) for piece in pieces], (size,))
     return EncodedPart(RecodedPart((size,), checksum), pieces)
+
+
+def sample_sizes(elements: Elements, raw: memoryview) -> tuple[int, int]:
+    """Compress a few pieces from all over a part of at least 16 KiB; return both their sizes."""
+    pair_bytes = FrameShape(1, *_OPAQUE_ROWS, elements.kv_dtype).raw_bytes
+    pairs = raw.nbytes // pair_bytes
+    count = min(pairs, _SAMPLE_BYTES // pair_bytes)
+    starts = [number * pairs // count * pair_bytes for number in range(count)]
+    sample = b"".join(raw[start : start + pair_bytes] for start in starts)
+    shape = FrameShape(count, *_OPAQUE_ROWS, elements.kv_dtype)
+    return len(sample), len(encode_frame(Codec.LOSSLESS, memoryview(sample), shape))
 
 
 def write(encoded: Sequence[EncodedPart], targets: Sequence[memoryview]) -> None:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -38,6 +39,7 @@ from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver
+from kvorum.node.tiers import warm_codec
 from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
@@ -181,22 +183,48 @@ async def test_element_type_of_a_client_selects_the_codec_for_its_own_namespace(
     assert await saved_bytes(OPAQUE.digest(), "float32") > 1.3 * guessed
 
 
-async def test_encoding_of_incompressible_blocks_is_suspended_and_retried() -> None:
+@pytest.mark.parametrize("fingerprint", [SHAPED, OPAQUE, replace(OPAQUE, kv_dtype="float32")])
+async def test_prompt_that_does_not_compress_is_only_sampled_and_delays_no_other(
+    fingerprint, monkeypatch
+) -> None:
+    time = Time()
+    driver = driver_of(memory=32 * MIB, time=time, fingerprint=fingerprint)
+    for number in range(80):
+        put(driver, number, tensor(number, is_random=True))
+    time.pass_ms(10)
+    values = np.random.default_rng(0).standard_normal(LAYOUT.part_bytes // 4, np.float32)
+    put(driver, 80, values.tobytes() if fingerprint.kv_dtype == "float32" else tensor(80))
+    encode = Mock(wraps=warm_codec.encode)
+    monkeypatch.setattr(warm_codec, "encode", encode)
+    tier = WarmTier(driver, WarmSettings(round_blocks_max=4), now_s=lambda: 0.0)
+    for _ in range(21):
+        await tier.run_once()
+        assert tier.lossless() == [SPACE]
+    await tier.close()
+    assert (tier.counters.futile_blocks, tier.counters.recoded_blocks) == (80, 1)
+    assert encode.call_count == 4 + 1  # the first round, and the block that compresses
+
+
+async def test_namespace_that_never_compresses_is_throttled_until_it_does() -> None:
     now_s = [0.0]
     driver = driver_of()
     for number in range(4):
         put(driver, number, tensor(number, is_random=True))
-    settings = replace(EAGER, sample_bytes=2 * LAYOUT.part_bytes, round_blocks_max=2)
+    settings = replace(EAGER, futile_bytes_max=1, round_blocks_max=2)
     tier = WarmTier(driver, settings, now_s=lambda: now_s[0])
     assert tier.lossless() == [SPACE]
-    assert await tier.run_once() == 0
+    await tier.run_once()
+    await tier.run_once()
     assert tier.counters.futile_blocks == 2
-    assert await tier.run_once() == 0
-    assert (tier.counters.futile_blocks, tier.lossless()) == (2, [])  # suspended
-    now_s[0] += settings.retry_s
-    assert await tier.run_once() == 0
-    assert tier.counters.futile_blocks == 4  # retried with other blocks
+    now_s[0] += 1
+    assert tier.lossless() == []  # the drives do not wait for it
+    await tier.run_once()
+    assert tier.counters.futile_blocks == 4
     assert await get(driver, 0) == (False, tensor(0, is_random=True))
+    put(driver, 4, tensor(4))
+    now_s[0] += 1
+    assert await tier.run_once() == 1
+    assert tier.lossless() == [SPACE]
     await tier.close()
 
 

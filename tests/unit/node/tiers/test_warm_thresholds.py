@@ -1,4 +1,4 @@
-"""Warm-tier thresholds: memory pressure, minimum savings, and suspension."""
+"""Warm-tier thresholds: memory pressure, minimum savings, and the limit on futile work."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.tiers.warm import MemoryPressure, SavingsTracker, WarmSettings
 
 SETTINGS = WarmSettings(
-    start_above=0.9, stop_below=0.7, gain_min=0.1, sample_bytes=100, retry_s=60.0
+    start_above=0.9, stop_below=0.7, gain_min=0.1, futile_bytes_max=100, futile_bytes_s=10
 )
 
 
@@ -28,16 +28,19 @@ def test_block_stays_encoded_only_if_it_saves_at_least_gain_min() -> None:
     assert not gain.saves(100, 91)
 
 
-def test_namespace_with_low_savings_is_suspended_and_retried() -> None:
+def test_long_futile_run_is_throttled_until_a_block_compresses() -> None:
     gain = SavingsTracker(SETTINGS)
-    gain.record(1.0, 50, 100)
-    assert gain.is_enabled(1.0)  # the sample is still too small
-    gain.record(2.0, 50, 41)
-    assert not gain.is_enabled(2.0)
-    assert not gain.is_enabled(61.9)
-    assert gain.is_enabled(62.0)
-    gain.record(63.0, 100, 90)
-    assert gain.is_enabled(63.0)
+    gain.record_futile(1.0, 1_000)
+    assert gain.is_enabled(1.0)  # however large one block is
+    gain.record_futile(2.0, 20)
+    gain.record_futile(2.0, 30)
+    assert not gain.is_enabled(6.9)
+    assert gain.is_enabled(7.0)
+    gain.record_saving()
+    assert not gain.needs_sample
+    gain.record_futile(3.0, 50)
+    gain.record_futile(3.0, 50)
+    assert gain.is_enabled(3.0)
 
 
 @pytest.mark.parametrize(
@@ -46,11 +49,11 @@ def test_namespace_with_low_savings_is_suspended_and_retried() -> None:
         ("stop_below", 0.95),
         ("start_above", 1.1),
         ("gain_min", 1.0),
-        ("sample_bytes", 0),
+        ("futile_bytes_max", 0),
         ("round_bytes_max", 0),
         ("round_blocks_max", -1),
         ("period_s", 0.0),
-        ("retry_s", 90_000.0),
+        ("futile_bytes_s", 0),
         ("rest", -1.0),
     ],
 )
