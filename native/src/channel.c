@@ -472,7 +472,30 @@ Channel *channel_new(Reactor *reactor, Stream *stream, PyObject *owner, bool cop
     return self;
 }
 
+/* An I/O thread may be at work, but it changes none of these references. */
+static int channel_traverse(Channel *self, visitproc visit, void *arg) {
+    Py_VISIT(self->reactor);
+    Py_VISIT(self->stream);
+    Py_VISIT(self->owner);
+    Py_VISIT(self->error);
+    for (const Frame *frame = self->first; frame; frame = frame->next)
+        Py_VISIT(frame->head.obj);
+    if (self->has_targets) {
+        Py_VISIT(self->sums);
+        for (Py_ssize_t at = 0; at < self->targets.held; at++)
+            Py_VISIT(self->targets.views[at].obj);
+    }
+    return 0;
+}
+
+/* An open channel is garbage only with its reactor, whose finalizer has then closed it. */
+static int channel_clear(Channel *self) {
+    Py_CLEAR(self->error);
+    return 0;
+}
+
 static void channel_dealloc(Channel *self) {
+    PyObject_GC_UnTrack(self);
     Py_XDECREF(self->error);
     Py_DECREF(self->stream);
     Py_DECREF(self->reactor);
@@ -493,8 +516,10 @@ PyTypeObject ChannelType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "kvorum.native._native.Channel",
     .tp_basicsize = sizeof(Channel),
-    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_dealloc = (destructor)channel_dealloc,
+    .tp_traverse = (traverseproc)channel_traverse,
+    .tp_clear = (inquiry)channel_clear,
     .tp_methods = (PyMethodDef[]){
         {"send", METHOD(channel_send), METH_FASTCALL, NULL},
         {"receive", METHOD(channel_receive), METH_FASTCALL, NULL},

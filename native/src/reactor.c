@@ -406,8 +406,30 @@ static PyObject *reactor_new(PyTypeObject *type, PyObject *args, PyObject *kwarg
     return (PyObject *)self;
 }
 
+static int reactor_traverse(Reactor *self, visitproc visit, void *arg) {
+    Py_VISIT(self->arena.obj);
+    for (size_t fd = 0; fd < self->channel_slots; fd++)
+        Py_VISIT(self->channels[fd]);
+    return 0;
+}
+
+/* Closes a reactor that has become garbage, which breaks the cycles with its channels. `tp_clear`
+ * would be too late: the collector may by then have freed buffers that the I/O threads use. */
+static void reactor_finalize(Reactor *self) {
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    self->is_in_call = true;
+    for (size_t fd = 0; fd < self->channel_slots; fd++)
+        if (self->channels[fd] && !channel_close(self->channels[fd]))
+            PyErr_WriteUnraisable((PyObject *)self);
+    release_resources(self);
+    self->is_in_call = false;
+    PyErr_Restore(type, value, traceback);
+}
+
 /* Every open channel refers to its reactor, so there is none left. */
 static void reactor_dealloc(Reactor *self) {
+    PyObject_GC_UnTrack(self);
     release_resources(self);
     free(self->threads);
     free(self->channels);
@@ -431,9 +453,11 @@ PyTypeObject ReactorType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "kvorum.native._native.Reactor",
     .tp_basicsize = sizeof(Reactor),
-    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = reactor_new,
     .tp_dealloc = (destructor)reactor_dealloc,
+    .tp_traverse = (traverseproc)reactor_traverse,
+    .tp_finalize = (destructor)reactor_finalize,
     .tp_methods = (PyMethodDef[]){
         {"add", METHOD(reactor_add), METH_VARARGS | METH_KEYWORDS, NULL},
         {"poll", METHOD(reactor_poll), METH_NOARGS, NULL},

@@ -424,7 +424,16 @@ static PyObject *stream_new(PyTypeObject *type, PyObject *args, PyObject *kwargs
     return (PyObject *)self;
 }
 
+/* The socket of a busy stream does not count as garbage, because its finalizer would close the
+ * descriptor under an I/O thread. */
+static int stream_traverse(Stream *self, visitproc visit, void *arg) {
+    if (!self->busy)
+        Py_VISIT(self->socket);
+    return 0;
+}
+
 static void stream_dealloc(Stream *self) {
+    PyObject_GC_UnTrack(self);
     tls_free(self->tls);
     free(self->inbox.data);
     Py_XDECREF(self->socket);
@@ -445,9 +454,10 @@ PyTypeObject StreamType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "kvorum.native._native.Stream",
     .tp_basicsize = sizeof(Stream),
-    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = stream_new,
     .tp_dealloc = (destructor)stream_dealloc,
+    .tp_traverse = (traverseproc)stream_traverse,
     .tp_methods = (PyMethodDef[]){
         {"handshake", METHOD(stream_handshake), METH_NOARGS, NULL},
         {"send", METHOD(stream_send), METH_FASTCALL, NULL},

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import random
 import select
 import socket
 import time
+import weakref
 
 import pytest
 
@@ -199,6 +201,56 @@ def test_closing_during_a_transfer_releases_the_buffers(make_rig):
     rig.channel.close()
     into.clear()  # raises while a view exists
     assert (rig.reactor.poll(), rig.reactor.offloaded) == ([], 0)
+
+
+class Holder(bytearray):
+    """A buffer that can be part of a cycle."""
+
+
+def test_a_cycle_through_the_error_of_a_closed_channel_is_collected(make_rig):
+    rig, holder = make_rig(), Holder()
+    rig.peer.close()
+    rig.run_until(lambda: rig.channel.error, reads=False)
+    holder.channel, rig.channel.error.holder = rig.channel, holder
+    rig.channel.close()
+    reference = weakref.ref(holder)
+    del holder, rig.channel
+    gc.collect()
+    assert reference() is None
+
+
+@pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
+def test_a_cycle_through_a_streams_socket_is_collected():
+    class Socket(socket.socket):
+        pass
+
+    with Socket() as near:
+        near.stream = native.extension.Stream(near)
+    reference = weakref.ref(near)
+    del near
+    gc.collect()
+    assert reference() is None
+
+
+@pytest.mark.skipif(not native.ENABLED, reason=native.DESCRIPTION)
+def test_an_abandoned_reactor_is_closed_and_collected_during_its_transfers():
+    """Method: every object that the reactor and its channel hold refers back to them."""
+    arena, owner, head, target = Holder(MIB), Holder(), Holder(DATA), Holder(4 * MIB)
+    near, peer = socket.socketpair()
+    with near, peer:
+        reactor = native.extension.Reactor(arena, -1, 0, 2)
+        channel = reactor.add(native.extension.Stream(near), owner, copies=True)
+        peer.send(frame(1, b"", len(target)) + b"start")
+        assert reactor.poll()
+        sums = FrameSums((len(target),))
+        assert not channel.receive([memoryview(target)], sums)
+        channel.send(head)
+        arena.channel = owner.channel = head.channel = target.channel = channel
+        references = [weakref.ref(one) for one in (arena, owner, head, target)]
+        del arena, owner, head, target, reactor, channel
+        gc.collect()
+        assert [reference() for reference in references] == [None] * 4
+        assert near.fileno() == -1
 
 
 @pytest.mark.slow

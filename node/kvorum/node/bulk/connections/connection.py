@@ -222,7 +222,10 @@ class ServerConnection:
         """Run what has become possible: the reader, and one turn of another request."""
         channel = self.channel
         if channel.error is not None:
-            raise channel.error
+            # Raising it would tie this connection into a cycle, until the next full collection.
+            _LOG.debug("connection lost: %s", channel.error)
+            self.close()
+            return
         self._is_turn_scheduled = False
         reader = self._reader
         if reader is not None and reader.future is None and not channel.is_receiving:
