@@ -21,7 +21,14 @@ from kvorum.consensus.machines.command import Kind, Proposal
 from kvorum.consensus.machines.control import commands as control
 from kvorum.consensus.machines.control import host_logs
 from kvorum.consensus.machines.control.audit import EngineEntry, Update, encode_bodies
-from kvorum.consensus.machines.control.billing import HotPrefix, Prices, Report, Totals, encode_body
+from kvorum.consensus.machines.control.billing import (
+    HotPrefix,
+    Prices,
+    Report,
+    Totals,
+    encode_body,
+    encode_import,
+)
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.migrations import PlanMoves, StepMove, cancel_moves
 from kvorum.consensus.machines.control.namespaces import NamespacePolicy
@@ -79,6 +86,7 @@ def vectors() -> list[dict[str, Any]]:
         _log(ControlMachine(), _host_leases()),
         _log(ControlMachine(), _host_logs()),
         _log(ControlMachine(), _level()),
+        _log(ControlMachine(), _restored_billing()),
     ]
 
 
@@ -277,6 +285,18 @@ def _level() -> Iterable[Step]:
     now = Proposal(stamp_ms=1_000)
     yield "level 1", Kind.RAISE_LEVEL, control.raise_level(1), now
     yield "level 0", Kind.RAISE_LEVEL, control.raise_level(0), now
+
+
+def _restored_billing() -> Iterable[Step]:
+    now = Proposal(stamp_ms=1_000)
+    lines = (
+        b'["prices","alpha","",{"list_price":"0.0000025"}]\n'
+        b'["row","alpha","chat",20000,[1,2048,0,"2048","793.6"]]\n'
+        b'["restored","alpha","chat",19999,[1,16,0,"16","8"],7]\n'
+        b'["reporter","alpha","AAAAAAAAAAAAAAAAAAAAAA==",3,20000]\n'
+    )
+    yield "a backup", Kind.IMPORT_BILLING, encode_import(8, 9, lines), now
+    yield "the same again", Kind.IMPORT_BILLING, encode_import(8, 9, lines), now
 
 
 if __name__ == "__main__":

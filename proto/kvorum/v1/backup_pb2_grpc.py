@@ -40,6 +40,16 @@ class BackupServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_backup__pb2.ExportCatalogRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_backup__pb2.ExportCatalogResponse.FromString,
                 _registered_method=True)
+        self.ExportControl = channel.unary_stream(
+                '/kvorum.v1.BackupService/ExportControl',
+                request_serializer=kvorum_dot_v1_dot_backup__pb2.ExportControlRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_backup__pb2.ExportControlResponse.FromString,
+                _registered_method=True)
+        self.ImportControl = channel.unary_unary(
+                '/kvorum.v1.BackupService/ImportControl',
+                request_serializer=kvorum_dot_v1_dot_backup__pb2.ImportControlRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_backup__pb2.ImportControlResponse.FromString,
+                _registered_method=True)
         self.ExportEntries = channel.unary_stream(
                 '/kvorum.v1.BackupService/ExportEntries',
                 request_serializer=kvorum_dot_v1_dot_backup__pb2.ExportEntriesRequest.SerializeToString,
@@ -64,6 +74,20 @@ class BackupServiceServicer(object):
     def ExportCatalog(self, request, context):
         """Returns the namespaces, quotas and tenants. Must be sent to a member of shard 0, unless `local`
         is set.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExportControl(self, request, context):
+        """Streams the control state that is not in the catalog. Must be sent to a member of shard 0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportControl(self, request, context):
+        """Adds what the cluster lacks of such state. Must be sent to a member of shard 0. Safe to repeat.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -98,6 +122,16 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.ExportCatalog,
                     request_deserializer=kvorum_dot_v1_dot_backup__pb2.ExportCatalogRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_backup__pb2.ExportCatalogResponse.SerializeToString,
+            ),
+            'ExportControl': grpc.unary_stream_rpc_method_handler(
+                    servicer.ExportControl,
+                    request_deserializer=kvorum_dot_v1_dot_backup__pb2.ExportControlRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_backup__pb2.ExportControlResponse.SerializeToString,
+            ),
+            'ImportControl': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportControl,
+                    request_deserializer=kvorum_dot_v1_dot_backup__pb2.ImportControlRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_backup__pb2.ImportControlResponse.SerializeToString,
             ),
             'ExportEntries': grpc.unary_stream_rpc_method_handler(
                     servicer.ExportEntries,
@@ -143,6 +177,60 @@ class BackupService(object):
             '/kvorum.v1.BackupService/ExportCatalog',
             kvorum_dot_v1_dot_backup__pb2.ExportCatalogRequest.SerializeToString,
             kvorum_dot_v1_dot_backup__pb2.ExportCatalogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportControl(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/kvorum.v1.BackupService/ExportControl',
+            kvorum_dot_v1_dot_backup__pb2.ExportControlRequest.SerializeToString,
+            kvorum_dot_v1_dot_backup__pb2.ExportControlResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportControl(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.BackupService/ImportControl',
+            kvorum_dot_v1_dot_backup__pb2.ImportControlRequest.SerializeToString,
+            kvorum_dot_v1_dot_backup__pb2.ImportControlResponse.FromString,
             options,
             channel_credentials,
             insecure,

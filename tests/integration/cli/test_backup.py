@@ -170,6 +170,8 @@ def test_one_surviving_zone_is_recovered_and_the_losses_are_stated(tmp_path: Pat
         version = fill(source)
         with source.client("alpha", "data") as client:
             NamedValues(client).put("brief", b"x", ttl_s=3_600)
+        source.run("usage", "set-price", "2.50/1M")
+        prices = source.run("usage", "prices").out
         cluster.restart("kvorum-c-0")  # once it is ready, it has everything
         source.run("health", "--wait", "50s")
         cluster.kill_zone("a")
@@ -193,6 +195,7 @@ def test_one_surviving_zone_is_recovered_and_the_losses_are_stated(tmp_path: Pat
         assert "alpha" not in target.run("tenant", "list").out
         last.write_bytes(whole)
         assert "may be lost" in target.run("restore", str(backup)).out
+        assert target.run("usage", "prices").out == prices
         check(target, version)
     assert json.loads((backup / "manifest.json").read_text())["backup"]["summary"]["missing"] == 0
 

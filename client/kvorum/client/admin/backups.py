@@ -44,6 +44,23 @@ class Backups:
             response = await self._rpc.unary_untracked(member.name, method, request, CALL_S_MAX)
         return response.catalog
 
+    async def export_control(
+        self, member: Member, *, local: bool
+    ) -> list[backup_pb2.ControlRecord]:
+        """Return the control state from a member of shard 0. With `local` it needs no quorum."""
+        request = backup_pb2.ExportControlRequest(context=self._context, local=local)
+        call = self._rpc.link(member).backups.ExportControl(
+            request, timeout=CALL_S_MAX, metadata=self._rpc.metadata
+        )
+        try:
+            return [response.record async for response in call]
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error, member.name) from error
+
+    async def import_control(self, request: backup_pb2.ImportControlRequest) -> None:
+        """Add a part of a backup's control state. Safe to retry."""
+        await self._failover.call(lambda link: link.backups.ImportControl, request, shard=0)
+
     async def create_namespace(self, namespace: namespace_pb2.Namespace) -> None:
         """Create a namespace for its tenant. Safe to retry."""
         request = namespace_pb2.CreateNamespaceRequest(namespace=namespace)

@@ -86,6 +86,7 @@ class Kind(enum.IntEnum):
     CREATE_WITH_HOST_LEASE = 72
     CHANGE_WITH_HOST_LEASE = 73
     RAISE_LEVEL = 74
+    IMPORT_BILLING = 75
 
 
 KINDS: Final = frozenset(int(kind) for kind in Kind)

@@ -34,7 +34,17 @@ def maker() -> ModuleType:
 @pytest.mark.parametrize(
     "vector",
     VECTORS,
-    ids=["shard", "control", "retirement", "billing", "audit", "host leases", "host logs", "level"],
+    ids=[
+        "shard",
+        "control",
+        "retirement",
+        "billing",
+        "audit",
+        "host leases",
+        "host logs",
+        "level",
+        "restored billing",
+    ],
 )
 def test_vector_log_yields_the_recorded_results_and_digest(vector: dict[str, Any]) -> None:
     machine = MACHINES[vector["machine"]]()

@@ -23,6 +23,7 @@ def catalog(tenant: str, sha256: str, model: str = "m", key_check: bytes = b"k")
         (catalog("t", "1"), catalog("t", "1", key_check=b"other"), "another key_secret"),
         (catalog("t", "1"), catalog("t", "1", model="other"), "another fingerprint"),
         (catalog("default", "1"), catalog("default", ""), "needs a token in the backup"),
+        (Catalog(protocol_level=1), Catalog(), "protocol level 1"),
         (catalog("default", ""), catalog("t", "1"), "no token for tenant default"),
     ],
 )

@@ -3,8 +3,17 @@
 import pytest
 
 from kvorum.tools.backup import series
-from kvorum.tools.backup.format import MANIFEST
+from kvorum.tools.backup.format import (
+    CATALOG,
+    MANIFEST,
+    Manifest,
+    Summary,
+    write_file,
+    write_manifest,
+)
 from kvorum.tools.backup.storage import open_storage
+from kvorum.tools.errors import ConflictError
+from kvorum.v1.backup_pb2 import Catalog
 from tests.integration.cold_servers import s3_bucket
 
 
@@ -17,14 +26,71 @@ def root(request, tmp_path, monkeypatch):
             yield url
 
 
-def test_newest_and_prune_count_only_complete_backups_and_keep_other_directories(root):
+def name(day):
+    return f"202601{day:02}T030000Z"
+
+
+def take(root, day, incarnation=1, key_check=b"k", restored=(), **summary):
+    location = f"{root}/{name(day)}"
+    storage = open_storage(location)
+    catalog = Catalog(
+        key_check=key_check, cluster_incarnation=incarnation, restored_incarnations=restored
+    )
+    files = write_file(storage, CATALOG, catalog.SerializeToString())
+    pages = [write_file(storage, "page-000000.pb", b"page")]
+    write_manifest(storage, Manifest(Summary(cluster="c", started_at="", **summary), files, pages))
+    return location
+
+
+def days(root):
+    return sorted(int(folder[6:8]) for folder in open_storage(str(root)).folders())
+
+
+def test_only_the_files_of_the_clusters_complete_backups_are_pruned(root):
     assert series.newest(root) == root
-    days = [f"202601{day:02}T030000Z" for day in range(1, 7)]
-    for name in (*days, "monday"):
-        open_storage(f"{root}/{name}").write("page-000000.pb", b"page")
-    for name in (days[0], days[2], days[4], "monday"):
-        open_storage(f"{root}/{name}").write(MANIFEST, b"{}")
-    assert series.newest(f"{root}/") == f"{root}/{days[4]}"
-    assert series.newest(f"{root}/monday") == f"{root}/monday"
-    series.prune(root, 2)
-    assert sorted(open_storage(root).folders()) == [*days[2:], "monday"]
+    take(root, 1, incarnation=2)
+    take(root, 2, key_check=b"other")
+    open_storage(f"{root}/{name(3)}").write("page-000000.pb", b"incomplete")
+    open_storage(f"{root}/{name(4)}").write(MANIFEST, b"{}")
+    annotated = open_storage(take(root, 5))
+    annotated.write("notes.txt", b"mine")
+    *_, last = (take(root, day) for day in (6, 7, 8))
+    open_storage(f"{root}/{name(9)}").write("page-000000.pb", b"running")
+    assert series.newest(f"{root}/") == last
+    assert series.prune(root, last, 2) == [name(day) for day in (1, 2, 3, 4, 9)]
+    assert days(root) == [1, 2, 3, 4, 5, 7, 8, 9]
+    assert (annotated.read("notes.txt", 9), annotated.read(CATALOG, 9)) == (b"mine", None)
+
+
+def test_the_new_backup_stays_if_the_clock_was_set_back(tmp_path):
+    take(tmp_path, 8)
+    take(tmp_path, 9)
+    series.prune(str(tmp_path), take(tmp_path, 1), 2)
+    assert days(tmp_path) == [1, 9]
+
+
+@pytest.mark.parametrize("losses", [{"missing": 1}, {"from_survivors": True}])
+def test_a_backup_with_losses_displaces_none(tmp_path, losses):
+    take(tmp_path, 1)
+    series.prune(str(tmp_path), take(tmp_path, 2, **losses), 1)
+    series.prune(str(tmp_path), take(tmp_path, 3), 2)
+    assert days(tmp_path) == [1, 2, 3]
+
+
+def test_a_linked_backup_is_not_pruned(tmp_path):
+    root = tmp_path / "series"
+    latest = take(root, 2)
+    (root / name(1)).symlink_to(take(tmp_path / "archive", 1))
+    series.prune(str(root), latest, 1)
+    assert (root / name(1) / MANIFEST).exists()
+
+
+def test_a_restore_takes_the_newest_only_if_that_continues_the_others(root):
+    lost = take(root, 1)
+    assert series.to_restore(root) == lost
+    empty = take(root, 2, incarnation=2)
+    with pytest.raises(ConflictError, match=f"{name(2)}.*{name(1)}"):
+        series.to_restore(root)
+    assert (series.to_restore(lost), series.to_restore(empty)) == (lost, empty)
+    recovered = take(root, 3, incarnation=2, restored=[1])
+    assert series.to_restore(root) == recovered

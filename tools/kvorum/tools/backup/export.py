@@ -1,4 +1,4 @@
-"""Takes a backup: the catalog first, then each shard's entries, one page at a time."""
+"""Takes a backup: the catalog and the control state, then each shard's entries in pages."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from datetime import UTC, datetime
 from typing import Final
 
 from kvorum.client import AsyncAdmin
+from kvorum.client.admin.failover import CONTROL_SHARD
 from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.tools.backup.format import (
     CATALOG,
+    CONTROL,
+    CONTROL_LEVEL,
     MISSING_LISTED_MAX,
     File,
     Manifest,
@@ -64,7 +67,12 @@ class BackupRun:
         )
         self._catalog = backup_pb2.Catalog()
         self._pages: list[File] = []
+        self._written: list[str] = []
         self._remaining = _ALL_SLOTS
+
+    def discard(self) -> None:
+        """Delete the files of a run that has failed."""
+        self._storage.delete(self._written)
 
     async def run(self) -> Summary:
         """Write the backup. On failure, what was written stays incomplete."""
@@ -77,17 +85,26 @@ class BackupRun:
         self._catalog = catalog = await self._read_catalog(survivors)
         summary.cluster, summary.tenants = catalog.cluster, len(catalog.tenants)
         summary.namespaces = len(catalog.namespaces)
-        data = catalog.SerializeToString()
-        catalog_file = await asyncio.to_thread(write_file, self._storage, CATALOG, data)
+        catalog_file = await self._write_file(CATALOG, catalog.SerializeToString())
+        control_file = None
+        if (control := await self._read_control(cluster_map, survivors)) is not None:
+            control_file = await self._write_file(CONTROL, control.SerializeToString())
+            summary.has_control = True
         if survivors is None:
             while self._remaining:
                 await retried(lambda _: self._export_owners(), self._retry_s)
         else:
             await self._export_survivors(cluster_map, survivors)
         summary.finished_at = _iso(time.time())
-        manifest = Manifest(summary, catalog_file, self._pages)
+        manifest = Manifest(summary, catalog_file, self._pages, control_file)
+        self._written.clear()  # the manifest may be written even if this fails
         await asyncio.to_thread(write_manifest, self._storage, manifest)
         return summary
+
+    async def _write_file(self, name: str, data: bytes) -> File:
+        file = await asyncio.to_thread(write_file, self._storage, name, data)
+        self._written.append(name)
+        return file
 
     async def _survivors(self, cluster_map: ClusterMap) -> list[Member]:
         """Return the members that respond, the most advanced in their shard's log first."""
@@ -119,6 +136,29 @@ class BackupRun:
                 "no surviving node has a copy of the namespaces", hint="start a member of shard 0"
             )
         return max(copies, key=lambda catalog: catalog.revision)
+
+    async def _read_control(
+        self, cluster_map: ClusterMap, survivors: list[Member] | None
+    ) -> backup_pb2.ControlPage | None:
+        """Return None during an upgrade, or if no replica of the control group has survived."""
+        if self._catalog.protocol_level < CONTROL_LEVEL:
+            return None
+        backups = self._admin.backups
+        if survivors is None:
+            members = cluster_map.nearest(cluster_map.shard_members(CONTROL_SHARD), self._zone)
+            records = await retried(
+                lambda attempt: backups.export_control(
+                    members[attempt % len(members)], local=False
+                ),
+                self._retry_s,
+            )
+            return backup_pb2.ControlPage(records=records)
+        for member in survivors:
+            if member.shard == CONTROL_SHARD:
+                with contextlib.suppress(UnavailableError):
+                    records = await backups.export_control(member, local=True)
+                    return backup_pb2.ControlPage(records=records)
+        return None
 
     async def _export_owners(self) -> None:
         """Export the remaining slots from their owners, except those that move meanwhile."""
@@ -189,7 +229,7 @@ class BackupRun:
         data = encode_page(response.chunk for response in page if response.HasField("chunk"))
         if data:
             name = f"page-{len(self._pages):06d}.pb"
-            self._pages.append(await asyncio.to_thread(write_file, self._storage, name, data))
+            self._pages.append(await self._write_file(name, data))
             await asyncio.sleep(self._limiter.reserve(len(data), time.monotonic()))
 
     def _describe(self, entry: backup_pb2.Entry) -> str:

@@ -1,6 +1,7 @@
-"""The files of a backup: a catalog, pages of entries, and a manifest that lists their digests.
+"""The files of a backup: a catalog, the control state, pages of entries, and a manifest.
 
-The manifest is written last, so a backup without one is incomplete. See docs/guides/backup.md.
+The manifest lists the others' digests. It is written last, so a backup without one is incomplete.
+See docs/guides/backup.md.
 """
 
 from __future__ import annotations
@@ -15,11 +16,16 @@ from google.protobuf.message import DecodeError
 from kvorum.tools.backup.storage import Storage
 from kvorum.tools.errors import CommandError, FileError
 from kvorum.tools.text import format_count, format_size
-from kvorum.v1.backup_pb2 import Catalog, EntryChunk
+from kvorum.v1.backup_pb2 import Catalog, ControlPage, EntryChunk
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+_FORMAT_WITHOUT_CONTROL: Final = 1
+"""Still written below `CONTROL_LEVEL`, so that the cluster's earlier release can restore it."""
+CONTROL_LEVEL: Final = 1
+"""The protocol level from which a cluster exports and imports its control state."""
 MANIFEST: Final = "manifest.json"
 CATALOG: Final = "catalog.pb"
+CONTROL: Final = "control.pb"
 MANIFEST_BYTES_MAX: Final = 256 << 20
 """Size of a backup's manifest, which is enough for two million pages."""
 MISSING_LISTED_MAX: Final = 1_000
@@ -33,6 +39,10 @@ class DamagedBackupError(CommandError):
     """The backup is incomplete or corrupt."""
 
     code = "CHECKSUM"
+
+
+class LaterFormatError(FileError):
+    """The backup is from a later release."""
 
 
 class File(msgspec.Struct, frozen=True):
@@ -57,6 +67,7 @@ class Summary(msgspec.Struct, kw_only=True):
     Attributes:
         started_at, finished_at: in ISO 8601.
         revision: at least every version in the backup.
+        has_control: whether it has the prices, the usage and the other control state.
         from_survivors: whether it was taken without a quorum.
         lost_slots: slots of which no replica survived.
         missing: entries whose payload no reachable zone held.
@@ -72,6 +83,7 @@ class Summary(msgspec.Struct, kw_only=True):
     named_values: int = 0
     size_bytes: int = 0
     revision: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] = 0
+    has_control: bool = False
     from_survivors: bool = False
     survivors: list[Survivor] = []
     lost_slots: int = 0
@@ -92,6 +104,8 @@ class Summary(msgspec.Struct, kw_only=True):
     def losses(self) -> list[str]:
         """Return one line for each kind of data that is or may be lost."""
         lines = []
+        if not self.has_control:
+            lines.append("not in this backup: prices, usage, the hot pool, policies and audits")
         for one in self.survivors:
             since = one.current_at or "it lost contact with its group"
             lines.append(
@@ -99,7 +113,7 @@ class Summary(msgspec.Struct, kw_only=True):
                 f"applied, from shortly before {since}"
             )
         if self.from_survivors:
-            lines.append("may be lost: the last changes of namespaces, quotas and tenants")
+            lines.append("may be lost: the last changes of namespaces, quotas, tenants and billing")
         if self.lost_slots:
             lines.append(f"lost: everything in {self.lost_slots} slots, which have no survivor")
         if self.missing:
@@ -114,6 +128,12 @@ class Manifest(msgspec.Struct):
     summary: Summary
     catalog: File
     pages: list[File]
+    control: File | None = None
+
+    def files(self) -> list[File]:
+        """Return all files but the manifest itself."""
+        control = [] if self.control is None else [self.control]
+        return [self.catalog, *control, *self.pages]
 
 
 class _Envelope(msgspec.Struct):
@@ -141,7 +161,8 @@ def read_file(storage: Storage, file: File) -> bytes:
 def write_manifest(storage: Storage, manifest: Manifest) -> None:
     """Complete a backup."""
     body = msgspec.json.encode(manifest)
-    envelope = _Envelope(FORMAT, hashlib.sha256(body).hexdigest(), msgspec.Raw(body))
+    version = _FORMAT_WITHOUT_CONTROL if manifest.control is None else FORMAT
+    envelope = _Envelope(version, hashlib.sha256(body).hexdigest(), msgspec.Raw(body))
     storage.write(MANIFEST, msgspec.json.encode(envelope) + b"\n")
 
 
@@ -149,7 +170,8 @@ def read_manifest(storage: Storage) -> Manifest:
     """Return the verified manifest.
 
     Raises:
-        FileError: there is no backup, or it is from a later release.
+        FileError: there is no backup.
+        LaterFormatError: it is from a later release.
         DamagedBackupError: the backup is incomplete, or the manifest is corrupt.
     """
     data = storage.read(MANIFEST, MANIFEST_BYTES_MAX)
@@ -159,8 +181,10 @@ def read_manifest(storage: Storage) -> Manifest:
         raise DamagedBackupError(f"the backup is incomplete: {MANIFEST} is missing")
     try:
         envelope = msgspec.json.decode(data, type=_Envelope)
-        if envelope.format != FORMAT:
-            raise FileError(f"unsupported backup format {envelope.format}", limit=str(FORMAT))
+        if envelope.format not in (_FORMAT_WITHOUT_CONTROL, FORMAT):
+            raise LaterFormatError(
+                f"unsupported backup format {envelope.format}", limit=str(FORMAT)
+            )
         if hashlib.sha256(envelope.backup).hexdigest() != envelope.sha256:
             raise DamagedBackupError(f"the backup is corrupt: SHA-256 mismatch in {MANIFEST}")
         return msgspec.json.decode(envelope.backup, type=Manifest)
@@ -176,9 +200,17 @@ def read_catalog(storage: Storage, manifest: Manifest) -> Catalog:
         raise DamagedBackupError(f"the backup is corrupt: cannot decode {CATALOG}") from error
 
 
+def read_control(storage: Storage, file: File) -> ControlPage:
+    """Return the verified control state."""
+    try:
+        return ControlPage.FromString(read_file(storage, file))
+    except DecodeError as error:
+        raise DamagedBackupError(f"the backup is corrupt: cannot decode {CONTROL}") from error
+
+
 def verify(storage: Storage, manifest: Manifest) -> None:
     """Read every file, and raise `DamagedBackupError` for the first that is missing or corrupt."""
-    for file in (manifest.catalog, *manifest.pages):
+    for file in manifest.files():
         read_file(storage, file)
 
 

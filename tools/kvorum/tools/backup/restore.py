@@ -14,10 +14,12 @@ from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.placement.credentials import ANONYMOUS, Credential, Token
 from kvorum.tools.backup.format import (
+    CONTROL_LEVEL,
     DamagedBackupError,
     Manifest,
     decode_page,
     read_catalog,
+    read_control,
     read_file,
     verify,
 )
@@ -77,9 +79,17 @@ class RestoreRun:
         found = await self._retried(backups.catalog)
         check_compatible(saved, found, replace_tenants=self._replaces_tenants)
         await asyncio.to_thread(verify, self._storage, self._manifest)
+        control = backup_pb2.ControlPage()
+        if self._manifest.control is not None:
+            control = await asyncio.to_thread(read_control, self._storage, self._manifest.control)
         if self._replaces_tenants:
             await self._retried(partial(self._replace_tenants, saved))
         await self._retried(partial(self._create, saved))
+        # Before the entries, so that no hit on them has the wrong price or escapes a finding.
+        source = saved.cluster_incarnation
+        for record in control.records:
+            request = backup_pb2.ImportControlRequest(source_incarnation=source, record=record)
+            await self._retried(partial(backups.import_control, request))
         if saved.cluster_incarnation != found.cluster_incarnation:
             await self._import_hosts(saved)
         current = _by_name(await self._retried(backups.catalog))
@@ -95,6 +105,9 @@ class RestoreRun:
                 _renumber(chunks, numbers)
             await retried(partial(self._import, entries), self._retry_s)
         await self._retried(partial(self._set_quotas, saved))
+        if found.protocol_level >= CONTROL_LEVEL:
+            request = backup_pb2.ImportControlRequest(source_incarnation=source, is_complete=True)
+            await self._retried(partial(backups.import_control, request))
 
     async def _retried(self, step: Callable[[], Awaitable[T]]) -> T:
         return await retried(lambda _: step(), self._retry_s)
@@ -199,6 +212,13 @@ def check_compatible(
             "could find the restored blocks",
             field="key_secret",
             hint="create the new cluster with `kvorum init --recover-from` or `--key-secret-from`",
+        )
+    if saved.protocol_level > current.protocol_level:
+        raise ConflictError(
+            f"the backup has protocol level {saved.protocol_level}, but this cluster only "
+            f"{current.protocol_level}",
+            field="protocol_level",
+            hint="upgrade all of its members first",
         )
     exposed = _open(current) & {one.principal for one in saved.tenants} - _open(saved)
     if exposed and not replace_tenants:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import unquote, urlsplit
@@ -34,8 +33,8 @@ class Storage(Protocol):
     def folders(self) -> list[str]:
         """Return the names of the subdirectories."""
 
-    def delete(self, first: str) -> None:
-        """Delete all files, starting with the one named `first`."""
+    def delete(self, names: Sequence[str]) -> None:
+        """Delete those of the files that exist, in order, and the directory if that empties it."""
 
 
 def open_storage(location: str) -> Storage:
@@ -97,11 +96,15 @@ class Directory:
         with self._errors("list"):
             return [path.name for path in self._path.glob("*/")]
 
-    def delete(self, first: str) -> None:
-        """See `Storage`."""
+    def delete(self, names: Sequence[str]) -> None:
+        """See `Storage`. A link is left alone, because it leads to a copy that a user keeps."""
         with self._errors("delete"):
-            (self._path / first).unlink(missing_ok=True)
-            shutil.rmtree(self._path)
+            if self._path.is_symlink():
+                return
+            for name in names:
+                (self._path / name).unlink(missing_ok=True)
+            if self._path.exists() and self.is_empty():
+                self._path.rmdir()
 
     @contextmanager
     def _errors(self, action: str) -> Iterator[None]:
@@ -147,12 +150,12 @@ class Bucket:
             prefixes = self._store.list_with_delimiter()["common_prefixes"]
         return [prefix.strip("/").rpartition("/")[2] for prefix in prefixes]
 
-    def delete(self, first: str) -> None:
+    def delete(self, names: Sequence[str]) -> None:
         """See `Storage`."""
         with self._errors("delete from"):
-            names = [one["path"] for chunk in self._store.list() for one in chunk]
-            for name in sorted(names, key=lambda name: name != first):
-                self._store.delete(name)
+            for name in names:
+                with suppress(FileNotFoundError):
+                    self._store.delete(name)
 
     @contextmanager
     def _errors(self, action: str) -> Iterator[None]:

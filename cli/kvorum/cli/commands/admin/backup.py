@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final
 
 import click
@@ -10,12 +11,13 @@ import msgspec
 from kvorum.cli.options import common_options, connection_options, observer_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import SIZE_PER_S
+from kvorum.client import AsyncAdmin
 from kvorum.tools.backup import series
 from kvorum.tools.backup.export import BackupRun
-from kvorum.tools.backup.format import read_manifest, verify
+from kvorum.tools.backup.format import Summary, read_manifest, verify
 from kvorum.tools.backup.storage import open_storage
 from kvorum.tools.connection import ConnectionOptions, run_admin
-from kvorum.tools.errors import ExitCode, UsageError
+from kvorum.tools.errors import ExitCode, FileError, UsageError
 
 _THROTTLE_DEFAULT: Final = "128MiB"
 
@@ -37,7 +39,8 @@ _THROTTLE_DEFAULT: Final = "128MiB"
     "--keep",
     type=click.IntRange(1),
     metavar="COUNT",
-    help="Write to a new subdirectory of LOCATION, then delete all but this many backups there.",
+    help="Write to a new subdirectory of LOCATION, then delete all but this many of this "
+    "cluster's backups there.",
 )
 @click.option(
     "--throttle",
@@ -61,7 +64,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     connection: ConnectionOptions,
     as_json: bool,
 ) -> int:
-    """Back up tenants, namespaces, quotas and the strong tier while the cluster serves.
+    """Back up tenants, namespaces, settings, usage and the strong tier while the cluster serves.
 
     LOCATION is an empty directory, or a URL such as s3://bucket/prefix. Needs the admin token. The
     eventual tier is a cache and is not included. Keep the cluster file too: a restore needs its
@@ -75,27 +78,40 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     """  # noqa: D301  # click needs a real backspace character
     if only_verify and from_survivors:
         raise UsageError("--verify and --from-survivors exclude each other", field="--verify")
+    others: list[str] = []
     if only_verify:
         storage = open_storage(series.newest(location))
         manifest = read_manifest(storage)
         verify(storage, manifest)
         summary = manifest.summary
     else:
-        storage = open_storage(series.next_location(location) if keep else location)
-        summary = run_admin(
-            connection,
-            lambda admin: BackupRun(
+        target = series.next_location(location) if keep else location
+        storage = open_storage(target)
+
+        async def take(admin: AsyncAdmin) -> Summary:
+            run = BackupRun(
                 admin,
                 storage,
                 zone=connection.zone,
                 bytes_per_s=bytes_per_s or float("inf"),
                 retry_s=connection.timeout_s,
                 from_survivors=from_survivors,
-            ).run(),
-        )
-        if keep and not summary.missing:  # older backups may have what this one lacks
-            series.prune(location, keep)
+            )
+            try:
+                return await run.run()
+            except BaseException:
+                if keep:  # no later run prunes an incomplete backup
+                    with contextlib.suppress(FileError):
+                        run.discard()
+                raise
+
+        summary = run_admin(connection, take)
+        if keep:
+            others = series.prune(location, target, keep)
     head = f"{'verified the backup of' if only_verify else 'backed up'} {summary.contents()}"
-    value = {**msgspec.to_builtins(summary), "losses": summary.losses()}
-    print_result(as_json, value, "\n".join([head, *summary.losses()]))
+    value = {**msgspec.to_builtins(summary), "losses": summary.losses(), "not_pruned": others}
+    lines = [head, *summary.losses()]
+    if others:
+        lines.append(f"kept, because they are incomplete or of another cluster: {' '.join(others)}")
+    print_result(as_json, value, "\n".join(lines))
     return ExitCode.FAILURE if summary.missing and not summary.from_survivors else ExitCode.OK

@@ -10,7 +10,7 @@ from kvorum.cli.output import print_result
 from kvorum.client import AsyncAdmin
 from kvorum.tools.backup.format import read_manifest
 from kvorum.tools.backup.restore import RestoreRun
-from kvorum.tools.backup.series import newest
+from kvorum.tools.backup.series import to_restore
 from kvorum.tools.backup.storage import open_storage
 from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.text import format_count
@@ -33,9 +33,10 @@ def command(
 
     The cluster needs the key_secret of the one that was backed up; its shards may differ. The whole
     backup is verified first. Only what the cluster lacks is added, so an interrupted restore can
-    be run again. Of a series written with `kvorum backup --keep`, the newest is restored.
+    be run again. Of a series written with `kvorum backup --keep`, the newest is restored,
+    unless it is of a rebuilt cluster into which the earlier ones were not restored.
     """
-    storage = open_storage(newest(location))
+    storage = open_storage(to_restore(location))
     manifest = read_manifest(storage)
 
     async def restore(admin: AsyncAdmin) -> RestoreRun:

@@ -3,6 +3,10 @@
 Nodes price usage before they propose it, so a later price cannot change it. None of this is in the
 change feed, and it has no snapshot chunk while it is empty, so only the members of the control
 group need to understand it.
+
+Usage from a backup is kept apart, under the incarnation of the cluster that recorded it. One
+cluster's sums only grow, so a restore takes the greater of two. Usage therefore counts once,
+however often and in whatever order backups are restored.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 
 from kvorum.consensus.machines.command import Header, Outcome, Result
-from kvorum.consensus.machines.encoding import MalformedError, pack_chunks
+from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.pricing import EXACT, PriceList
@@ -23,6 +27,7 @@ OTHER_NAMESPACES: Final = "(other)"
 """Collects a tenant's namespaces beyond `USAGE_NAMESPACES_MAX`. It is not a valid name."""
 
 _AMOUNT_DIGITS_MAX: Final = 50
+_SUM_DIGITS_MAX: Final = 70
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 T = TypeVar("T")
 
@@ -61,9 +66,13 @@ class Report(_Record, frozen=True):
 
     def __post_init__(self) -> None:
         for amount in (self.totals.list_cost, self.totals.cost):
-            exponent = amount.as_tuple().exponent  # a letter for NaN and infinity
-            if isinstance(exponent, str) or max(-exponent, amount.adjusted()) > _AMOUNT_DIGITS_MAX:
-                raise MalformedError("amount out of range")
+            _check_amount(amount, _AMOUNT_DIGITS_MAX)
+
+
+def _check_amount(amount: Decimal, digits_max: int) -> None:
+    exponent = amount.as_tuple().exponent  # a letter for NaN and infinity
+    if isinstance(exponent, str) or max(-exponent, amount.adjusted()) > digits_max:
+        raise MalformedError("amount out of range")
 
 
 class Prices(_Record, frozen=True, tag="prices"):
@@ -88,6 +97,13 @@ class _Row(_Record, frozen=True, tag="row"):
     totals: Totals
 
 
+class _RestoredRow(_Record, frozen=True, tag="restored"):
+    namespace: str
+    day: int
+    totals: Totals
+    incarnation: _Count
+
+
 class _Reporter(_Record, frozen=True, tag="reporter"):
     reporter: bytes
     sequence: int
@@ -96,14 +112,24 @@ class _Reporter(_Record, frozen=True, tag="reporter"):
 
 _REPORTS: Final = msgspec.json.Decoder(list[Report])
 _SETTING: Final[msgspec.json.Decoder[Prices | HotPrefix]] = msgspec.json.Decoder(Prices | HotPrefix)
-_SNAPSHOT: Final[msgspec.json.Decoder[Prices | HotPrefix | _Row | _Reporter]] = (
-    msgspec.json.Decoder(Prices | HotPrefix | _Row | _Reporter)
-)
+_Stored: TypeAlias = Prices | HotPrefix | _Row | _RestoredRow | _Reporter
+_SNAPSHOT: Final[msgspec.json.Decoder[_Stored]] = msgspec.json.Decoder(_Stored)
 
 
 def encode_body(body: Sequence[Report] | Prices | HotPrefix) -> bytes:
     """Return the body of a `RECORD_USAGE` or a `SET_BILLING`."""
     return msgspec.json.encode(body)
+
+
+def encode_import(source: int, own: int, chunk: bytes) -> bytes:
+    """Return the body of an `IMPORT_BILLING`.
+
+    Args:
+        source: the incarnation of the cluster that was backed up.
+        own: that of this cluster.
+        chunk: one of that cluster's `BillingState.encoded`.
+    """
+    return Writer().u64(source).u64(own).raw(chunk).finish()
 
 
 def _decode(decoder: msgspec.json.Decoder[T], data: bytes) -> T:
@@ -120,13 +146,27 @@ class BillingState:
         prices: by tenant and namespace.
         hot: the hot pool by tenant and namespace, and then by name.
         days: usage by day, tenant and namespace. A tenant's mapping is replaced, never changed.
+        restored_days: likewise for the usage of other clusters, by namespace and incarnation.
+            Each of its days is in `days` too.
     """
 
     def __init__(self) -> None:
         self.prices: dict[tuple[str, str], PriceList] = {}
         self.hot: dict[tuple[str, str], dict[str, HotPrefix]] = {}
         self.days: dict[int, dict[str, Mapping[str, Totals]]] = {}
+        self.restored_days: dict[int, dict[str, Mapping[tuple[str, int], Totals]]] = {}
         self._reporters: dict[str, dict[bytes, _Reporter]] = {}  # least recent first
+
+    def tenants_on(self, day: int) -> list[str]:
+        """Return the tenants that have usage on one of `days`, in order."""
+        return sorted({*self.days[day], *self.restored_days.get(day, ())})
+
+    def usage_on(self, day: int, tenant: str) -> dict[str, Totals]:
+        """Return a tenant's usage on one of `days` by namespace, with what was restored."""
+        usage = dict(self.days[day].get(tenant, {}))
+        for (name, _), totals in self.restored_days.get(day, {}).get(tenant, {}).items():
+            usage[name] = usage.get(name, Totals()) + totals
+        return usage
 
     def prices_of(self, tenant: str, namespace: str) -> PriceList:
         """Return the most specific price list of a namespace."""
@@ -153,16 +193,21 @@ class BillingState:
         if name not in rows and len(rows) >= limits.USAGE_NAMESPACES_MAX:
             name = OTHER_NAMESPACES
         self.days[day][tenant] = {**rows, name: rows.get(name, Totals()) + report.totals}
-        reporters = self._reporters.setdefault(tenant, {})
-        reporters.pop(report.reporter, None)
-        reporters[report.reporter] = _Reporter(tenant, report.reporter, report.sequence, day)
+        self._set_reporter(_Reporter(tenant, report.reporter, report.sequence, day))
+
+    def _set_reporter(self, record: _Reporter) -> None:
+        reporters = self._reporters.setdefault(record.tenant, {})
+        reporters.pop(record.reporter, None)
+        reporters[record.reporter] = record
         if len(reporters) > limits.USAGE_REPORTERS_MAX:
             del reporters[next(iter(reporters))]
 
     def _begin_day(self, day: int) -> None:
         # Retention counts days with usage, so a node with a wrong date cannot expire them all.
         if len(self.days) >= limits.USAGE_DAYS_MAX:
-            del self.days[min(self.days)]
+            oldest = min(self.days)
+            del self.days[oldest]
+            self.restored_days.pop(oldest, None)
         self.days[day] = {}
         recent = sorted(self.days)[-limits.USAGE_REPORTER_DAYS :][0]
         self._reporters = {
@@ -174,21 +219,63 @@ class BillingState:
     def set_billing(self, _header: Header, body: bytes) -> Result:
         """Apply a `SET_BILLING`. The result's byte says whether the entry existed."""
         setting = _decode(_SETTING, body)
-        scope = setting.tenant, setting.namespace
-        if isinstance(setting, Prices):
-            existed = scope in self.prices
-            is_full = setting.prices is not None and len(self.prices) >= limits.PRICE_LISTS_MAX
-        else:
-            named = self.hot.get(scope, {})
-            existed = setting.name in named
-            is_full = bool(setting.keys) and (
-                len(named) >= limits.NAMESPACE_HOT_PREFIXES_MAX
-                or sum(map(len, self.hot.values())) >= limits.HOT_PREFIXES_MAX
-            )
-        if is_full and not existed:
+        existed = self._exists(setting)
+        if not existed and not self._has_room(setting):
             return Result(Outcome.CAPACITY)
         self._set(setting)
         return Result(Outcome.OK, bytes([existed]))
+
+    def _exists(self, setting: Prices | HotPrefix) -> bool:
+        scope = setting.tenant, setting.namespace
+        if isinstance(setting, Prices):
+            return scope in self.prices
+        return setting.name in self.hot.get(scope, {})
+
+    def _has_room(self, setting: Prices | HotPrefix) -> bool:
+        if isinstance(setting, Prices):
+            return setting.prices is None or len(self.prices) < limits.PRICE_LISTS_MAX
+        named = self.hot.get((setting.tenant, setting.namespace), {})
+        return not setting.keys or (
+            len(named) < limits.NAMESPACE_HOT_PREFIXES_MAX
+            and sum(map(len, self.hot.values())) < limits.HOT_PREFIXES_MAX
+        )
+
+    def import_billing(self, _header: Header, body: bytes) -> Result:
+        """Apply an `IMPORT_BILLING`. With `CAPACITY`, all that had room was added."""
+        reader = Reader(body)
+        source, own = reader.u64(), reader.u64()
+        records = [_decode(_SNAPSHOT, line) for line in reader.raw(reader.left).splitlines()]
+        for record in records:
+            if isinstance(record, _Row | _RestoredRow):
+                _check_amount(record.totals.list_cost, _SUM_DIGITS_MAX)
+                _check_amount(record.totals.cost, _SUM_DIGITS_MAX)
+        outcome = Outcome.OK
+        for record in records:
+            if isinstance(record, _Row):
+                self._import_row(record, source, own)
+            elif isinstance(record, _RestoredRow):
+                self._import_row(record, record.incarnation, own)
+            elif isinstance(record, _Reporter):
+                if not self.is_recorded(record.tenant, record.reporter, record.sequence):
+                    self._set_reporter(record)
+            elif self._exists(record):
+                continue
+            elif self._has_room(record):
+                self._set(record)
+            else:
+                outcome = Outcome.CAPACITY
+        return Result(outcome)
+
+    def _import_row(self, row: _Row | _RestoredRow, incarnation: int, own: int) -> None:
+        if row.day not in self.days:
+            if len(self.days) >= limits.USAGE_DAYS_MAX and row.day < min(self.days):
+                return  # it has expired here
+            self._begin_day(row.day)
+        if incarnation == own:
+            _raise_totals(self.days[row.day], row.tenant, row.namespace, row.totals)
+        else:
+            tenants = self.restored_days.setdefault(row.day, {})
+            _raise_totals(tenants, row.tenant, (row.namespace, incarnation), row.totals)
 
     def _set(self, setting: Prices | HotPrefix) -> None:
         scope = setting.tenant, setting.namespace
@@ -205,6 +292,7 @@ class BillingState:
         """Return the current state as snapshot chunks, which are encoded as they are read."""
         prices, hot = sorted(self.prices.items()), sorted(self.hot.items())
         days = {day: tenants.copy() for day, tenants in self.days.items()}
+        restored_days = {day: tenants.copy() for day, tenants in self.restored_days.items()}
         reporters = [list(found.values()) for _, found in sorted(self._reporters.items())]
 
         def records() -> Iterator[_Record]:
@@ -213,6 +301,10 @@ class BillingState:
             for day in sorted(days):
                 for tenant, rows in sorted(days[day].items()):
                     yield from (_Row(tenant, name, day, rows[name]) for name in sorted(rows))
+            for day in sorted(restored_days):
+                for tenant, restored in sorted(restored_days[day].items()):
+                    for (name, incarnation), totals in sorted(restored.items()):
+                        yield _RestoredRow(tenant, name, day, totals, incarnation)
             yield from (one for found in reporters for one in found)
 
         return pack_chunks((msgspec.json.encode(one) + b"\n" for one in records()), chunk_bytes)
@@ -223,9 +315,22 @@ class BillingState:
             record = _decode(_SNAPSHOT, line)
             if isinstance(record, _Row):
                 tenants = self.days.setdefault(record.day, {})
-                rows = tenants.get(record.tenant, {})
-                tenants[record.tenant] = {**rows, record.namespace: record.totals}
+                _raise_totals(tenants, record.tenant, record.namespace, record.totals)
+            elif isinstance(record, _RestoredRow):
+                self.days.setdefault(record.day, {})
+                restored = self.restored_days.setdefault(record.day, {})
+                key = record.namespace, record.incarnation
+                _raise_totals(restored, record.tenant, key, record.totals)
             elif isinstance(record, _Reporter):
                 self._reporters.setdefault(record.tenant, {})[record.reporter] = record
             else:
                 self._set(record)
+
+
+def _raise_totals(
+    tenants: dict[str, Mapping[T, Totals]], tenant: str, key: T, totals: Totals
+) -> None:
+    """Store a sum unless a later one is there. Every report adds at least one token."""
+    rows = tenants.get(tenant, {})
+    if key not in rows or rows[key].cached_tokens < totals.cached_tokens:
+        tenants[tenant] = {**rows, key: totals}

@@ -208,6 +208,7 @@ class ControlMachine(Machine):
             Kind.CANCEL_MOVES: self._cancel_moves,
             Kind.RECORD_USAGE: self.billing.record_usage,
             Kind.SET_BILLING: self.billing.set_billing,
+            Kind.IMPORT_BILLING: self.billing.import_billing,
             Kind.RECORD_AUDIT: self.audit.record_audit,
             Kind.RECORD_HOSTS: self.host_logs.record_hosts,
             Kind.RAISE_LEVEL: self._raise_level,
@@ -568,4 +569,5 @@ class ControlMachine(Machine):
 
     def discarded(self) -> list[object]:
         """Return the days of usage, the audit state and the hosts' logs; the rest is small."""
-        return [*self.billing.days.values(), *self.audit.tenants.values(), self.host_logs]
+        usage = [*self.billing.days.values(), *self.billing.restored_days.values()]
+        return [*usage, *self.audit.tenants.values(), self.host_logs]

@@ -1,7 +1,8 @@
-"""`BackupService`: exports the catalog and the strong tier, and imports that tier and the hosts."""
+"""`BackupService`: exports and imports the control state and the strong tier."""
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import AsyncIterator
 from typing import Final
@@ -10,8 +11,10 @@ from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.validation import check_count, check_name
 from kvorum.node.control.cluster.control_view import record_of
+from kvorum.node.control.cluster.group import require_control
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.control.rpc.proto_conversion import namespace_message
+from kvorum.node.member.backup.control import ControlImport, export_records, restored_incarnations
 from kvorum.node.member.backup.export import PageExport
 from kvorum.node.member.backup.restore import EntryImport
 from kvorum.node.member.context import ServiceContext
@@ -21,6 +24,7 @@ from kvorum.v1 import backup_pb2, backup_pb2_grpc
 
 BARRIER_S: Final = 3.0
 """Timeout of a backup's read barriers, after which the caller tries another replica."""
+_IMPORT_CONTROL_LEVEL: Final = 1
 
 
 class BackupService(backup_pb2_grpc.BackupServiceServicer):
@@ -50,6 +54,8 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
             revision=view.revision,
             hosts=sorted({*registry.roster(), *registry.hosts}),
             cluster_incarnation=state.incarnation,
+            protocol_level=view.protocol_level,
+            restored_incarnations=restored_incarnations(control.machine) if control else (),
         )
         for entry in view.namespaces.values():
             message = namespace_message(record_of(entry, view.host_leases_ms.get(entry.key, 0)))
@@ -64,6 +70,37 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
                 for token in credential.tokens:
                     tokens.add(sha256=token.sha256, expires_unix_ms=token.expires_ms)
         return backup_pb2.ExportCatalogResponse(catalog=catalog)
+
+    async def ExportControl(  # type: ignore[override]  # uses context.write
+        self, request: backup_pb2.ExportControlRequest, context: Context
+    ) -> None:
+        """Stream the policies, the audit ledgers and the billing state."""
+        self._node.authorizer.admin(request.context, context)
+        control = require_control(self._node.groups.control)
+        if not request.local:
+            await control.barrier(min(remaining_s(), BARRIER_S))
+        if not control.machine.revision:
+            raise UnavailableError("this node has no copy of the control state", field="group")
+        for record in export_records(control.machine):
+            await context.write(backup_pb2.ExportControlResponse(record=record))
+            await asyncio.sleep(0)  # encoding a record takes milliseconds
+
+    async def ImportControl(
+        self, request: backup_pb2.ImportControlRequest, context: Context
+    ) -> backup_pb2.ImportControlResponse:
+        """Add what the cluster lacks of a record, or note the end of a restore."""
+        self._node.authorizer.admin(request.context, context)
+        control = require_control(self._node.groups.control)
+        await self._node.control.require_current(remaining_s())
+        if self._node.map_store.protocol_level < _IMPORT_CONTROL_LEVEL:
+            raise UnavailableError("a member runs an earlier release", field="protocol_level")
+        own = self._node.map_store.state.incarnation
+        run = ControlImport(control, request.source_incarnation, own, remaining_s())
+        if request.is_complete:
+            await run.complete()
+        else:
+            await run.add(request.record)
+        return backup_pb2.ImportControlResponse()
 
     async def ExportEntries(  # type: ignore[override]  # uses context.write
         self, request: backup_pb2.ExportEntriesRequest, context: Context

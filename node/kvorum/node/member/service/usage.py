@@ -203,11 +203,11 @@ def _rows(
         raise InvalidArgumentError(f"since is {since}, after until {until}", field="since")
     start = request.page_token.split(" ", 2)
     for number in sorted(billing.days):
-        date, tenants = _EPOCH + dt.timedelta(days=number), billing.days[number]
+        date = _EPOCH + dt.timedelta(days=number)
         if not since <= date <= until or (day := date.isoformat()) < start[0]:
             continue
-        for tenant in [only_tenant] if only_tenant else sorted(tenants):
-            for namespace, totals in sorted(tenants.get(tenant, {}).items()):
+        for tenant in [only_tenant] if only_tenant else billing.tenants_on(number):
+            for namespace, totals in sorted(billing.usage_on(number, tenant).items()):
                 if request.namespace in ("", namespace) and [day, tenant, namespace] >= start:
                     yield usage_pb2.DailyUsage(
                         day=day,
