@@ -30,8 +30,7 @@ PROVIDE = for tool in $(2); do \
 TOOLS  := $(abspath $(VENV))/tools
 DIST   ?= dist
 IMAGE  ?= kvorum:dev
-# torch has builds for Python 3.15 only from 2.15 on.
-TORCH_VERSION = $(shell $(BIN)/python -c 'import sys; print("2.13.0" if sys.version_info < (3, 15) else "2.15.0")')
+TORCH_VERSION ?= 2.16.0
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 
 # Creates the environment $(1) with the Python $(2), or else that of .venv. It does not need `ensurepip`.
@@ -40,15 +39,15 @@ $(or $(2),$(BIN)/python) -m venv --without-pip $(1)
 $(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check pip
 endef
 
-# Prints the path of a Python >= 3.12: that of .venv, one on PATH, or one that it installs.
-define NEWER_PYTHON
-for python in $(BIN)/python python3.12 python3.13 "$(TOOLS)/python/bin/python"; do \
-    "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 12))' 2>/dev/null && echo "$$python" && exit; \
+# Prints the path of a Python from 3.$(1) to 3.$(2): that of .venv, one on PATH, or one that it installs.
+define FIND_PYTHON
+for python in $(BIN)/python $$(seq -f python3.%g $(2) -1 $(1)) "$(TOOLS)/python3.$(2)/bin/python"; do \
+    "$$python" -c 'import sys; sys.exit(not $(1) <= sys.version_info.minor <= $(2))' 2>/dev/null && echo "$$python" && exit; \
 done; \
-uv venv --quiet --python 3.12 "$(TOOLS)/python" >/dev/null 2>&1 \
-    || { test -n "$(CONDA)" && "$(CONDA)" create --quiet --yes --prefix "$(TOOLS)/python" --override-channels --channel conda-forge python=3.12 >&2; } \
-    || { echo "python3.12 is not on PATH, and installing it needs uv, micromamba, mamba or conda" >&2; exit 1; }; \
-echo "$(TOOLS)/python/bin/python"
+uv venv --quiet --python 3.$(2) "$(TOOLS)/python3.$(2)" >/dev/null 2>&1 \
+    || { test -n "$(CONDA)" && "$(CONDA)" create --quiet --yes --prefix "$(TOOLS)/python3.$(2)" --override-channels --channel conda-forge python=3.$(2) >&2; } \
+    || { echo "python3.$(2) is not on PATH, and installing it needs uv, micromamba, mamba or conda" >&2; exit 1; }; \
+echo "$(TOOLS)/python3.$(2)/bin/python"
 endef
 
 # Installs version $(2) of torch into the environment $(1). Nothing here uses a GPU, so it takes the
@@ -172,7 +171,7 @@ proto-check: $(VENV)/proto.stamp ## Fail if the generated code is stale
 	@$(VENV)/proto/bin/python proto/generate.py --check
 
 lock: ## Refresh requirements.lock (needs uv)
-	uv pip compile --quiet --universal --group dev --no-emit-index-url \
+	uv pip compile --quiet --universal --python-version 3.11 --group dev --no-emit-index-url \
 	    --no-header --upgrade --output-file requirements.lock pyproject.toml
 
 clean: ## Remove what the targets above made
@@ -219,13 +218,15 @@ $(VENV)/demo.stamp: $(VENV)/run.stamp
 $(VENV)/engines.stamp: $(VENV)/dev.stamp $(VENV)/demo.stamp
 	@$(PIP) --constraint requirements.lock --group engines
 	@# Without its requirement of a CUDA build of torch, which its TCP mode does not need.
-	@$(PIP) --no-deps nixl-cu12==1.5.2
+	@$(PIP) --no-deps 'nixl-cu12==1.6.0; python_version < "3.15"'
 	@touch $@
 
 # Engines pin conflicting versions, so each has its own environment. torch is installed apart from
 # the rest of a list, because its CPU build is not on PyPI.
 $(VENV)/engines/%.stamp: LISTS = $(filter %.txt,$^)
 $(VENV)/engines/%.stamp: LISTED_TORCH = $(shell sed -n 's/^torch==\(.*\)+cpu$$/\1/p' $(LISTS))
+# `venv` would keep the interpreter of an existing environment.
+$(VENV)/engines/%.stamp: ENGINE_PYTHON = python=$$($(call FIND_PYTHON,$(word 1,$(PYTHONS_$*)),$(word 2,$(PYTHONS_$*)))) && rm -rf $(VENV)/engines/$* && "$$python"
 $(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN)/python
 	@$(call CREATE_VENV,$(VENV)/engines/$*,$(ENGINE_PYTHON))
 	@$(if $(LISTED_TORCH),$(call INSTALL_TORCH,$(VENV)/engines/$*,$(LISTED_TORCH)))
@@ -235,8 +236,12 @@ $(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN
 
 $(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
 
-# LiteLLM crashes on Python 3.11. `venv` would keep the interpreter of an existing environment.
-$(VENV)/engines/litellm.stamp: ENGINE_PYTHON = python=$$($(NEWER_PYTHON)) && rm -rf $(VENV)/engines/litellm && "$$python"
+# The first and the last minor version of Python 3 that each engine runs on. LiteLLM crashes on 3.11.
+PYTHONS_vllm    := 11 14
+PYTHONS_lmcache := $(PYTHONS_vllm)
+PYTHONS_dynamo  := $(PYTHONS_vllm)
+PYTHONS_sglang  := 11 13
+PYTHONS_litellm := 12 15
 
 # The site serves its own copy of Mermaid, in the major version that Zensical's theme expects.
 $(VENV)/site.stamp: pyproject.toml | $(BIN)/python

@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[1]
 FAKE_PYTHON = f"""#!/bin/sh
 if [ -n "$FAILING" ] && echo "$*" | grep -Eq -- "$FAILING"; then exit 1; fi
 case "$*" in
+  "-c "*version_info.minor*) ;;
   "-c "*) exec "{sys.executable}" -S "$@" ;;
   "-m venv "*) mkdir -p "$4/bin" && cp "$0" "$4/bin/python" ;;
   "-m ensurepip"*) touch .venv/bin/pip ;;
@@ -112,23 +113,24 @@ def test_an_engine_gets_the_list_that_it_includes_without_its_pin_of_torch(check
     assert "torch" not in names
 
 
-@pytest.mark.parametrize("source", ["python3.13", "uv", "conda", None])
-def test_litellm_gets_a_newer_python_than_3_11_or_no_environment(checkout, source):
+@pytest.mark.parametrize("source", ["python3.12", "uv", "conda", None])
+def test_an_engine_gets_a_python_that_it_supports_or_no_environment(checkout, source):
     newer = FAKE_PYTHON.replace("\n", '\nif [ "$1" = -c ]; then exit; fi\n', 1)
-    install = "#!/bin/sh\ninstall -D bin/newer .venv/tools/python/bin/python"
-    working = {"python3.12": newer, "python3.13": newer, "uv": install, "conda": install}
+    install = "#!/bin/sh\ninstall -D bin/newer .venv/tools/python3.13/bin/python"
+    working = {f"python3.{minor}": newer for minor in (11, 12, 13)}
+    working |= {"uv": install, "conda": install}
     (checkout / "bin").mkdir()
     for name, text in (working | {"newer": newer}).items():
         program = checkout / "bin" / name
         program.write_text(text if name in (source, "newer") else "#!/bin/sh\nexit 1")
         program.chmod(0o755)
-    done = make(checkout, "engines/litellm", r"\(3, 12\)", "CONDA=conda")
+    done = make(checkout, "engines/sglang", "minor <= 13", "CONDA=conda")
     if source is None:
-        assert "python3.12 is not on PATH" in done.stderr
-        assert not (checkout / ".venv/engines/litellm.stamp").exists()
+        assert "python3.13 is not on PATH" in done.stderr
+        assert not (checkout / ".venv/engines/sglang.stamp").exists()
     else:
         assert done.returncode == 0, done.stderr
-        assert (checkout / ".venv/engines/litellm/bin/python").read_text() == newer
+        assert (checkout / ".venv/engines/sglang/bin/python").read_text() == newer
 
 
 def test_the_slow_tests_get_helm(checkout):

@@ -32,8 +32,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
-      # Installs helm, and other Pythons for LiteLLM and tests/test_environments.py.
+          python-version-file: .python-version
+      # Installs helm, and other Pythons for SGLang and tests/test_environments.py.
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none

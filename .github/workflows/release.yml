@@ -58,13 +58,13 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - run: make dist-manylinux
       # The wheels were built against a later OpenSSL than this runner's 3.0.
       - name: Check a wheel on another distribution
         run: |
           python -m venv "$RUNNER_TEMP/env"
-          "$RUNNER_TEMP/env/bin/pip" install dist/manylinux/*-cp312-*.whl
+          "$RUNNER_TEMP/env/bin/pip" install dist/manylinux/*-cp315-*.whl
           "$RUNNER_TEMP/env/bin/python" tests/check_install.py
       - uses: actions/upload-artifact@v7
         with:
@@ -91,7 +91,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make site
       - uses: actions/upload-pages-artifact@v5
         with:
