@@ -12,6 +12,7 @@ import click
 from kvorum.cli.output import FunctionT
 from kvorum.core.errors import install_hint
 from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.figures import is_own_figure
 
 if TYPE_CHECKING:
     pass
@@ -37,6 +38,12 @@ def _checked(path: Path) -> Path:
         )
     if not path.parent.is_dir():
         raise FileError(f"cannot write {path}: no such directory", field="--plot")
+    if path.is_file() and path.stat().st_size and not is_own_figure(path):
+        raise FileError(
+            f"{path} exists, and is not a plot of Kvorum",
+            field="--plot",
+            hint="choose another name, or delete it",
+        )
     if importlib.util.find_spec("matplotlib") is None:
         raise UsageError("plots need matplotlib", field="--plot", hint=install_hint("plot"))
     return path

@@ -75,7 +75,7 @@ def test_a_put_that_is_killed_leaves_the_old_file(
     for number, path in enumerate(paths):
         path.write_bytes(draw_bytes(FILE_BYTES, seed, number))
     out = tmp_path / "out"
-    read = ("get", name, "--namespace", name, "--output", str(out))
+    read = ("get", name, "--namespace", name, "--output", str(out), "--overwrite")
     write = ("put", "--namespace", name, "--name", name, "--overwrite")
 
     def killed_put(path: Path, at_least: int) -> None:

@@ -123,7 +123,7 @@ def test_a_name_that_is_taken_needs_overwrite(kvorum: Kvorum, tmp_path: Path) ->
     assert out.read_bytes() == old.read_bytes()
     assert kvorum("put", str(new), "--name", "taken", "--overwrite").code == 0
     for _ in range(200):  # until the other replica has it too, a reader may see the old file
-        assert kvorum("get", "taken", "-o", str(out)).code == 0
+        assert kvorum("get", "taken", "-o", str(out), "--overwrite").code == 0
         if out.read_bytes() != old.read_bytes():
             break
     assert out.read_bytes() == content

@@ -118,7 +118,7 @@ def test_unrelated_file_is_not_overwritten_as_cluster_file(tmp_path: Path) -> No
     path = tmp_path / "notes.txt"
     path.write_text("dear diary")
     settings = LocalSettings(zones=1, cluster_file=path)
-    with pytest.raises(FileError, match="not a cluster file"):
+    with pytest.raises(FileError, match="would replace"):
         LocalCluster(settings).start()
     assert path.read_text() == "dear diary"
 

@@ -92,11 +92,19 @@ class Authority:
         leaves, wanted, added = self._leaves(), set(wanted), [_host_name(host) for host in hosts]
         for name in sorted(wanted - {path.stem for path in leaves}):
             raise UsageError(f"{self._directory} has no certificate named {name}", field="NAME")
+        chosen = {path: leaf for path, leaf in leaves.items() if not wanted or path.stem in wanted}
+        issuers = {ca.subject for ca in _load_certificates(self._bundle)}
+        for path, certificate in chosen.items():
+            if certificate.issuer not in issuers:
+                raise FileError(
+                    f"{path} is not from a CA in {self._bundle}, and would lose its key",
+                    field="DIRECTORY",
+                    hint="move it away, or name the certificates to renew",
+                )
         renewed = []
-        for path, certificate in leaves.items():
-            if not wanted or path.stem in wanted:
-                names = [*_names(certificate), *(added if path.parent.name == NODES else ())]
-                renewed.append(self._issue(path, dict.fromkeys(names), lifetime_s, replace=True))
+        for path, certificate in chosen.items():
+            names = [*_names(certificate), *(added if path.parent.name == NODES else ())]
+            renewed.append(self._issue(path, dict.fromkeys(names), lifetime_s, replace=True))
         return renewed
 
     def add_ca(self) -> CertificateInfo:

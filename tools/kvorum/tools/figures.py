@@ -5,12 +5,22 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvorum.tools.errors import FileError
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+_MARK: Final = "Plotted by Kvorum"
+_MARK_WITHIN_BYTES: Final = 4_096
+
+
+def is_own_figure(path: Path) -> bool:
+    """Return whether `open_figure` wrote a file, which it marks in the metadata."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        return _MARK.encode() in file.read(_MARK_WITHIN_BYTES)
+    return False
 
 
 @contextlib.contextmanager
@@ -25,6 +35,6 @@ def open_figure(path: Path, size_inches: tuple[float, float]) -> Iterator[Figure
     figure = Figure(figsize=size_inches, layout="constrained")
     yield figure
     try:
-        figure.savefig(path)
+        figure.savefig(path, metadata={"Description": _MARK})
     except OSError as error:
         raise FileError(f"cannot write {path}: {error.strerror}", field="--plot") from error

@@ -14,6 +14,7 @@ from kvorum.cli.options import common_options, tenant_token
 from kvorum.cli.output import is_terminal, print_json, print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.cli.plots import plot_option
+from kvorum.core.errors import TooLargeError
 from kvorum.core.validation import check_name
 from kvorum.tools.chaos.report import TROUBLES_MAX, ChaosReport
 from kvorum.tools.chaos.runner import (
@@ -30,6 +31,7 @@ from kvorum.tools.chaos.target_cluster import TargetCluster, missing
 from kvorum.tools.chaos.target_release import ReleaseTarget
 from kvorum.tools.chaos.workloads.eventual import BLOCKS_MAX
 from kvorum.tools.errors import ExitCode, FileError, UsageError
+from kvorum.tools.inputs import read_file
 from kvorum.tools.text import Table
 
 DURATION_S_MIN: Final = 5.0
@@ -146,8 +148,8 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
     describes the scenarios.
     """
     chosen = SCENARIOS[scenario]
-    if report is not None and not report.parent.is_dir():
-        raise FileError(f"{report.parent} is not a directory", field="--report")
+    if report is not None:
+        _check_report_path(report)
     helm = _release(release, kube_namespace, cluster)
     if cluster is not None and not permit_faults:
         raise UsageError(
@@ -225,6 +227,25 @@ def _print_progress(what: str) -> None:
     """Print progress if stderr is a terminal."""
     if sys.stderr.isatty():
         print(what, file=sys.stderr, flush=True)
+
+
+def _check_report_path(path: Path) -> None:
+    if not path.parent.is_dir():
+        raise FileError(f"{path.parent} is not a directory", field="--report")
+    if path.is_file() and path.stat().st_size and not _is_report(path):
+        raise FileError(
+            f"{path} exists, and is not an earlier report",
+            field="--report",
+            hint="choose another name, or delete it",
+        )
+
+
+def _is_report(path: Path) -> bool:
+    try:
+        value = json.loads(read_file(path, "--report"))
+    except (FileError, TooLargeError, ValueError, RecursionError):
+        return False
+    return isinstance(value, dict) and value.keys() >= {"scenario", "passed", "criteria"}
 
 
 def _write(path: Path, outcome: ChaosReport) -> None:

@@ -37,6 +37,7 @@ from kvorum.placement.tenancy import Tenant
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_cluster_file
+from kvorum.tools.install.inventory import FILE as INVENTORY_FILE
 from kvorum.tools.install.inventory import (
     Inventory,
     Node,
@@ -187,8 +188,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         kept = Inventory.read(old_directory).hosts if old_directory and not machines else ()
         bundles = _write_bundles(directory, cluster, machines, kept, lifetime_s)
     except BaseException:
-        for path in directory.iterdir():  # leave it empty, so that the command can be repeated
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        _remove_written(directory)  # so that the command can be repeated
         raise
     result = _result(directory, cluster) | {"bundles": [str(one.absolute()) for one in bundles]}
     is_local = all(is_loopback_host(Node.of(member).machine) for member in members)
@@ -270,6 +270,15 @@ def _create_empty(directory: Path) -> None:
         field="DIRECTORY",
         hint="nothing is overwritten; `kvorum certs` adds and renews certificates",
     )
+
+
+def _remove_written(directory: Path) -> None:
+    """Keep what has appeared beside this run's files, such as a log of its output."""
+    for name in ("nodes", "clients", "tenants", "bundles"):
+        shutil.rmtree(directory / name, ignore_errors=True)
+    for pattern in ("ca.*", "*.token", "cluster.toml", INVENTORY_FILE):
+        for path in directory.glob(pattern):
+            path.unlink()
 
 
 def _copy_credentials(source: Path, target: Path, *, with_nodes: bool) -> None:

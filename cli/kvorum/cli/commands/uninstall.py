@@ -10,7 +10,7 @@ import click
 from kvorum.cli.options import dry_run_option
 from kvorum.cli.output import common_options, print_result
 from kvorum.tools.install import layout, systemd
-from kvorum.tools.install.node_settings import CLUSTER_FILE, HOST, MEMBER
+from kvorum.tools.install.node_settings import CLUSTER_FILE, HOST, MEMBER, MachineSettings
 from kvorum.tools.install.steps import Step, changing_machine, command_step, perform
 
 
@@ -24,7 +24,7 @@ def command(*, dry_run: bool, as_json: bool) -> None:
     with them. A single host also keeps its tokens, because no bundle has a copy.
     """
     with changing_machine(dry_run=dry_run):
-        roles = [role for role in (HOST, MEMBER) if systemd.unit_path(role).exists()]
+        roles = [role for role in (HOST, MEMBER) if systemd.installed_unit(role)]
         steps = [command_step("systemctl", "disable", "--now", systemd.unit_name(x)) for x in roles]
         steps += [
             Step(f"remove {path}", partial(path.unlink, missing_ok=True))
@@ -43,11 +43,16 @@ def _installed_files(roles: list[str]) -> list[Path]:
     """Return the units last, so that an interrupted run can be repeated."""
     paths = [layout.started_path(role) for role in roles]
     if HOST in roles:
-        paths += [layout.TMPFILES, layout.ENGINE_BUNDLE]
+        host = MachineSettings.read(layout.CONFIG).stored.get(HOST, {})
+        if layout.has_own_tmpfiles():
+            paths.append(layout.TMPFILES)
+        if layout.has_engine_bundle(host.get("name", "")):
+            paths.append(layout.ENGINE_BUNDLE)
     # A single host has no CA, and no bundle that could give it its secrets again.
     if roles and layout.CA.exists():
-        paths += [layout.METRICS_TOKEN, *(layout.TOKENS[role] for role in roles)]
+        paths.append(layout.METRICS_TOKEN)
         paths += [layout.CONFIG / f"{role}.{end}" for role in roles for end in ("key", "pem")]
-        if MEMBER in roles:
-            paths.append(layout.CONFIG / CLUSTER_FILE)
+        for role in roles:  # a node is installed with either the cluster file or a token
+            has_cluster_file = "--cluster=" in (systemd.installed_unit(role) or "")
+            paths.append(layout.CONFIG / CLUSTER_FILE if has_cluster_file else layout.TOKENS[role])
     return [*paths, *map(systemd.unit_path, roles)]

@@ -12,6 +12,8 @@ from kvorum.node.runtime import tls_checks
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.system.tls_files import TlsMaterial
 from kvorum.tools import authority
+from kvorum.tools.errors import FileError
+from kvorum.tools.install.bundles import Bundles
 
 
 @pytest.fixture(autouse=True)
@@ -154,3 +156,22 @@ def test_recovery_keeps_client_credentials_and_replaces_the_peer_token(capsys) -
     assert same.digest() != old.digest()
     assert kvorum("init other --recover-from old --shards 3") == 2
     assert "old/ca.key" in capsys.readouterr().err
+
+
+def test_a_failed_init_removes_only_its_own_files(monkeypatch) -> None:
+    def fail(*_):
+        Path("c/output.log").write_text("mine")
+        raise FileError("the disk is full")
+
+    monkeypatch.setattr(Bundles, "write", fail)
+    assert kvorum("init c --zones 1 --gpu-host gpu --tenant alpha") == 2
+    assert list(Path("c").iterdir()) == [Path("c/output.log")]
+
+
+def test_a_renewal_does_not_replace_another_clusters_certificate() -> None:
+    assert kvorum("init c --zones 1") == kvorum("init other --zones 1") == 0
+    for end in ("pem", "key"):
+        Path(f"other/clients/admin.{end}").rename(f"c/clients/other.{end}")
+    before = contents()
+    assert kvorum("certs renew c") == 2
+    assert contents() == before

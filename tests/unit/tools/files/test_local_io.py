@@ -40,10 +40,25 @@ def test_an_error_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None:
         write_and_fail(path)
     assert path.read_bytes() == b"old"
     assert names(tmp_path) == ["out"]
-    with open_target(str(path)) as file:
+    with open_target(str(path), overwrite=True) as file:
         file.write(b"new")
     assert path.read_bytes() == b"new"
     assert path.stat().st_mode & 0o777 == 0o640
+
+
+def test_an_empty_file_is_filled_through_its_link(tmp_path: Path) -> None:
+    (tmp_path / "empty").touch()
+    (tmp_path / "link").symlink_to("empty")
+    with open_target(str(tmp_path / "link")) as file:
+        file.write(b"bytes")
+    assert (tmp_path / "empty").read_bytes() == b"bytes"
+
+
+def test_a_file_that_appears_meanwhile_is_not_replaced(tmp_path: Path) -> None:
+    path = tmp_path / "out"
+    with pytest.raises(FileError, match="exists"), open_target(str(path)):
+        path.write_bytes(b"mine")
+    assert (names(tmp_path), path.read_bytes()) == (["out"], b"mine")
 
 
 def test_non_regular_target_is_not_replaced(tmp_path: Path) -> None:

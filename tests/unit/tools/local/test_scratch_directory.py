@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.node.tiers.cold.io import LOCK_FILE
 from kvorum.tools.local.scratch_directory import ScratchDirectory, sweep
 
 MAKE_AND_WAIT = """
@@ -54,14 +56,25 @@ def test_scratch_directory_is_private_and_kept_until_removed() -> None:
     assert not scratch.path.exists()
 
 
+def test_sweep_keeps_a_cold_tier_and_a_copy_of_a_scratch_directory(temporary: Path) -> None:
+    (temporary / "kvorum-cold").mkdir()
+    (temporary / "kvorum-cold" / LOCK_FILE).touch()
+    scratch = ScratchDirectory()
+    shutil.copytree(scratch.path, temporary / "kvorum-saved")
+    scratch.remove()
+    assert sweep() == []
+
+
 def test_sweep_ignores_unrelated_directories(temporary: Path) -> None:
     """Directories without a lock, of another name, and links to elsewhere."""
     (temporary / "kvorum-other").mkdir()
     (temporary / "elsewhere").mkdir()
+    (temporary / "elsewhere" / "kvorum-link.scratch-lock").touch()
     (temporary / "elsewhere" / "lock").touch()
     (temporary / "kvorum-link").symlink_to(temporary / "elsewhere")
     (temporary / "kvorum-linked-lock").mkdir()
-    (temporary / "kvorum-linked-lock" / "lock").symlink_to(temporary / "elsewhere" / "lock")
+    link = temporary / "kvorum-linked-lock" / "kvorum-linked-lock.scratch-lock"
+    link.symlink_to(temporary / "elsewhere" / "lock")
     assert sweep() == []
     assert (temporary / "elsewhere" / "lock").exists()
     assert (temporary / "kvorum-other").is_dir()

@@ -6,11 +6,10 @@ import asyncio
 import os
 import random
 import secrets
-import shutil
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -44,6 +43,7 @@ from kvorum.tools.chaos.workloads.strong import StrongWorkload
 from kvorum.tools.chaos.workloads.survivors import SurvivorWorkload
 from kvorum.tools.errors import FileError, UnsupportedError, UsageError
 from kvorum.tools.inputs import read_cluster_file
+from kvorum.tools.local import trial_files
 from kvorum.tools.local.cluster import LocalSettings
 from kvorum.tools.local.scratch_directory import ScratchDirectory, sweep
 
@@ -551,4 +551,7 @@ def output_directory(log_dir: Path | None) -> Iterator[Path]:
     except OSError as error:
         raise FileError(f"cannot create {log_dir}: {error.strerror}", field="--log-dir") from error
     yield log_dir
-    shutil.rmtree(log_dir / "state", ignore_errors=True)
+    with suppress(OSError):  # the outcome matters more
+        trial_files.remove_state(log_dir)
+        (log_dir / trial_files.MARKER).unlink()
+        (log_dir / trial_files.STATE).rmdir()

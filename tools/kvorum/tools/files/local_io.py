@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
 import math
 import os
@@ -58,13 +59,13 @@ def open_source(path: str) -> Iterator[io.BufferedIOBase]:
 
 
 @contextlib.contextmanager
-def open_target(path: str) -> Iterator[BinaryIO]:
+def open_target(path: str, *, overwrite: bool = False) -> Iterator[BinaryIO]:
     """Open a target that is written atomically when the block ends without an error.
 
-    A device or pipe is written to and not replaced.
+    A device or pipe is written to and not replaced. A link is followed.
 
     Raises:
-        FileError: it cannot be written.
+        FileError: it cannot be written, or has other contents and `overwrite` is False.
     """
     try:
         if path == STANDARD or _is_special(Path(path)):
@@ -72,9 +73,14 @@ def open_target(path: str) -> Iterator[BinaryIO]:
                 yield spool
                 spool.seek(0)
                 _copy_out(spool, path)
+        elif _has_data(Path(path)) and not overwrite:
+            with _comparing(Path(path).resolve()) as spool:
+                yield spool
         else:
-            with _replacing(Path(path)) as file:
+            with _replacing(Path(os.path.realpath(path))) as file:
                 yield file
+                if _has_data(Path(path)) and not overwrite:  # it has appeared meanwhile
+                    raise _exists_error(Path(path))
     except BrokenPipeError:
         raise
     except OSError as error:
@@ -83,6 +89,29 @@ def open_target(path: str) -> Iterator[BinaryIO]:
 
 def _is_special(path: Path) -> bool:
     return path.exists() and not path.is_file() and not path.is_dir()
+
+
+def _has_data(path: Path) -> bool:
+    """An empty file, as from `mktemp`, has nothing to lose."""
+    return path.is_file() and path.stat().st_size > 0
+
+
+@contextlib.contextmanager
+def _comparing(path: Path) -> Iterator[BinaryIO]:
+    """Leave a file as it is, and raise `FileError` unless it has what the block writes."""
+    with tempfile.TemporaryFile(dir=path.parent) as spool:
+        yield spool
+        spool.seek(0)
+        wanted = hashlib.file_digest(spool, "sha256").digest()
+    with path.open("rb") as file:
+        if hashlib.file_digest(file, "sha256").digest() != wanted:
+            raise _exists_error(path)
+
+
+def _exists_error(path: Path) -> FileError:
+    return FileError(
+        f"{path} exists with other contents", field="--output", hint="--overwrite replaces it"
+    )
 
 
 def _copy_out(spool: BinaryIO, path: str) -> None:

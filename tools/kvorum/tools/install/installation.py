@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import http.client
+import os
 import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import DeadlineError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
-from kvorum.tools.errors import CommandError
+from kvorum.tools.errors import CommandError, FileError
 from kvorum.tools.install import checks, drives, layout, systemd
 from kvorum.tools.install.layout import CONFIG, TMPFILES, Layout
 from kvorum.tools.install.node_settings import (
@@ -48,6 +50,7 @@ class Installation:
         settings = machine.settings
         settings.size(wanted, has_hosts=machine.has_hosts)
         checks.check_program()
+        _check_system_files(settings.values)
         self._machine = machine
         self.configs = {role: settings.config(role) for role in settings.values}
         self._states = {role: systemd.unit_state(role) for role in self.configs}
@@ -69,7 +72,7 @@ class Installation:
         files = [*self._machine.files, *units.values()]
         files += [File(path, text) for path, text in settings.changed_files().items()]
         if HOST in self.configs:
-            files.append(File(TMPFILES, f"d {SOCKET_DIRECTORY} 0755 {USER} {USER}\n"))
+            files.append(File(TMPFILES, layout.TMPFILES_TEXT))
         files = [file for file in files if not file.is_current()]
         new_drives = self._new_drives()
 
@@ -167,6 +170,20 @@ class Installation:
                 return False
             time.sleep(_POLL_S)
         return True
+
+
+def _check_system_files(roles: Collection[str]) -> None:
+    """Refuse to replace a file in systemd's directories that was written by hand."""
+    for role in roles:
+        if os.path.lexists(systemd.unit_path(role)) and systemd.installed_unit(role) is None:
+            raise FileError(
+                f"{systemd.unit_path(role)} exists, and `kvorum install` did not write it",
+                hint="move it away, and put your changes into a drop-in afterwards",
+            )
+    if HOST in roles and os.path.lexists(TMPFILES) and not layout.has_own_tmpfiles():
+        raise FileError(
+            f"{TMPFILES} exists, and `kvorum install` did not write it", hint="rename it"
+        )
 
 
 def _belongs_to_service(path: Path) -> bool:

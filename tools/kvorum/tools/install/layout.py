@@ -16,6 +16,7 @@ from typing import Any, Final
 from kvorum.client.config.environment import LOCAL_PORT
 from kvorum.core import limits
 from kvorum.core.config.bundle import Bundle, NodeIdentity
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.http.listener import PORT_OFFSET
 from kvorum.placement.cluster_file import ClusterFile
@@ -42,6 +43,7 @@ CA: Final = CONFIG / "ca.pem"
 ENGINE_BUNDLE: Final = CONFIG / "engine/bundle"
 """It has a directory of its own, which a container can mount without the nodes' secrets."""
 TMPFILES: Final = Path("/etc/tmpfiles.d/kvorum.conf")
+TMPFILES_TEXT: Final = f"d {SOCKET_DIRECTORY} 0755 {USER} {USER}\n"
 METRICS_TOKEN: Final = CONFIG / "metrics.token"
 TOKENS: Final = {MEMBER: CONFIG / "peer.token", HOST: CONFIG / HOST_TOKEN_FILE}
 
@@ -68,6 +70,11 @@ class Layout:
     files: list[File] = field(default_factory=list)
 
 
+def has_own_tmpfiles() -> bool:
+    """Return whether the file that creates the sockets' directory is as it was installed."""
+    return TMPFILES.is_file() and TMPFILES.read_bytes() == TMPFILES_TEXT.encode()
+
+
 def started_path(role: str) -> Path:
     """Return the file with the digest of what a node was last started with."""
     return CONFIG / f".{role}.started"
@@ -81,6 +88,14 @@ def of_single_host() -> Layout:
     stored = [settings.stored.get(role, {}).get("address") for role in (MEMBER, HOST)]
     ports = [split_address(one)[1] for one in stored] if all(stored) else [LOCAL_PORT, HOST_PORT]
     cluster = add_single_host(settings, STATE, *ports)
+    for role, values in settings.stored.items():
+        for key in ("name", "state_dir"):
+            if values.get(key) not in (None, settings.values[role][key]):
+                raise UsageError(
+                    f"{settings.path(role)} is not that of a single host: its {key} differs",
+                    field="--single",
+                    hint=_START_AGAIN,
+                )
     for role, port in zip((MEMBER, HOST), ports, strict=True):
         # Without this setting a node avoids a taken port, and its readiness could not be probed.
         settings.values[role].setdefault("http_listen", f"127.0.0.1:{port + PORT_OFFSET}")
@@ -125,8 +140,38 @@ def of_bundle(bundle: Bundle, engine_user: str, *, checks_address: bool) -> Layo
     if checks_address and not CA.exists():
         _check_members(bundle)
     if bundle.client:
+        host = bundle.host.name if bundle.host else ""
         layout.files.append(File(ENGINE_BUNDLE, bundle.for_client().render(), engine_user))
+        if ENGINE_BUNDLE.exists() and not has_engine_bundle(host):
+            raise FileError(
+                f"{ENGINE_BUNDLE} exists, and is not this machine's", hint="move it away"
+            )
+    if not CA.exists():
+        _check_unused(layout.files)
     return layout
+
+
+def has_engine_bundle(host: str) -> bool:
+    """Return whether the engines' bundle is that of a host, and not one that a user put there."""
+    from cryptography import x509  # noqa: PLC0415  # slow to load
+
+    try:
+        client = Bundle.parse(ENGINE_BUNDLE.read_bytes(), "BUNDLE").client
+        certificate = x509.load_pem_x509_certificate(client.cert.encode() if client else b"")
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (FileNotFoundError, InvalidArgumentError, ValueError, x509.ExtensionNotFound):
+        return False
+    return x509.UniformResourceIdentifier(f"urn:kvorum:client:{host}") in names
+
+
+def _check_unused(files: list[File]) -> None:
+    """Without a CA to compare, credentials that exist may be those of another cluster."""
+    for file in files:
+        if file.path.exists() and file.path.read_bytes() != file.text.encode():
+            raise FileError(
+                f"{file.path} exists, and may be of another cluster",
+                hint=f"if it is of the same one, copy its ca.pem to {CA}; {_START_AGAIN}",
+            )
 
 
 def _add_node(layout: Layout, role: str, node: NodeIdentity, bundle: Bundle) -> None:
@@ -188,8 +233,14 @@ def _check_cluster(bundle: Bundle) -> None:
             hint=f"if only the CA was replaced, copy its ca.pem there first; {_START_AGAIN}",
         )
     if bundle.member and bundle.member.cluster_file and cluster_path.exists():
-        epoch = ClusterFile.parse(bundle.member.cluster_file).map.epoch
-        if epoch != read_cluster_file(cluster_path).map.epoch and _has_files(STATE / MEMBER):
+        new, old = ClusterFile.parse(bundle.member.cluster_file), read_cluster_file(cluster_path)
+        if new.key_secret != old.key_secret:
+            raise UsageError(
+                f"the bundle is from another cluster: {cluster_path} has another key_secret",
+                field="BUNDLE",
+                hint=_START_AGAIN,
+            )
+        if new.map.epoch != old.map.epoch and _has_files(STATE / MEMBER):
             raise UsageError(
                 "the bundle is from another cluster, which a recovery has created or replaced",
                 field="BUNDLE",

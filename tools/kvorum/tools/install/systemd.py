@@ -25,8 +25,9 @@ _HOMES: Final = (Path("/home"), Path("/root"), Path("/run/user"))
 _EXIT_S: Final = 60
 """Time for a node to exit, in addition to its drain."""
 _UNQUOTABLE: Final = re.compile(r"""[\x00-\x1f\x7f"'\\:$]""")
+_MARK: Final = "# Written by `kvorum install`."
 _UNIT: Final = """\
-# Written by `kvorum install`. Put changes into a drop-in, with `systemctl edit {name}`.
+{mark} Put changes into a drop-in, with `systemctl edit {name}`.
 [Unit]
 Description=Kvorum {description}
 Wants={wants}
@@ -65,6 +66,15 @@ def unit_path(role: str) -> Path:
     return UNITS / unit_name(role)
 
 
+def installed_unit(role: str) -> str | None:
+    """Return the text of a role's unit, if `kvorum install` wrote it."""
+    path = unit_path(role)
+    if path.is_symlink() or not path.is_file():
+        return None
+    text = path.read_text(errors="replace")
+    return text if text.startswith(_MARK) else None
+
+
 def render_unit(role: str, config: NodeConfig, arguments: Sequence[str]) -> str:
     """Return the unit that runs a node with this installation of Kvorum.
 
@@ -81,6 +91,7 @@ def render_unit(role: str, config: NodeConfig, arguments: Sequence[str]) -> str:
     binds = [f"BindReadOnlyPaths={_quoted(path)}\n" for path in program_paths() if is_in_home(path)]
     binds += [f"BindPaths={_quoted(f'-{path}')}\n" for path in directories if is_in_home(path)]
     return _UNIT.format(
+        mark=_MARK,
         name=unit_name(role),
         description="host node" if role == HOST else "member",
         wants=" ".join(wants),

@@ -6,6 +6,7 @@ It leaves no process behind: nodes exit by themselves if their parent dies.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import itertools
 import logging
@@ -14,7 +15,7 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Self
@@ -32,9 +33,12 @@ from kvorum.placement.tenancy import Tenant
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.system.files import atomic_write
 from kvorum.tools.errors import FileError
+from kvorum.tools.install.node_settings import CLUSTER_FILE, HOST_TOKEN_FILE
+from kvorum.tools.local import trial_files
 from kvorum.tools.local.node_process import NodeProcess, never, wait_all_ready
 from kvorum.tools.local.ports import LOOPBACK, free_ports, taken_ports
 from kvorum.tools.local.scratch_directory import ScratchDirectory, sweep
+from kvorum.tools.local.trial_files import STATE
 
 PROCESSES_MAX: Final = 64
 MEMORY_BYTES_DEFAULT: Final = 512 << 20
@@ -47,9 +51,6 @@ _LOG: Final = logging.getLogger(__name__)
 
 LOG_BYTES_MAX: Final = 4 << 20
 _PORT_DRAWS_MAX: Final = 3
-_STATE: Final = "state"
-"""The subdirectory for the nodes' state; emptied at every start."""
-_HOST_TOKEN: Final = "host.token"  # noqa: S105  # a file name
 _DISK_BYTES_MIN: Final = 4 << 20
 _SMALL_ARENA_BYTES: Final = 512 << 20
 _SOCKET_NAME_BYTES: Final = 56
@@ -69,7 +70,8 @@ class LocalSettings:
         spare_shards: how many of the last shards start without slots.
         memory_bytes: each node's arena size.
         port: the first node's port; the others are consecutive. 0 picks free ports.
-        directory: holds the cluster file, logs and state; None for a temporary one.
+        directory: holds the cluster file, logs and state; None for a temporary one. A start
+            replaces those of an earlier local cluster, and refuses to replace anything else.
         cluster_file: its path; None for `cluster.toml` in the directory.
         start_s: time for all nodes to become ready.
         drain_s: time for nodes to flush their replication queues at shutdown; 5 s later they are
@@ -131,20 +133,6 @@ def write_private(path: Path, text: str) -> None:
         raise FileError(f"cannot write {path}: {error.strerror}", field="FILE") from error
 
 
-def check_replaceable(path: Path) -> None:
-    """Raise `FileError` if `path` exists and is not a cluster file."""
-    if not path.exists():
-        return
-    try:
-        ClusterFile.parse(path.read_text())
-    except (OSError, UnicodeDecodeError, InvalidArgumentError) as error:
-        raise FileError(
-            f"{path} exists and is not a cluster file",
-            field="cluster_file",
-            hint="choose another path",
-        ) from error
-
-
 class LocalCluster:
     """A cluster of local processes, as a context manager.
 
@@ -166,6 +154,7 @@ class LocalCluster:
         self._scratch: ScratchDirectory | None = None
         self._cluster_file: Path | None = None
         self._directory: Path | None = None
+        self._locks = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         self.start()
@@ -240,6 +229,7 @@ class LocalCluster:
 
         Raises:
             InvalidArgumentError: a node rejected its settings.
+            FileError: it would replace a file that no stopped local cluster has left.
             UnavailableError: already started, a port is in use, or a node exited.
             DeadlineError: a node was not ready in time.
             CancelledError: `cancelled` returned True.
@@ -255,18 +245,25 @@ class LocalCluster:
     def _start(self, cancelled: Callable[[], bool]) -> None:
         settings = self.settings
         directory = self._directory = settings.directory or self._temporary()
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        cluster_file = settings.cluster_file or directory / CLUSTER_FILE
+        with _file_errors():
+            trial_files.check_cluster_file(cluster_file)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._locks.enter_context(trial_files.locked(directory, "directory"))
+            trial_files.check_directory(directory)
+        self._cluster_file = cluster_file.absolute()
         deadline = time.monotonic() + settings.start_s
         for draw in range(1, _PORT_DRAWS_MAX + 1):
             ports = self._ports(settings.port, "port")
-            self._write_cluster_file(directory, ports)
+            with _file_errors():
+                self._write_files(directory, ports)
             if settings.resp:
                 resp_ports = self._ports(settings.resp_port, "resp_port")
                 names = [member.name for member in self.members]
                 self._resp_ports = dict(zip(names, resp_ports, strict=True))
                 ports += resp_ports
             try:
-                self._launch(directory, deadline, cancelled)
+                self._launch(deadline, cancelled)
             except UnavailableError:
                 # Another program may have taken a port since it was probed.
                 self._end_processes()
@@ -295,8 +292,8 @@ class LocalCluster:
             )
         return ports
 
-    def _write_cluster_file(self, directory: Path, ports: Sequence[int]) -> None:
-        """Write the cluster file for `ports`."""
+    def _write_files(self, directory: Path, ports: Sequence[int]) -> None:
+        """Replace an earlier cluster's state and secrets by those of a new one on `ports`."""
         file = ClusterFile.local(
             self.settings.zones,
             self.settings.shards,
@@ -312,14 +309,14 @@ class LocalCluster:
         slots = SlotMap.even(self.settings.shards - self.settings.spare_shards)
         file = replace(file, tenants=tenants, map=replace(file.map, slots=slots))
         self._map = file.map
-        path = self.settings.cluster_file or directory / "cluster.toml"
-        check_replaceable(path)
-        self._cluster_file = path.absolute()
-        write_private(self._cluster_file, file.render())
-        write_private(directory / _HOST_TOKEN, f"{initial_host_token(file)}\n")
+        trial_files.remove_state(directory)
+        write_private(self.cluster_file, trial_files.marked(file.render()))
+        self._locks.enter_context(trial_files.locked(self.cluster_file, "cluster_file"))
+        (directory / STATE).mkdir(mode=0o700, exist_ok=True)
+        for name in (trial_files.MARKER, HOST_TOKEN_FILE):
+            write_private(directory / name, f"{initial_host_token(file)}\n")
 
-    def _launch(self, directory: Path, deadline: float, cancelled: Callable[[], bool]) -> None:
-        shutil.rmtree(directory / _STATE, ignore_errors=True)
+    def _launch(self, deadline: float, cancelled: Callable[[], bool]) -> None:
         for member in self.members:
             self._spawn(member, announce=False, await_readiness=True)
         self._wait_ready(self.members, deadline, cancelled)
@@ -352,7 +349,7 @@ class LocalCluster:
         process.start(await_readiness=await_readiness)
 
     def _command(self, member: Member, directory: Path, seat: Mapping[str, str]) -> list[str]:
-        state = directory / _STATE / member.name
+        state = directory / STATE / member.name
         disk = {"cold-dir": str(state / "cold"), "cold-max": str(self.settings.disk_bytes)}
         kind = "host" if member.name in self._hosts else "node"
         memory_bytes = self.settings.memory_bytes
@@ -362,7 +359,7 @@ class LocalCluster:
         access = {"cluster": str(self._cluster_file)}
         if kind == "host" or member.name in self._edges:
             seeds = ",".join(one.address for one in self.members if not one.shard)
-            access = {"join": seeds, "host-token-file": str(directory.absolute() / _HOST_TOKEN)}
+            access = {"join": seeds, "host-token-file": str(directory.absolute() / HOST_TOKEN_FILE)}
         flags = {
             **access,
             "name": member.name,
@@ -416,7 +413,7 @@ class LocalCluster:
         ]
         self._map = replace(cluster_map, members=(*cluster_map.members, *added))
         for member in added:
-            shutil.rmtree(directory / _STATE / member.name, ignore_errors=True)
+            shutil.rmtree(directory / STATE / member.name, ignore_errors=True)
             self._spawn(member, announce=True, await_readiness=True)
         return added
 
@@ -487,7 +484,7 @@ class LocalCluster:
             )
         if (process := self._processes.pop(name, None)) is not None:
             _end([process], self.settings.drain_s)
-        shutil.rmtree(self.directory / _STATE / name, ignore_errors=True)
+        shutil.rmtree(self.directory / STATE / name, ignore_errors=True)
 
     def move(self, name: str, address: str | None = None) -> None:
         """Stop a member and start it at `address`, by default on another free port.
@@ -561,6 +558,7 @@ class LocalCluster:
         Nodes that are still draining are killed once `hurried` returns True.
         """
         self._end_processes(hurried)
+        self._locks.close()
         if self._scratch is not None:
             self._scratch.remove()
             self._scratch = None
@@ -570,6 +568,14 @@ class LocalCluster:
         self._processes.clear()
         self._edges.clear()
         self._hosts.clear()
+
+
+@contextlib.contextmanager
+def _file_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise FileError(f"cannot use {error.filename}: {error.strerror}") from error
 
 
 def _applies(flag: str, role: str) -> bool:

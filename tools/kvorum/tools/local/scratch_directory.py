@@ -19,7 +19,8 @@ from typing import Final
 _LOG: Final = logging.getLogger(__name__)
 
 _PREFIX: Final = "kvorum-"
-_LOCK: Final = "lock"
+_LOCK_SUFFIX: Final = ".scratch-lock"
+"""After the directory's own name, so that neither a user's directory nor a copy has such a file."""
 _SWEEP_MAX: Final = 256
 
 
@@ -29,10 +30,10 @@ class ScratchDirectory:
     def __init__(self) -> None:
         self.path = Path(tempfile.mkdtemp(prefix=_PREFIX))
         # Lock before renaming, so that `sweep` never finds it unlocked.
-        unnamed = self.path / f"{_LOCK}.new"
+        unnamed = self.path / "lock.new"
         self._lock = os.open(unnamed, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
         fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        unnamed.rename(self.path / _LOCK)
+        unnamed.rename(_lock_path(self.path))
 
     def remove(self) -> None:
         """Remove the directory with all that is in it."""
@@ -45,8 +46,13 @@ def sweep() -> list[Path]:
 
     It looks at no more than 256 directories, and only at this user's own.
     """
-    candidates = Path(tempfile.gettempdir()).glob(f"{_PREFIX}*/{_LOCK}")
+    locks = Path(tempfile.gettempdir()).glob(f"{_PREFIX}*/*{_LOCK_SUFFIX}")
+    candidates = (lock for lock in locks if lock == _lock_path(lock.parent))
     return [lock.parent for lock in islice(candidates, _SWEEP_MAX) if _sweep(lock)]
+
+
+def _lock_path(directory: Path) -> Path:
+    return directory / f"{directory.name}{_LOCK_SUFFIX}"
 
 
 def _sweep(path: Path) -> bool:

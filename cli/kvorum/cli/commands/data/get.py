@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from kvorum.cli.commands.data.options import FileAddress, describe, file_options
+from kvorum.cli.commands.data.options import FileAddress, describe, file_options, overwrite_option
 from kvorum.cli.options import common_options, connection_options
 from kvorum.cli.output import print_json
 from kvorum.tools.connection import ConnectionOptions
@@ -25,6 +25,7 @@ from kvorum.tools.text import format_size
     metavar="FILE",
     help='Output file, or "-" for stdout. It is written atomically.',
 )
+@overwrite_option
 @file_options
 @connection_options
 @common_options
@@ -32,6 +33,7 @@ def command(
     *,
     name: str | None,
     output: str,
+    overwrite: bool,
     naming: FileAddress,
     connection: ConnectionOptions,
     as_json: bool,
@@ -42,7 +44,7 @@ def command(
         raise UsageError("--json and the file cannot share stdout", field="--output")
     with (
         connection.files(naming.namespace, create=False) as client,
-        open_target(output) as target,
+        open_target(output, overwrite=overwrite) as target,
         transfer_bar("reading", quiet=as_json) as transfer,
     ):
         if isinstance(key, str):

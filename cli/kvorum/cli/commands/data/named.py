@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 import click
 
+from kvorum.cli.commands.data.options import overwrite_option
 from kvorum.cli.groups import Group
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_json, print_result
@@ -82,12 +83,14 @@ def put(  # noqa: PLR0913  # click gives each flag as an argument
 @command.command("get")
 @click.argument("name")
 @click.option("-o", "--output", default="-", metavar="FILE", help="Output file; stdout by default.")
+@overwrite_option
 @click.option("--replica", is_flag=True, help="Allow a possibly stale read from any replica.")
 @_options
-def get(
+def get(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     name: str,
     output: str,
+    overwrite: bool,
     replica: bool,
     namespace: str,
     connection: ConnectionOptions,
@@ -109,7 +112,7 @@ def get(
             }
         )
     if not as_json or output != "-":
-        with open_target(output) as target:
+        with open_target(output, overwrite=overwrite) as target:
             target.write(found.value)
 
 

@@ -20,6 +20,10 @@ FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 NAMESPACE_DEFAULT: Final = "files"
 
+overwrite_option = click.option(
+    "--overwrite", is_flag=True, help="Replace an output file that has other contents."
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileAddress:

@@ -13,6 +13,7 @@ from kvorum.cli.commands.security.token import (
     behind_text,
     issue,
     output_option,
+    overwrite_option,
     rotate_principal,
     rotation_options,
 )
@@ -60,11 +61,17 @@ def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
 @command.command("add")
 @click.argument("name")
 @output_option
+@overwrite_option
 @connection_options
 @admin_options
 @common_options
 def add(
-    *, name: str, outputs: Sequence[Path], connection: ConnectionOptions, as_json: bool
+    *,
+    name: str,
+    outputs: Sequence[Path],
+    overwrite: bool,
+    connection: ConnectionOptions,
+    as_json: bool,
 ) -> None:
     """Add the tenant NAME and print its token, which the cluster does not keep."""
 
@@ -74,7 +81,7 @@ def add(
             click.echo(f"warning: {warning}", err=True)
         return change
 
-    issue(name, work, outputs, connection, as_json=as_json)
+    issue(name, work, outputs, connection, overwrite=overwrite, as_json=as_json)
 
 
 @command.command("remove")

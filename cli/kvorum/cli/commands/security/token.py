@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -19,7 +19,7 @@ from kvorum.client.admin.credentials import OVERLAP_S_MAX, TokenChange, new_toke
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
 from kvorum.placement.cluster_file import ClusterFile
-from kvorum.placement.credentials import ADMIN, PEER
+from kvorum.placement.credentials import ADMIN, PEER, token_digest
 from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_file
@@ -32,6 +32,11 @@ output_option = click.option(
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
     help="Write the token to this token file or cluster file instead of printing it; repeatable.",
+)
+overwrite_option = click.option(
+    "--overwrite",
+    is_flag=True,
+    help="Also replace a token in an --output that this cluster does not accept for that role.",
 )
 
 
@@ -48,6 +53,7 @@ def rotation_options(function: FunctionT) -> FunctionT:
         ),
         click.option("--finish", is_flag=True, help="Only revoke all tokens but the newest."),
         output_option,
+        overwrite_option,
         connection_options,
         admin_options,
         common_options,
@@ -84,12 +90,13 @@ def rotate(*, role: str, **options: Any) -> None:  # noqa: ANN401  # see `rotati
         )
 
 
-def rotate_principal(
+def rotate_principal(  # noqa: PLR0913  # click gives each flag as an argument
     principal: str,
     *,
     overlap_s: float,
     finish: bool,
     outputs: Sequence[Path],
+    overwrite: bool,
     connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
@@ -100,6 +107,7 @@ def rotate_principal(
             lambda admin, token: admin.credentials.rotate(principal, token, overlap_s=overlap_s),
             outputs,
             connection,
+            overwrite=overwrite,
             as_json=as_json,
         )
         return
@@ -116,12 +124,19 @@ def issue(
     outputs: Sequence[Path],
     connection: ConnectionOptions,
     *,
+    overwrite: bool,
     as_json: bool,
 ) -> None:
     """Register a random token, then write it to `outputs` or alone to stdout."""
     token = new_token()
-    texts = {path: _with_token(path, principal, token) for path in outputs}
-    behind = run_admin(connection, lambda admin: register(admin, token)).behind
+    edits = {path: _with_token(path, principal, token) for path in outputs}
+
+    async def work(admin: AsyncAdmin) -> TokenChange:
+        if not overwrite:
+            await _check_replaced(admin, principal, edits)
+        return await register(admin, token)
+
+    behind = run_admin(connection, work).behind
     value = {"principal": principal, "behind": list(behind)}
     if behind:
         click.echo(f"warning: token registered{behind_text(behind)}", err=True)
@@ -129,27 +144,55 @@ def issue(
         print_result(as_json, value | {"token": token}, token)
         return
     try:
-        for path, text in texts.items():
-            write_private(path, text)
+        for path, edit in edits.items():
+            write_private(path, edit.text)
     except FileError:
         print_result(as_json, value | {"token": token}, token)  # it is already in effect
         raise
-    files = [str(path) for path in texts]
+    files = [str(path) for path in edits]
     print_result(as_json, value | {"files": files}, f"token written to {', '.join(files)}")
 
 
-def _with_token(path: Path, principal: str, token: str) -> str:
-    """Return the new contents of a token file or cluster file; refuse any other file."""
+class _Edit(NamedTuple):
+    """The new text of a file, and the token that it has now; empty for none."""
+
+    text: str
+    replaced: str
+
+
+async def _check_replaced(admin: AsyncAdmin, principal: str, edits: Mapping[Path, _Edit]) -> None:
+    """Refuse to replace what may be the only copy of another cluster's or role's token."""
+    replaced = {path: edit.replaced for path, edit in edits.items() if edit.replaced}
+    if not replaced:
+        return
+    credentials = await admin.credentials.all()
+    valid = {
+        token.sha256 for one in credentials if one.principal == principal for token in one.tokens
+    }
+    for path, token in replaced.items():
+        if token_digest(token) not in valid:
+            raise FileError(
+                f"{path} does not have a valid token of {principal.lstrip('@')} in this cluster",
+                field="--output",
+                hint="if it has expired, --overwrite replaces it",
+            )
+
+
+def _with_token(path: Path, principal: str, token: str) -> _Edit:
+    """Return the change to a token file or cluster file; refuse any other file."""
     text = read_file(path, "--output", CLUSTER_FILE_CHARS_MAX) if path.exists() else ""
     if len(text.split()) <= 1:
-        return token + "\n"
+        return _Edit(token + "\n", text.strip())
     if principal in (ADMIN, PEER):
         field = f"{principal.lstrip('@')}_token"
         with suppress(InvalidArgumentError):
             file = ClusterFile.parse(text)
             wanted = replace(file, **{field: token})  # type: ignore[arg-type]  # a str field
-            edited = text.replace(getattr(file, field), token)  # keeps comments
-            return edited if ClusterFile.parse(edited) == wanted else wanted.render()
+            replaced = getattr(file, field)
+            edited = text.replace(replaced, token)  # keeps comments
+            if ClusterFile.parse(edited) != wanted:
+                edited = wanted.render()
+            return _Edit(edited, replaced)
     raise UsageError(f"{path} is not a token file and would be overwritten", field="--output")
 
 

@@ -1,0 +1,104 @@
+"""`kvorum install` and `uninstall` change no file of others, on a machine in `tmp_path`."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.main import run
+from kvorum.core.config.bundle import Bundle
+from kvorum.tools.install import checks, installation, layout, systemd
+
+MARK = "# Written by `kvorum install`.\n"
+INSTALL = "install c/bundles/gpu.bundle --skip-address-check --memory 64MiB --engine-user root"
+
+
+@pytest.fixture(autouse=True)
+def _machine(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    config = tmp_path / "etc"
+    paths = {
+        "CONFIG": config,
+        "STATE": tmp_path / "state",
+        "CA": config / "ca.pem",
+        "ENGINE_BUNDLE": config / "engine/bundle",
+        "TMPFILES": tmp_path / "tmpfiles.conf",
+        "METRICS_TOKEN": config / "metrics.token",
+        "TOKENS": {"node": config / "peer.token", "host": config / "host.token"},
+    }
+    for name, path in paths.items():
+        monkeypatch.setattr(layout, name, path)
+    for name in ("CONFIG", "TMPFILES"):
+        monkeypatch.setattr(installation, name, paths[name])
+    monkeypatch.setattr(systemd, "UNITS", tmp_path / "units")
+    monkeypatch.setattr(systemd, "unit_state", lambda _: "stopped")
+    monkeypatch.setattr(installation, "_is_ready", lambda _: False)
+    monkeypatch.setattr(checks, "check_program", lambda: None)
+    monkeypatch.setattr(checks, "check_ports", lambda *_: None)
+    assert run(["init", "c", "--zones=1", "--gpu-host=gpu", "--json"]) == 0
+    monkeypatch.setattr(layout, "_resolve", lambda _: [])
+    capsys.readouterr()
+
+
+def write(name, text="mine"):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_text(text)
+
+
+def dry_run(line, capsys):
+    code = run([*line.split(), "--dry-run", "--json"])
+    return code, json.loads(capsys.readouterr().out)
+
+
+def assert_refused(line, capsys, reason):
+    code, value = dry_run(line, capsys)
+    assert code == 2
+    assert reason in value["error"]["message"]
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["units/kvorum@host.service", "tmpfiles.conf", "etc/host.key", "etc/engine/bundle"],
+)
+def test_install_refuses_to_replace_a_file_that_it_did_not_write(name, capsys):
+    write(name)
+    assert_refused(INSTALL, capsys, name)
+
+
+def test_install_refuses_the_file_of_another_cluster_with_the_same_ca(capsys):
+    assert run(["init", "other", "--json"]) == 0
+    capsys.readouterr()
+    Path("etc").mkdir()
+    shutil.copy("c/ca.pem", "etc")
+    shutil.copy("other/cluster.toml", "etc")
+    assert_refused(INSTALL, capsys, "another key_secret")
+
+
+def test_a_single_host_does_not_take_another_nodes_settings(capsys):
+    write("etc/host.toml", 'name = "gpu-7"')
+    assert_refused("install --single", capsys, "host.toml")
+
+
+def test_uninstall_removes_only_what_was_installed(capsys):
+    def removed():
+        steps = dry_run("uninstall", capsys)[1]["steps"]
+        return {Path(step).name for step in steps if step.startswith("remove")}
+
+    for name in ("ca.pem", "cluster.toml", "peer.token", "host.token", "engine/bundle"):
+        write(f"etc/{name}")
+    for name in ("tmpfiles.conf", "units/kvorum@host.service", "units/kvorum@node.service"):
+        write(name)
+    assert removed() == set()
+
+    write("etc/host.toml", 'name = "gpu"')
+    write("units/kvorum@host.service", MARK)
+    write("units/kvorum@node.service", f"{MARK}ExecStart=kvorum node --cluster=cluster.toml")
+    shutil.copy("c/clients/admin.bundle", "etc/engine/bundle")
+    own = {"cluster.toml", "host.token", "kvorum@host.service", "kvorum@node.service"}
+    assert removed() == own
+
+    bundle = Bundle.parse(Path("c/bundles/gpu.bundle").read_bytes(), "bundle")
+    write("etc/engine/bundle", bundle.for_client().render())
+    write("tmpfiles.conf", layout.TMPFILES_TEXT)
+    assert removed() == own | {"bundle", "tmpfiles.conf"}
