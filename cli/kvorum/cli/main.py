@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 import click
 
 from kvorum.cli.groups import Group
-from kvorum.cli.output import report
+from kvorum.cli.output import drop_failed_output, report
 from kvorum.cli.parameters import quoting_inputs
 from kvorum.tools.errors import ExitCode
 
@@ -88,6 +88,9 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "version": ("kvorum.cli.commands.version", "Show version information"),
 }
 """Each command's module, which defines `command`, and its help line."""
+
+_SERVICES: Final = (["up"], ["node"], ["host"], ["edge"])
+"""Their status says how they stopped, also if their log could not be written."""
 
 _SECTIONS: Final = {
     "Get started": "up demo plan analyze doctor version",
@@ -168,7 +171,10 @@ def run(args: Sequence[str]) -> int:
 
 def main() -> NoReturn:
     """Entry point of the installed program."""
-    sys.exit(run(sys.argv[1:]))
+    status = run(sys.argv[1:])
+    if sys.argv[1:2] in _SERVICES:
+        drop_failed_output()
+    sys.exit(status)
 
 
 if __name__ == "__main__":

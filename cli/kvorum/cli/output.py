@@ -6,10 +6,11 @@ This module does not import the client, so that `kvorum node` does not load it.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -42,6 +43,30 @@ def print_result(as_json: bool, value: JsonObject, text: str) -> None:
         print(text, flush=True)
 
 
+@contextlib.contextmanager
+def unless_output_fails() -> Iterator[None]:
+    """End the block at a failed write, for a service that must outlive its terminal or pipe."""
+    try:
+        yield
+    except OSError:
+        drop_failed_output()
+
+
+def drop_failed_output() -> None:
+    """Discard what stdout and stderr cannot take, which would change the exit status to 120."""
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        try:
+            stream.flush()
+        except OSError:
+            descriptor = stream.fileno()
+            original = os.dup(descriptor)
+            with open(os.devnull, "wb") as sink:  # noqa: PTH123  # a name that `os` defines
+                os.dup2(sink.fileno(), descriptor)
+            stream.flush()
+            os.dup2(original, descriptor)  # a full disk may have room again later
+            os.close(original)
+
+
 def is_terminal() -> bool:
     """Whether stdout is a terminal."""
     return sys.stdout.isatty()
@@ -61,7 +86,8 @@ def report(error: Exception, *, as_json: bool) -> ExitCode:
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         else:
             return exit_code
-    print(_line(value), file=sys.stderr, flush=True)
+    with unless_output_fails():
+        print(_line(value), file=sys.stderr, flush=True)
     return exit_code
 
 

@@ -70,6 +70,11 @@ AWAIT_READINESS_VARIABLE: Final = "_KVORUM_AWAIT_READINESS"
 
 `LocalCluster` sets it. It is no setting, because operators have no use for it.
 """
+SUPERVISED_VARIABLE: Final = "_KVORUM_SUPERVISED"
+"""Keeps a second signal from ending the drain, because the parent kills the node for that.
+
+A logout or a service manager signals every process, and the parent then signals its nodes too.
+"""
 
 _SERVICE_LINK: Final = re.compile(
     r"\w*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*"

@@ -16,7 +16,7 @@ from typing import Final
 
 from kvorum.core.config.setting_scopes import role_warnings
 from kvorum.core.errors import KvorumError
-from kvorum.node.config import AWAIT_READINESS_VARIABLE, NodeConfig
+from kvorum.node.config import AWAIT_READINESS_VARIABLE, SUPERVISED_VARIABLE, NodeConfig
 from kvorum.node.control.cluster import join
 from kvorum.node.control.cluster.incarnation import (
     load_incarnation,
@@ -49,7 +49,7 @@ def run(
     cluster_path: Path | None = None,
     edge: bool = False,
     host: bool = False,
-) -> None:
+) -> str:
     """Serve until SIGTERM or SIGINT, then drain and exit. A second signal skips the drain.
 
     SIGHUP reloads the certificates.
@@ -63,6 +63,9 @@ def run(
             edge also finds the members of a rebuilt cluster there.
         edge: run an edge node instead of a member.
         host: run a host node instead of a member.
+
+    Returns:
+        What the stop has lost that the node should have saved; empty if nothing.
 
     Raises:
         InvalidArgumentError: a setting or the cluster file is invalid.
@@ -82,10 +85,11 @@ def run(
         kind.member(config)  # rejects bad settings before it waits for a seed
         _warn_of_ignored_settings(config, kind.kind)
         read_file = cluster_reader(cluster_path)
-        process.run(_serve_non_voting(kind, config, cluster, announce, read_token, read_file))
+        serving = _serve_non_voting(kind, config, cluster, announce, read_token, read_file)
     else:
         _warn_of_ignored_settings(config, "member")
-        process.run(_serve(config, cluster, announce, read_token))
+        serving = _serve(config, cluster, announce, read_token)
+    return process.run(serving)
 
 
 def _warn_of_ignored_settings(config: NodeConfig, role: str) -> None:
@@ -102,12 +106,13 @@ async def _serve(
     cluster: ClusterFile | None,
     announce: Callable[[str, str], None] | None,
     read_token: Callable[[], str] | None,
-) -> None:
+) -> str:
     _exit_on_sigterm()
     token = read_token() if read_token and config.peer_token_file else None
     incarnation = new_incarnation(time.time_ns(), load_incarnation(config.state_folder))
     cluster = await join.prepare(config, cluster, token, incarnation)
-    for restarts in range(_RESTARTS_MAX + 1):
+    restarts = 0
+    while True:
         await wait_for_memory(config)
         member = Node(config, cluster, _clock(), incarnation, read_peer_token=read_token)
         save_incarnation(config.state_folder, incarnation)
@@ -118,7 +123,8 @@ async def _serve(
         else:
             await _serve_once(member, announce)
         if not member.restart_after:
-            return
+            return member.unsaved
+        restarts += 1
         _LOG.warning("restarting, because an earlier run had incarnation %d", member.restart_after)
         incarnation = new_incarnation(time.time_ns(), member.restart_after)
         del member  # it may refer to its arena
@@ -132,7 +138,7 @@ async def _serve_non_voting(
     ready: Callable[[str, str], None] | None,
     read_token: Callable[[], str] | None,
     read_file: Callable[[], ClusterFile] | None,
-) -> None:
+) -> str:
     def current_file() -> ClusterFile | None:
         with contextlib.suppress(KvorumError):  # a node with a host token does not need it
             return cluster if read_file is None else read_file()
@@ -166,7 +172,7 @@ async def _serve_non_voting(
         )
         await _serve_once(node, ready)
         if not node.restart_reason:
-            return
+            return node.unsaved
         _LOG.warning("restarting, because %s", node.restart_reason)
         successor = node.successor
         del node  # it may refer to its arena
@@ -179,8 +185,9 @@ def _exit_on_sigterm() -> None:
 
 async def _serve_once(node: Node | NonVotingNode, ready: Callable[[str, str], None] | None) -> None:
     loop = asyncio.get_running_loop()
+    shut_down = cache(node.shut_down) if os.environ.get(SUPERVISED_VARIABLE) else node.shut_down
     for number in _SIGNALS:
-        loop.add_signal_handler(number, node.shut_down)
+        loop.add_signal_handler(number, shut_down)
     loop.add_signal_handler(signal.SIGHUP, node.reload)
 
     try:

@@ -14,15 +14,16 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from kvorum.cli.output import common_options, print_result
+from kvorum.cli.output import common_options, print_result, unless_output_fails
 from kvorum.core.config.setting_scopes import NODE_SCOPES
 from kvorum.core.config.settings import SIZE, SIZE_PER_S, declaration
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
 from kvorum.node.config import NodeConfig, environment_of, load_config
 from kvorum.node.main import run
 from kvorum.node.runtime.logs import use_json_logs
+from kvorum.tools.errors import CommandError
 from kvorum.tools.inputs import read_file
-from kvorum.tools.local.watchdog import start_watchdog
+from kvorum.tools.local.watchdog import exit_time_s, start_watchdog
 from kvorum.tools.text import format_size
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
@@ -128,7 +129,8 @@ def command(**options: Any) -> None:  # noqa: ANN401  # see `node_options`
     """Run one cache node until SIGTERM or Ctrl-C, then drain it.
 
     Prints "ready NAME ADDRESS" once it is serving. A node that is not in the cluster file needs
-    --zone, --shard and --address, and serves once its shard has a node in every zone.
+    --zone, --shard and --address, and serves once its shard has a node in every zone. Exits with 1
+    if the drain could not write its blocks to its drives.
     """
     serve(**options)
 
@@ -147,7 +149,6 @@ def serve(  # noqa: PLR0913  # one argument per flag
     **flags: str | None,
 ) -> None:
     """Run a node with the values of `node_options`."""
-    start_watchdog(parent_pid, log_bytes_max)
     if not logging.getLogger().isEnabledFor(logging.DEBUG):
         logging.getLogger().setLevel(log_level.upper())
     settings_text = read_file(settings, "--settings") if settings else ""
@@ -157,11 +158,15 @@ def serve(  # noqa: PLR0913  # one argument per flag
         cluster = None  # KVORUM_CLUSTER may be set for other commands
     cluster_text = read_file(cluster, "--cluster", CLUSTER_FILE_CHARS_MAX) if cluster else None
     config = config or load_settings()  # a member reports a missing cluster file first
+    start_watchdog(parent_pid, log_bytes_max, exit_time_s(config))
     if config.log_format == "json":
         use_json_logs(config.name, "control")
 
     def ready(name: str, address: str) -> None:
         value = {"ready": True, "name": name, "address": address}
-        print_result(as_json, value, f"ready {name} {address}")
+        with unless_output_fails():  # its file may be on a full disk
+            print_result(as_json, value, f"ready {name} {address}")
 
-    run(config, cluster_text, ready=ready, cluster_path=cluster, edge=edge, host=host)
+    unsaved = run(config, cluster_text, ready=ready, cluster_path=cluster, edge=edge, host=host)
+    if unsaved:
+        raise CommandError(f"{config.name} has stopped, but {unsaved}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import signal
 import sys
 import time
@@ -16,14 +17,14 @@ import click
 
 from kvorum.cli.commands.autoscale.options import read_settings, settings_flags
 from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options, drives_option
-from kvorum.cli.output import print_json, print_result
+from kvorum.cli.output import print_json, print_result, unless_output_fails
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.core.errors import UnavailableError
 from kvorum.core.validation import check_range
 from kvorum.node.config import MEMORY_MIN
 from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
-from kvorum.tools.errors import ExitCode, UsageError
+from kvorum.tools.errors import CommandError, ExitCode, UsageError
 from kvorum.tools.install.node_settings import Resources
 from kvorum.tools.local.cluster import DRAIN_S_DEFAULT, PROCESSES_MAX, LocalCluster, LocalSettings
 from kvorum.tools.local.node_process import CancelledError
@@ -32,6 +33,8 @@ from kvorum.tools.local.supervisor import Supervisor
 from kvorum.tools.text import format_count, format_size
 
 _POLL_S: Final = 0.2
+_REPEAT_S: Final = 0.2
+"""An earlier repetition is the same request: `timeout` and `uv run` pass signals on too."""
 _RESP_PORT_DEFAULT: Final = 6379
 _TRIAL_FLAGS: Final = {
     "zones": "--zones",
@@ -47,26 +50,38 @@ _TRIAL_FLAGS: Final = {
 
 
 class StopSignals:
-    """Counts SIGINT and SIGTERM instead of raising, so that no starting process is orphaned."""
+    """Counts the signals that request a stop, so that no starting process is orphaned.
+
+    A closed terminal requests one too, but never an immediate one, although it may send several
+    SIGHUPs, and a logout adds SIGTERM.
+    """
 
     def __init__(self) -> None:
         self._count = 0
+        self._counted_s = -math.inf
+        self._is_hung_up = False
 
     def first(self) -> bool:
         """Whether a stop was requested."""
-        return self._count > 0
+        return self._count > 0 or self._is_hung_up
 
     def second(self) -> bool:
         """Whether a stop was requested twice."""
         return self._count > 1
 
     def _add(self, number: int, frame: FrameType | None) -> None:  # noqa: ARG002  # handler signature
-        self._count += 1
+        if number == signal.SIGHUP:
+            self._is_hung_up = True
+        elif time.monotonic() - self._counted_s >= _REPEAT_S:
+            self._count += 1
+            self._counted_s = time.monotonic()
 
     @contextlib.contextmanager
     def counted(self) -> Iterator[None]:
         """Count the signals during the block."""
-        numbers = (signal.SIGINT, signal.SIGTERM)
+        numbers = [signal.SIGINT, signal.SIGTERM]
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under `nohup`
+            numbers.append(signal.SIGHUP)
         previous = [signal.signal(number, self._add) for number in numbers]
         try:
             yield
@@ -129,7 +144,8 @@ class StopSignals:
     type=duration(0, 3_600),
     default=DRAIN_S_DEFAULT,
     show_default=True,
-    help="Time for nodes to flush their replication queues at shutdown.",
+    help="Time for nodes to flush their replication queues at shutdown. With --state-dir, that "
+    "for the host node to write its drives: by default as before, or 4m.",
 )
 @click.option(
     "--cluster-file",
@@ -171,8 +187,8 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
 ) -> int:
     """Run a cluster on this machine, one process per node, until Ctrl-C or SIGTERM.
 
-    With --state-dir it is the deployment for one GPU host, and keeps its data. Without, it is a
-    trial of several zones, which starts empty.
+    With --state-dir it is the deployment for one GPU host, keeps its data, and exits with 1 if the
+    stop has left some unwritten. Without, it is a trial of several zones, which starts empty.
     """
     check_range(memory, MEMORY_MIN, CAPACITY_BYTES_MAX, "memory", "bytes")
     if state_dir is not None:
@@ -218,8 +234,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         except CancelledError:
             pass  # interrupted during startup
         finally:
-            if requests.first() and not as_json:
-                print("stopping; Ctrl-C again to stop at once", file=sys.stderr, flush=True)
+            _announce_stop(requests, as_json)
             cluster.stop(requests.second)
     return ExitCode.OK
 
@@ -234,12 +249,20 @@ def _serve_single_host(single: SingleHost, as_json: bool) -> None:
     with requests.counted(), contextlib.suppress(CancelledError):  # interrupted during startup
         try:
             single.start(requests.first)
-            print_result(as_json, *single.announcement())
+            with unless_output_fails():
+                print_result(as_json, *single.announcement())
             single.supervise(requests.first)
         finally:
-            if requests.first() and not as_json:
-                print("stopping; Ctrl-C again to stop at once", file=sys.stderr, flush=True)
-            single.stop(requests.second)
+            _announce_stop(requests, as_json)
+            failures = single.stop(requests.second)
+        if failures:
+            raise CommandError("; ".join(failures))
+
+
+def _announce_stop(requests: StopSignals, as_json: bool) -> None:
+    if requests.first() and not as_json:
+        with unless_output_fails():
+            print("stopping; Ctrl-C again to stop at once", file=sys.stderr, flush=True)
 
 
 def _autoscaler_flags(

@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import StrEnum
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+FLUSH_PROGRESS: Final = "writing to disk: unwritten_blocks="
+"""Starts the line that a draining node logs regularly, and that `kvorum up` repeats."""
+
+
+class Unwritten(NamedTuple):
+    """The blocks that a flush has left without a copy on disk, and why."""
+
+    blocks: int = 0
+    reason: str = ""
 
 
 class DriveCondition(StrEnum):

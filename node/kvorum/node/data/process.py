@@ -16,6 +16,7 @@ from typing import Final
 
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError, KvorumError
+from kvorum.core.status.disk_status import Unwritten
 from kvorum.core.status.reuse import HOST_GROWTH_MAX
 from kvorum.node.bulk.requests.calls import CallRelay
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
@@ -77,6 +78,7 @@ from kvorum.node.ipc.host_messages import (
 )
 from kvorum.node.ipc.messages import (
     EndWrites,
+    FinishCold,
     FlushCold,
     GetOneSided,
     GetStatus,
@@ -281,6 +283,7 @@ class DataProcess:
             GetOneSided: lambda _: None if self._bulk is None else self._bulk.one_sided,
             PromoteCold: self._fetch_cold,
             FlushCold: self._flush_cold,
+            FinishCold: self._finish_cold,
             GetDigest: self._digest,
             ListVersions: self._versions,
             TakeSnapshot: self._snapshot,
@@ -408,9 +411,13 @@ class DataProcess:
     async def _fetch_cold(self, request: PromoteCold) -> None:
         await self._promoter.promote(request.namespace, request.keys)
 
-    async def _flush_cold(self, request: FlushCold) -> None:
-        if self._tiers is not None:
-            await self._tiers.demoter.flush(request.timeout_s)
+    async def _flush_cold(self, request: FlushCold) -> Unwritten:
+        if self._tiers is None:
+            return Unwritten()
+        return await self._tiers.demoter.flush(request.timeout_s)
+
+    async def _finish_cold(self, _: FinishCold) -> Unwritten:
+        return Unwritten() if self._tiers is None else await self._tiers.finish_writes()
 
     def _snapshot(self, request: TakeSnapshot) -> Snapshot | Miss | Awaitable[Snapshot | Miss]:
         """Open a snapshot for replication, reading the block first if it is cold or compressed."""

@@ -21,6 +21,7 @@ from kvorum.node.control.copies.fills import FillSource
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import HostPeers
 from kvorum.node.control.rpc.server import unary
+from kvorum.node.control.unsaved import finish_writes
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.drain import HostDrain
 from kvorum.node.host.link import MemberLinks
@@ -204,6 +205,13 @@ class HostNode(NonVotingNode):
         await self._terminating.wait()
         await self._drain.finish()
         self._stopping.set()
+
+    async def _find_unsaved(self) -> str:
+        if not self._terminating.is_set():
+            return ""
+        if not self._config.cold_dir and (count := self._pins.single_pins):
+            return f"{count} pinned blocks are lost, because no other node has taken them"
+        return await finish_writes(self._driver)
 
     async def _leave(self) -> None:
         self._read_ahead.close()

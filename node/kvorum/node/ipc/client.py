@@ -33,16 +33,20 @@ from kvorum.node.engine.events.blocks import (
 )
 from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.calls import AREA_NUMBER, CallInput
+from kvorum.node.ipc.change_messages import BeginCatchUp
 from kvorum.node.ipc.codec import ERROR, FrameReader, frame
 from kvorum.node.ipc.forwarded_put import AREA, ForwardedPut
 from kvorum.node.ipc.host_messages import LONG_POLLS
 from kvorum.node.ipc.messages import (
     CODECS,
     NUMBERS,
+    FlushCold,
     GetStatus,
     MessageKind,
     Ping,
+    PromoteCold,
     TakeSnapshot,
+    WritePayloads,
     build_codecs,
     reply_codec,
     request_codec,
@@ -68,6 +72,9 @@ TICK_S: Final = 1.0
 
 CALL_TICKS: Final = 10
 """Ticks after which an unanswered request fails."""
+
+_UNTIMED: Final = (*LONG_POLLS, BeginCatchUp, FlushCold, PromoteCold, WritePayloads)
+"""Requests that take as long as a disk or a sender needs. Only their callers limit that."""
 
 SILENT_TICKS: Final = 20
 """Ticks without any message after which the data process counts as dead."""
@@ -317,7 +324,7 @@ class RemoteDriver(asyncio.Protocol):
         for call in list(self._calls.values()):
             if self._tick - call.tick <= CALL_TICKS:
                 break  # the remaining calls are newer
-            if not call.future.done() and not isinstance(call.request, LONG_POLLS):
+            if not call.future.done() and not isinstance(call.request, _UNTIMED):
                 call.future.set_exception(
                     UnavailableError(f"data process did not respond within {CALL_TICKS} s")
                 )

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import KvorumError
+from kvorum.core.status.disk_status import Unwritten
 from kvorum.node.engine.events import blocks, cluster, load, tiers
 from kvorum.node.engine.events.base import (
     Event,
@@ -136,10 +137,15 @@ class PromoteCold(Event[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class FlushCold(Event[None]):
+class FlushCold(Event[Unwritten]):
     """Write the blocks that have no cold copy, those in use first, for at most `timeout_s`."""
 
     timeout_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class FinishCold(Event[Unwritten]):
+    """Stop writing to the drives after a last, short flush. The reply is what the exit loses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,6 +259,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     WritePayloads,
     PromoteCold,
     FlushCold,
+    FinishCold,
     OpenSession,
     SetDraining,
     EndWrites,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
@@ -29,6 +30,7 @@ from kvorum.node.control.health.resources import Resources
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission
+from kvorum.node.control.unsaved import finish_writes
 from kvorum.node.engine.events.base import (
     Effect,
     NamespaceId,
@@ -99,6 +101,7 @@ class Node:
 
     Attributes:
         stops_if_stale: whether to stop if the cluster knows an earlier run with a greater one.
+        unsaved: what it has lost in a requested stop; empty if nothing.
 
     Raises:
         InvalidArgumentError: the node is not a member of the cluster, a non-loopback address is
@@ -106,6 +109,7 @@ class Node:
     """
 
     stops_if_stale: bool = False
+    unsaved: str = ""
     _stale_after: int = 0
 
     def __init__(
@@ -348,6 +352,8 @@ class Node:
             child = await launch(self._arena, settings, self._driver)
             try:
                 await self._serve(child, ready)
+                if self._draining.is_set():
+                    self.unsaved = await finish_writes(self._driver)
             finally:
                 await self._channels.close()
                 await child.stop()
@@ -481,15 +487,18 @@ class Node:
             MemberHolder(self._config, node, self._membership, self._channels),
         )
 
-    async def drain(self, timeout_s: float | None = None) -> int:
+    async def drain(self, timeout_s: float | None = None, limit_s: float = math.inf) -> int:
         """Reject new stores, keep serving reads, and give every block a copy on a peer and on disk.
 
         Args:
             timeout_s: timeout for the copies; None for the `drain_s` setting.
+            limit_s: the time after which the caller needs the result in any case.
 
         Returns:
-            The number of entries that peers have not acknowledged or may lack.
+            The number of entries that peers have not acknowledged or may lack, or the drives lack.
         """
+        loop = asyncio.get_running_loop()
+        latest_s = loop.time() + limit_s
         if not self._lifecycle.draining:
             self._lifecycle.draining = True
             _LOG.info("node draining: name=%s", self._lifecycle.identity.member.name)
@@ -500,10 +509,9 @@ class Node:
                 _LOG.warning("failed to drain the bulk plane: %s", error)
         await self._groups.hand_over()
         await self.health.publish()
-        loop = asyncio.get_running_loop()
         ends_s = loop.time() + (self._config.drain_s if timeout_s is None else timeout_s)
-        uncopied, _ = await asyncio.gather(self._copy_to_peers(ends_s), self._copy_to_disk(ends_s))
-        return uncopied
+        ends_s = min(ends_s, latest_s)
+        return max(await asyncio.gather(self._copy_to_peers(ends_s), self._copy_to_disk(ends_s)))
 
     async def _copy_to_peers(self, ends_s: float) -> int:
         loop = asyncio.get_running_loop()
@@ -511,13 +519,13 @@ class Node:
         uncopied = await self.health.backfill.evacuate(ends_s - loop.time())
         return max(uncopied, await self._replicator.flush(ends_s - loop.time(), or_stalled=True))
 
-    async def _copy_to_disk(self, ends_s: float) -> None:
-        if not self._config.cold_dir:
-            return
+    async def _copy_to_disk(self, ends_s: float) -> int:
+        flush = FlushCold(ends_s - asyncio.get_running_loop().time())
         try:
-            await self._driver.apply(FlushCold(ends_s - asyncio.get_running_loop().time()))
+            return (await self._driver.apply(flush)).blocks
         except KvorumError as error:
             _LOG.warning("failed to write the remaining blocks to disk: %s", error)
+            return 0
 
     def reload(self) -> None:
         """Read the certificate files now and log the outcome."""

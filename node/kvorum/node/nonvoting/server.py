@@ -72,6 +72,7 @@ class NonVotingNode(abc.ABC):
         kind: its name in messages, and its default zone.
         restart_reason: why it stopped by itself and must start again; empty if it did not.
         successor: the state of the cluster that it must join then, if it has found another one.
+        unsaved: what it has lost in a requested stop; empty if nothing.
 
     Raises:
         InvalidArgumentError: a setting is invalid, or the name or address is a member's.
@@ -142,6 +143,7 @@ class NonVotingNode(abc.ABC):
         )
         self.restart_reason = ""
         self.successor: RedactedState | None = None
+        self.unsaved = ""
         self._routes: dict[str, Route] = {}
         access = AccessPolicy(authenticator.require_admin, config.metrics_token_file)
         self._http = HttpServer(config, access, self._routes)
@@ -177,6 +179,10 @@ class NonVotingNode(abc.ABC):
     async def _leave(self) -> None:
         """Deregister."""
 
+    async def _find_unsaved(self) -> str:
+        """Return `unsaved`, before the data process stops."""
+        return ""
+
     async def serve(self, ready: Callable[[str, str], None] | None = None) -> None:
         """Serve until `shut_down`. `ready` gets the name and address once the node is ready.
 
@@ -191,6 +197,7 @@ class NonVotingNode(abc.ABC):
             child = await launch(self._arena, self._prepare(settings), self._driver)
             try:
                 await self._serve(child, ready)
+                self.unsaved = await self._find_unsaved()
             finally:
                 await self._channels.close()
                 await child.stop()

@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.lookups.block_states import MISS_REASONS
+from kvorum.core.status.disk_status import Unwritten
 from kvorum.node.engine.engine import Engine
 from kvorum.node.engine.events.base import (
     DropCold,
@@ -272,6 +273,15 @@ class Tiers:
             **({} if self._remote is None else counts_by_name(self._remote.counters, "remote_")),
         }
 
+    async def finish_writes(self) -> Unwritten:
+        """Demote the remaining blocks for up to `drain_s`, and then no more; return the rest."""
+        self._drives.is_stopping = True
+        unwritten = await self.demoter.flush(self._settings.drain_s)
+        await self.demoter.close()
+        # The rounds that had begun have been completed since.
+        blocks = min(unwritten.blocks, self._driver.engine.unwritten_blocks)
+        return unwritten._replace(blocks=blocks)
+
     async def close(self) -> None:
         """Stop, demote the remaining blocks for up to `drain_s`, and close the files.
 
@@ -285,7 +295,7 @@ class Tiers:
             if self._drives.is_restoring:
                 self._task.cancel()
             await asyncio.wait([self._task])
-            await self.demoter.flush(self._settings.drain_s)
+            await self.finish_writes()
         await self.demoter.close()
         await self._working_set.close()
         await self.promoter.close()

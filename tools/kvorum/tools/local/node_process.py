@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import DeadlineError, InvalidArgumentError, UnavailableError
-from kvorum.node.config import AWAIT_READINESS_VARIABLE
+from kvorum.node.config import AWAIT_READINESS_VARIABLE, SUPERVISED_VARIABLE
 from kvorum.tools.errors import ExitCode
 
 POLL_S: Final = 0.02
@@ -64,11 +64,12 @@ class NodeProcess:
         """Exit status as `subprocess` gives it; None while it runs or before it was started."""
         return None if self._process is None else self._process.poll()
 
-    def start(self, *, await_readiness: bool = False) -> None:
+    def start(self, *, await_readiness: bool = False, is_supervised: bool = False) -> None:
         """Start the process without waiting for it to be ready.
 
         The node prints its ready line once it serves, or with `await_readiness` once it passes
-        its readiness check, which needs a majority of its shard.
+        its readiness check, which needs a majority of its shard. If it `is_supervised`, only
+        `kill` ends its drain.
 
         Raises:
             UnavailableError: it is already running, or cannot be started.
@@ -87,7 +88,11 @@ class NodeProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env={**os.environ, AWAIT_READINESS_VARIABLE: "1" if await_readiness else ""},
+                env={
+                    **os.environ,
+                    AWAIT_READINESS_VARIABLE: "1" if await_readiness else "",
+                    SUPERVISED_VARIABLE: "1" if is_supervised else "",
+                },
                 process_group=0,
             )
         except OSError as error:

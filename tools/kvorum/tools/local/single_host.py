@@ -11,7 +11,9 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import re
 import shlex
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -22,6 +24,7 @@ from kvorum.client.admin.api import AsyncAdmin
 from kvorum.client.config.environment import LOCAL_PORT
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.parsing.values import split_address
+from kvorum.core.status.disk_status import FLUSH_PROGRESS
 from kvorum.core.validation import check_range
 from kvorum.node.config import environment_of
 from kvorum.node.http.listener import PORT_OFFSET
@@ -51,8 +54,7 @@ _POLL_S: Final = 0.2
 _START_S: Final = 1_800.0
 """A node may wait ten minutes for memory, and then reads the index of its drives."""
 _LISTED_S: Final = 30.0
-_EXIT_S: Final = 30.0
-"""Time for a node to exit, in addition to its drain."""
+_PROGRESS: Final = re.compile(rf"{FLUSH_PROGRESS}(\d+)")
 _RESTART_S_MIN: Final = 1.0
 _RESTART_S_MAX: Final = 30.0
 
@@ -124,15 +126,40 @@ class SingleHost:
                         _report(f"cannot restart {process.name}: {error}")
             time.sleep(_POLL_S)
 
-    def stop(self, hurried: Callable[[], bool]) -> None:
-        """Stop the host node, which writes its drives while it has a member, and then that."""
-        for role, process in reversed(self._processes.items()):
-            process.terminate()
-            process.wait(time.monotonic() + self._settings.config(role).drain_s + _EXIT_S, hurried)
-            process.kill()
+    def stop(self, hurried: Callable[[], bool]) -> list[str]:
+        """Stop the host node, which writes its drives while it has a member, and then that.
+
+        Returns:
+            For each node that may have left something unwritten, the reason.
+        """
+        failures = [self._stop_node(role, hurried) for role in reversed(self._processes)]
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
+        return list(filter(None, failures))
+
+    def _stop_node(self, role: str, hurried: Callable[[], bool]) -> str:
+        process, config = self._processes[role], self._settings.config(role)
+        if not process.running:
+            return ""
+        process.terminate()
+        deadline_s = time.monotonic() + watchdog.exit_time_s(config)
+        progress = _FlushProgress(process)
+        while process.running and time.monotonic() < deadline_s and not hurried():
+            progress.report()
+            process.wait(time.monotonic() + _POLL_S, hurried)
+        if process.running:
+            process.kill()
+            if hurried() and not config.cold_dirs:
+                return ""
+            return f"{process.name} was killed before it had confirmed its last writes"
+        # A node that is still starting has no handler for the signal.
+        if process.returncode in (0, -signal.SIGTERM):
+            return ""
+        last_line = process.tail().rpartition("\n")[2]
+        if last_line.startswith("kvorum: "):
+            return last_line.split(": ", 2)[-1]
+        return f"{process.name} exited with status {process.returncode}{process.tail_text()}"
 
     def announcement(self) -> tuple[dict[str, Any], str]:
         """Describe the running nodes and how to use them, as JSON and as text."""
@@ -185,8 +212,7 @@ class SingleHost:
             settings.values[HOST]["drain_s"] = self._drain_s
         settings.size(self._wanted, has_hosts=True)
         self._check_drives()
-        # The nodes of a `kvorum up` that was killed stop by themselves, but may need some time.
-        _wait_for_ports(ports, 0.0 if is_new else watchdog.LAST_S + 5, cancelled)
+        self._wait_for_ports(ports, 0.0 if is_new else watchdog.LAST_S + 5, cancelled)
         self._http_listen = self._choose_http_listen(ports[0])
         if self._lock is None:
             directory.mkdir(mode=0o700, parents=True)
@@ -197,6 +223,29 @@ class SingleHost:
             write_private(directory / HOST_TOKEN_FILE, f"{initial_host_token(cluster)}\n")
         for path, text in settings.changed_files().items():
             write_private(path, text)
+
+    def _wait_for_ports(
+        self, ports: list[int], wait_s: float, cancelled: Callable[[], bool]
+    ) -> None:
+        """Wait for the nodes of a `kvorum up` that was killed, which stop by themselves.
+
+        `wait_s` does not include the time in which the host node writes its drives.
+        """
+        name = self._settings.config(HOST).name
+        progress = _FlushProgress(NodeProcess(name, (), self._directory / f"{HOST}.log"))
+        deadline_s = time.monotonic() + wait_s
+        while taken := taken_ports(ports):
+            if cancelled():
+                raise CancelledError
+            if progress.report():
+                deadline_s = time.monotonic() + wait_s
+            if time.monotonic() >= deadline_s:
+                raise UnavailableError(
+                    "already in use: " + ", ".join(f"{LOOPBACK}:{port}" for port in taken),
+                    field="port",
+                    hint="stop the other cluster, or choose another --port",
+                )
+            time.sleep(_POLL_S)
 
     def _wait_listed(self, cancelled: Callable[[], bool]) -> None:
         """Wait until the cluster map has the member's address, which the host node reads."""
@@ -285,25 +334,31 @@ class SingleHost:
         return command
 
 
+class _FlushProgress:
+    """Repeats the progress that a stopping node logs from now on."""
+
+    def __init__(self, process: NodeProcess) -> None:
+        self._process = process
+        self._line = self._last_line()
+
+    def report(self) -> bool:
+        """Print the progress if it is new, and return whether it is."""
+        line = self._last_line()
+        if line == self._line or (found := _PROGRESS.search(line)) is None:
+            return False
+        self._line = line
+        _report(f"{self._process.name} is writing to disk: {found[1]} blocks are left")
+        return True
+
+    def _last_line(self) -> str:
+        return next(filter(_PROGRESS.search, reversed(self._process.tail().splitlines())), "")
+
+
 def _start(process: NodeProcess) -> None:
     """Start a node with a new log, and keep the last one."""
     with contextlib.suppress(FileNotFoundError):
         process.log.replace(process.log.with_suffix(".previous.log"))
-    process.start()
-
-
-def _wait_for_ports(ports: list[int], wait_s: float, cancelled: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + wait_s
-    while taken := taken_ports(ports):
-        if cancelled():
-            raise CancelledError
-        if time.monotonic() >= deadline_s:
-            raise UnavailableError(
-                "already in use: " + ", ".join(f"{LOOPBACK}:{port}" for port in taken),
-                field="port",
-                hint="stop the other cluster, or choose another --port",
-            )
-        time.sleep(_POLL_S)
+    process.start(is_supervised=True)
 
 
 def _report(text: str) -> None:

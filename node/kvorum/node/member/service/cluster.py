@@ -23,12 +23,14 @@ from kvorum.node.member.strong.quotas import strong_usage
 from kvorum.placement.topology import Member
 from kvorum.v1 import cluster_pb2, cluster_pb2_grpc
 
-Drain: TypeAlias = "Callable[[float | None], Awaitable[int]]"
-"""Drains the node within a timeout (None for `drain_s`); returns the unreplicated entries."""
+Drain: TypeAlias = "Callable[[float | None, float], Awaitable[int]]"
+"""See `Node.drain`."""
 
 _StateValue = cluster_pb2.MemberState.ValueType
 
 WATCHES_MAX: Final = 1_024
+_RESPONSE_S: Final = 0.5
+
 KEEPALIVE_S: Final = 20.0
 """Interval of the keepalive to topology watchers."""
 _VERSION: Final = version("kvorum")
@@ -196,7 +198,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.DrainNodeResponse:
         """Reject new writes and flush the replication queues."""
         self._node.authorizer.admin(request.context, context)
-        remaining = await self._drain(request.timeout_ms / 1000 if request.timeout_ms else None)
+        timeout_s = request.timeout_ms / 1000 if request.timeout_ms else None
+        # A drain may be longer than a call. Its caller then gets the count, and calls again.
+        remaining = await self._drain(timeout_s, remaining_s() - _RESPONSE_S)
         return cluster_pb2.DrainNodeResponse(remaining_entries=remaining)
 
     async def ReadmitVoter(

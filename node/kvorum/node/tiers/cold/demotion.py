@@ -11,6 +11,7 @@ from typing import Final
 
 from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.core.errors import ChecksumError, KvorumError
+from kvorum.core.status.disk_status import FLUSH_PROGRESS, Unwritten
 from kvorum.node.engine.events.base import Extent, NamespaceId, ReplicaBlock
 from kvorum.node.engine.events.blocks import CorruptPart, EndRead
 from kvorum.node.engine.events.tiers import (
@@ -40,6 +41,7 @@ _RETRY_S: Final = 0.25
 _IDLE_S: Final = 1.0
 """Without a backlog, only a drive that has lost space needs a writer. It is measured as often."""
 _FAILED_S: Final = 2.0
+_PROGRESS_S: Final = 2.0
 _TICK_S: Final = 0.001
 """Resolution of the event loop's clock."""
 _ROUND_BLOCKS: Final = 256
@@ -150,20 +152,49 @@ class Demoter:
             self._round_ended = asyncio.get_running_loop().create_future()
         return self._round_ended
 
-    async def flush(self, timeout_s: float) -> None:
-        """Write the remaining blocks for up to `timeout_s`, those in use first."""
+    async def flush(self, timeout_s: float) -> Unwritten:
+        """Write the remaining blocks for up to `timeout_s`, those in use first.
+
+        The result is empty if more time, working drives and the budget would have saved no block.
+        """
         self._is_final = True
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
-        in_use: list[Drive] = []
-        while (left_s := deadline_s - loop.time()) > 0:
-            before = in_use
-            in_use = [drive for drive in self._drives.all if drive.health.fault is None]
-            if in_use != before:  # the others take over from a drive that was suspended meanwhile
+        logged_s = loop.time()
+        writable: list[Drive] = []
+        while not self._closing.is_set() and (left_s := deadline_s - loop.time()) > 0:
+            before, writable = writable, self._drives.writable(loop.time())
+            if writable != before:  # the others take over from a drive that was suspended meanwhile
                 self._start_writers()
-            if not self.is_writing:
-                return
-            await asyncio.wait(self._writers.values(), timeout=min(left_s, _RETRY_S))
+            if self.is_writing:
+                await asyncio.wait(self._writers.values(), timeout=min(left_s, _RETRY_S))
+            elif not writable and self._awaits_drive(loop.time()):
+                await asyncio.sleep(min(left_s, _RETRY_S))
+            elif writable == self._drives.writable(loop.time()):
+                return self._unwritten(is_late=False)
+            if loop.time() - logged_s >= _PROGRESS_S:
+                logged_s = loop.time()
+                _LOG.info("%s%d", FLUSH_PROGRESS, self._driver.engine.unwritten_blocks)
+        return self._unwritten(is_late=True)
+
+    def _awaits_drive(self, now_s: float) -> bool:
+        """Return whether blocks wait for a drive that may be in use again soon."""
+        if self._drives.is_stopping or not self._driver.engine.unwritten_blocks:
+            return False
+        working = self._drives.working
+        return any(one.health.fault is not None or one.paused_until_s > now_s for one in working)
+
+    def _unwritten(self, *, is_late: bool) -> Unwritten:
+        blocks = self._driver.engine.unwritten_blocks
+        if not blocks:
+            return Unwritten()
+        if not self._drives.writable(asyncio.get_running_loop().time()):
+            return Unwritten(blocks, "no drive takes writes: check their errors and free space")
+        if self.is_over_budget:
+            return Unwritten(blocks, "cold_daily_max allows no more writes")
+        if is_late:
+            return Unwritten(blocks, "the drives need more time: raise drain_s")
+        return Unwritten()  # the drives have evicted the rest, or it exceeds a quota
 
     async def close(self) -> None:
         """Stop once the running rounds have ended."""
