@@ -1187,8 +1187,11 @@ class StatRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    BEFORE_PIN_FIELD_NUMBER: _builtins.int
     consistency: _common_pb2.ReadConsistency.ValueType
     """The read consistency; strong tier only."""
+    before_pin: _builtins.bool
+    """Whether a host node sets `pin_bytes` and `pin_room_bytes`, for a pin of several requests."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
@@ -1208,10 +1211,11 @@ class StatRequest(_message.Message):
         namespace: _common_pb2.NamespaceRef | None = ...,
         blocks: _abc.Iterable[_common_pb2.BlockRef] | None = ...,
         consistency: _common_pb2.ReadConsistency.ValueType = ...,
+        before_pin: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "consistency", b"consistency", "context", b"context", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_pin", b"before_pin", "blocks", b"blocks", "consistency", b"consistency", "context", b"context", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1225,6 +1229,12 @@ class StatResponse(_message.Message):
 
     ANSWERER_FIELD_NUMBER: _builtins.int
     STATS_FIELD_NUMBER: _builtins.int
+    PIN_BYTES_FIELD_NUMBER: _builtins.int
+    PIN_ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    pin_bytes: _builtins.int
+    """With `before_pin`: bytes of `pinned_max` that a pin of the blocks would add on the host node."""
+    pin_room_bytes: _builtins.int
+    """With `before_pin`: the most bytes that the host node can still pin."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -1238,10 +1248,12 @@ class StatResponse(_message.Message):
         *,
         answerer: _common_pb2.Answerer | None = ...,
         stats: _abc.Iterable[Global___BlockStat] | None = ...,
+        pin_bytes: _builtins.int = ...,
+        pin_room_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answerer", b"answerer", "pin_bytes", b"pin_bytes", "pin_room_bytes", b"pin_room_bytes", "stats", b"stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1265,6 +1277,7 @@ class BlockStat(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     ZONES_FIELD_NUMBER: _builtins.int
     SINGLE_COPY_FIELD_NUMBER: _builtins.int
+    PIN_S_FIELD_NUMBER: _builtins.int
     miss: _common_pb2.MissReason.ValueType
     """The miss reason; MISS_REASON_UNSPECIFIED if it is present."""
     size_bytes: _builtins.int
@@ -1287,6 +1300,8 @@ class BlockStat(_message.Message):
     """Version on the strong tier; 0 on the eventual one."""
     single_copy: _builtins.bool
     """From a host node: whether it is pinned on a host, but not on all its members that respond."""
+    pin_s: _builtins.float
+    """Seconds until its own pin ends; infinite without a TTL, and 0 without such a pin."""
     @_builtins.property
     def zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Zones that hold the payload according to the shard's log; strong tier only."""
@@ -1306,10 +1321,11 @@ class BlockStat(_message.Message):
         version: _builtins.int = ...,
         zones: _abc.Iterable[_builtins.str] | None = ...,
         single_copy: _builtins.bool = ...,
+        pin_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "digest", b"digest", "group", b"group", "idle_ms", b"idle_ms", "lease_ms", b"lease_ms", "miss", b"miss", "parts", b"parts", "pinned", b"pinned", "single_copy", b"single_copy", "size_bytes", b"size_bytes", "version", b"version", "zones", b"zones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "digest", b"digest", "group", b"group", "idle_ms", b"idle_ms", "lease_ms", b"lease_ms", "miss", b"miss", "parts", b"parts", "pin_s", b"pin_s", "pinned", b"pinned", "single_copy", b"single_copy", "size_bytes", b"size_bytes", "version", b"version", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

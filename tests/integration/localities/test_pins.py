@@ -1,5 +1,6 @@
 """Named pins and shared contexts overlap without unpinning each other's blocks."""
 
+import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -195,6 +196,21 @@ def test_idle_contexts_are_released_and_used_ones_are_kept(pins, client, monkeyp
             observe_all(contexts, [used])
         assert (pinned(client, used), pinned(client, idle)) == (20, 5)
         assert contexts.observe(idle) is None
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_context_neither_shortens_nor_ends_a_pin_of_the_client(pins, client, is_first):
+    head = compute(client, SYSTEM)[: 5 * BLOCK]
+    with SharedContexts(pins) as contexts:
+        if is_first:
+            client.pin(head)
+        observe_all(contexts, requests(SYSTEM, 10))
+        client.pin(head)
+        observe_all(contexts, requests(SYSTEM, 10))  # pins it again
+    assert [stat.pin_s for stat in client.stat(head)] == [math.inf] * 5
+    (name,) = pins.names()
+    pins.unpin(name)
+    assert pinned(client, SYSTEM) == 5
 
 
 @pytest.mark.parametrize("setting", [{"jaccard": 85}, {"idle_s": 0}, {"quota_tokens": "1"}])

@@ -141,12 +141,33 @@ def test_a_context_beyond_pin_bytes_max_is_refused(start, caplog):
 
 
 @direct_route
-def test_contexts_and_request_pins_share_the_limit(start, caplog):
+def test_a_context_makes_way_for_the_pin_of_a_request_unless_that_cannot_fit(start, caplog):
     engine = start(request_params=True, pin_bytes_max="40KiB")  # five blocks
     ask(engine)
-    pinned_context(engine)
-    engine.serve(tokens(300, "marked"), kv_transfer_params={"kvorum": {"name": "a"}})
+    keys, pins = pinned_context(engine).keys, engine.side.actions.contexts._pins
+    engine.serve(tokens(800, "long"), kv_transfer_params={"kvorum": {"name": "a"}})
     eventually(lambda: "pin or unpin failed: requests would pin" in caplog.text, "the refusal")
+    assert pinned_context(engine).keys == keys
+    engine.serve(tokens(300, "marked"), kv_transfer_params={"kvorum": {"name": "a"}})
+    eventually(pins.names, holds=lambda names: [name[:8] for name in names] == ["request/"])
+    eventually(lambda: not any(stat.pinned for stat in pins.chains.stat(keys)), "the release")
+
+
+@direct_route
+def test_one_users_conversation_or_questions_are_no_context(start):
+    engine, conversation = start(request_params=True), SYSTEM
+    for turn in range(12):
+        conversation = conversation + tokens(20, f"turn {turn}")
+        engine.serve(conversation)
+    ask(engine, 12, tokens(530, "letter"), kv_transfer_params={"kvorum": {"user": "ann"}})
+    assert registry(engine) == {}
+
+
+@direct_route
+def test_a_context_ends_where_the_saves_of_its_requests_do(start):
+    engine = start()
+    ask(engine, kv_transfer_params={"max_offload_tokens": 256})
+    assert len(pinned_context(engine).keys) == 2
 
 
 @direct_route

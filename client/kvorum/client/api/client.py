@@ -364,6 +364,8 @@ class AsyncClient:
     async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> Pinned:
         """Protect the full blocks of `tokens` from eviction on every replica that holds them.
 
+        A pin that is refused leaves every block as it was.
+
         Returns:
             The number of blocks pinned on at least one replica. With host nodes, its `single_copy`
             counts those that the members have not taken.

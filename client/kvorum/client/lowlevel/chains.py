@@ -12,6 +12,7 @@ from kvorum.client.api.sync import Client
 from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.config.policy import Consistency
 from kvorum.client.ops.async_driver import AsyncDriver
+from kvorum.client.ops.blocks import pin_ttl_ms
 from kvorum.client.ops.calls import LookupCall
 from kvorum.client.types.results import BlockStat, Hit
 from kvorum.core import limits
@@ -70,8 +71,7 @@ class ChainOps:
         """Pin the blocks from `first_block` on for `ttl_s`, and return how many are present."""
         self._warn_of_idle_ttl()
         known = self._known(keys)
-        is_endless = ttl_s * 1000 > limits.PIN_TTL_MS_MAX
-        ttl_ms = 0 if is_endless else max(math.ceil(ttl_s * 1000), 1)
+        ttl_ms = pin_ttl_ms(ttl_s)
         return self._run(
             lambda driver: driver.pin(
                 known, None, pinned=True, first_block=first_block, ttl_ms=ttl_ms

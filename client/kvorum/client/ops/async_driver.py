@@ -9,9 +9,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import math
 import random
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import Final
@@ -26,7 +28,7 @@ from kvorum.client.config.policy import Consistency
 from kvorum.client.config.settings import ClientSettings
 from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.monitoring.stats import ClientStats
-from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids
+from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids, pin_ttl_ms
 from kvorum.client.ops.calls import FailedAttempts, FetchCall, LookupCall, StoreCall
 from kvorum.client.ops.codec import BlockCodec
 from kvorum.client.ops.fetch import FetchDecoder, FetchRunner, GetContext
@@ -493,23 +495,60 @@ class AsyncDriver:
     ) -> Pinned:
         """Pin or unpin a prompt's blocks from `first_block` on; return how many are present.
 
-        The nodes end the pins after `ttl_ms`, unless that is 0. See also `BlockOps.pin`.
+        The nodes end the pins after `ttl_ms`, unless that is 0. A pin that fails is undone on
+        the nodes that took a part of it. See also `BlockOps.pin`.
         """
         with self.unless_deleted():
             meta, deadline = await self.begin(confirms_absence=not pinned)
-            return await self.with_redirects(
-                meta,
-                deadline,
-                lambda meta: self._block_ops.pin(
-                    meta,
-                    block_ids(meta, tokens, extras)[first_block:],
-                    deadline,
-                    pinned=pinned,
-                    ttl_ms=ttl_ms,
-                    needs_quorum=needs_quorum,
-                ),
-            )
+            blocks = block_ids(meta, tokens, extras)[first_block:]
+            earlier: dict[BlockId, float] = {}
+            if pinned:
+                earlier = await self.with_redirects(
+                    meta, deadline, lambda meta: self._block_ops.prepare_pin(meta, blocks, deadline)
+                )
+            try:
+                return await self._set_pins(
+                    meta, blocks, deadline, pinned=pinned, ttl_ms=ttl_ms, needs_quorum=needs_quorum
+                )
+            except KvorumError:
+                await self._undo_pin(earlier, ttl_ms)
+                raise
         return Pinned(0)
+
+    async def _set_pins(
+        self,
+        meta: ClusterMetadata,
+        blocks: Sequence[BlockId],
+        deadline: float,
+        *,
+        pinned: bool,
+        ttl_ms: int,
+        needs_quorum: bool = False,
+    ) -> Pinned:
+        return await self.with_redirects(
+            meta,
+            deadline,
+            lambda meta: self._block_ops.pin(
+                meta, blocks, deadline, pinned=pinned, ttl_ms=ttl_ms, needs_quorum=needs_quorum
+            ),
+        )
+
+    async def _undo_pin(self, earlier: Mapping[BlockId, float], ttl_ms: int) -> None:
+        """Give each block its `earlier` pin again, or none, after a failed pin with `ttl_ms`."""
+        by_ttl: defaultdict[float, list[BlockId]] = defaultdict(list)
+        for block, pin_s in earlier.items():
+            if math.isfinite(pin_s):
+                by_ttl[math.ceil(pin_s)].append(block)  # few calls, and no pin is cut short
+            elif ttl_ms:
+                by_ttl[pin_s].append(block)
+        for pin_s, blocks in sorted(by_ttl.items()):  # the unpin first, which makes room
+            try:
+                meta, deadline = await self.begin()
+                await self._set_pins(
+                    meta, blocks, deadline, pinned=pin_s > 0, ttl_ms=pin_ttl_ms(pin_s)
+                )
+            except KvorumError as error:  # the nodes that respond have applied it
+                _LOG.warning("a failed pin was not undone on every node: %s", error)
 
     async def stat(
         self, tokens: Prompt, extras: KeyExtras | None, consistency: Consistency

@@ -12,6 +12,7 @@ applied it, because the client's metadata may be outdated as well.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -31,8 +32,14 @@ from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.client.types.metadata import ClusterMetadata, Prompt
 from kvorum.client.types.results import BlockStat, Hit, Pinned
-from kvorum.core import limits
-from kvorum.core.errors import KvorumError, NotOwnerError, OutcomeUnknownError, UnavailableError
+from kvorum.core import error_fields, limits
+from kvorum.core.errors import (
+    KvorumError,
+    NotOwnerError,
+    OutcomeUnknownError,
+    OverloadedError,
+    UnavailableError,
+)
 from kvorum.core.extras import KeyExtras
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement.topology import Member
@@ -79,6 +86,13 @@ class ReplicaResponses(Generic[T]):
         if not self.responses:
             raise self.error or UnavailableError("no replica of the block's slot is reachable")
         return self.responses
+
+
+def pin_ttl_ms(ttl_s: float) -> int:
+    """Return the `ttl_ms` of a pin that lasts `ttl_s`, which may be infinite."""
+    if ttl_s * 1000 > limits.PIN_TTL_MS_MAX:
+        return 0
+    return max(math.ceil(ttl_s * 1000), 1)
 
 
 class _Stat(NamedTuple):
@@ -295,8 +309,53 @@ class BlockOps:
         block_results = await self._call_replicas(
             meta, blocks, build, misses, deadline, is_conclusive=lambda miss: not miss
         )
-        count = sum(any(not miss for _, miss in result.require()) for result in block_results)
+        count = 0
+        for result in block_results:
+            if any(not miss for _, miss in result.require()):
+                count += 1
+            elif isinstance(result.error, OverloadedError):  # only that replica may have the block
+                raise result.error
         return Pinned(count, single_copy)
+
+    async def prepare_pin(
+        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
+    ) -> dict[BlockId, float]:
+        """Return the `pin_s` that undoes a pin, for each block of one that could fail in part.
+
+        Raises:
+            KvorumError: a block has no reachable replica, or the pin cannot fit on the host node.
+        """
+        members_of = meta.holders_of if meta.local else meta.replicas_of
+        nodes = {member for slot in {block.slot for block in blocks} for member in members_of(slot)}
+        if meta.strong or (len(nodes) <= 1 and len(blocks) <= limits.BATCH_ITEMS_MAX):
+            return {}  # a node applies a request wholly or not at all
+        pin_bytes = room_bytes = 0
+
+        def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
+            return link.cache.Stat, cache_pb2.StatRequest(**common, before_pin=True)
+
+        def stats_of(response: cache_pb2.StatResponse) -> Sequence[cache_pb2.BlockStat]:
+            nonlocal pin_bytes, room_bytes
+            pin_bytes += response.pin_bytes
+            room_bytes = max(room_bytes, response.pin_room_bytes)
+            return response.stats
+
+        block_results = await self._call_replicas(meta, blocks, build, stats_of, deadline)
+        earlier = {}
+        for block, result in zip(blocks, block_results, strict=True):
+            stats = [stat for _, stat in result.require() if not stat.miss]
+            pin_s = max((stat.pin_s for stat in stats), default=0.0)
+            is_unpinned = bool(stats) and not any(stat.pinned for stat in stats)
+            if pin_s or is_unpinned:
+                earlier[block] = pin_s
+        # On a host, undoing is the last resort: an unpin needs the members, and reaches all hosts.
+        if pin_bytes > room_bytes:
+            raise OverloadedError(
+                f"cannot pin {pin_bytes} more bytes: the host node has room for {room_bytes}",
+                field=error_fields.PINNED_MAX,
+                hint="unpin blocks, or raise the node setting `pinned_max`",
+            )
+        return earlier
 
     async def _unpin(
         self,
@@ -597,6 +656,7 @@ def _stat(block: BlockId, result: ReplicaResponses[_Stat]) -> BlockStat:
         lease_s=max(stat.lease_ms for _, stat in holders) / 1000,
         pinned=nearest.pinned,
         single_copy=nearest.single_copy,
+        pin_s=max(stat.pin_s for _, stat in holders),
         digest=nearest.digest,
         zones=tuple(nearest.zones) or tuple(member.zone for member, _ in holders),
         version=nearest.version,

@@ -6,17 +6,18 @@ import hashlib
 import logging
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, Self
 
 import msgspec
 
-from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins
+from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins, contexts_of
 from kvorum.client.prompts.records import short_name
-from kvorum.client.prompts.similarity import Ids, SimilarRun, TfIdfIndex, terms_of
+from kvorum.client.prompts.similarity import Ids, Observed, SimilarRun, TfIdfIndex, terms_of
 from kvorum.core.config.settings import INTEGER, NUMBER, check_fields, setting
-from kvorum.core.errors import KvorumError
+from kvorum.core.errors import KvorumError, OverloadedError
 from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.core.validation import check_duration
@@ -35,7 +36,8 @@ class ContextSettings:
     """When contexts are pinned and released. All workers of a namespace should use the same.
 
     Attributes:
-        requests: consecutive similar requests that create a context.
+        requests: consecutive similar requests that create a context. The later turns of a
+            conversation, and repeats of a request, do not count.
         jaccard: the Jaccard index of their token sets must exceed this.
         cosine: minimum TF-IDF cosine at which a request is assigned to a context.
         quota_tokens: tokens that all contexts together may pin.
@@ -110,7 +112,7 @@ class SharedContexts:
         ids, checked = token_array(tokens), check_extras(extras) or KeyExtras()
         with self._lock:
             sizes, index = self._sizes, self._index
-        prefixes = self._record(ids, checked, stream, sizes)
+        prefixes = self._record(Observed(ids, ids.size), checked, stream, sizes)
         if not sizes:
             return None
         scope = _scope(checked)
@@ -129,14 +131,15 @@ class SharedContexts:
             self._pins.release_expired()
             before = self._pins.read()
             pins = self._pins.update(partial(self._with_uses, used_at))
-            for name, pin in _contexts(pins).items():
+            for name, pin in contexts_of(pins).items():
                 if name in used_at and pin != before.get(name):
-                    self._pins.reconcile(pin.keys, pins)
+                    with suppress(OverloadedError):  # it stays pinned until its earlier expiry
+                        self._pins.renew_context(pin, pins)
             for name in [name for name, pin in pins.items() if self._is_idle(pin)]:
                 self._pins.release(name, self._is_idle)
             for candidate in candidates.values():
                 self._pin_candidate(candidate)
-            self._load(_contexts(self._pins.read()))
+            self._load(contexts_of(self._pins.read()))
 
     def close(self) -> None:
         """Stop the background thread. Contexts stay pinned while other workers use them."""
@@ -155,31 +158,45 @@ class SharedContexts:
         """A context's length is a multiple of this."""
         return self._pins.chains.block_tokens
 
-    def _record(self, ids: Ids, extras: KeyExtras, stream: str, sizes: dict[str, int]) -> set[str]:
+    @property
+    def tokens_max(self) -> int:
+        """Internal: the leading tokens of a request that matter.
+
+        Beyond the longest context, they show whether requests differ after it.
+        """
+        return 2 * self._settings.quota_tokens
+
+    def _record(
+        self, request: Observed, extras: KeyExtras, stream: str, sizes: dict[str, int]
+    ) -> set[str]:
         """Record a request, and return those of the contexts in `sizes` that it starts with."""
+        ids = request.tokens[: request.stored_tokens]
         prefixes = {self._name(ids[:size], extras) for size in set(sizes.values())} & sizes.keys()
         with self._lock:
-            self._extend_run(ids, extras, stream)
+            self._extend_run(request, extras, stream)
             self._used_at.update(dict.fromkeys(prefixes, time.time()))
         return prefixes
 
     def _pin_candidate(self, candidate: Candidate) -> None:
         prefix, extras, _ = candidate
-        self._pin(prefix, extras, self._pins.chains.keys(prefix, extras))
+        with suppress(OverloadedError):  # a context that does not fit is ignored
+            self._pin(prefix, extras, self._pins.chains.keys(prefix, extras))
 
     def _pin(self, prefix: Ids, extras: KeyExtras, keys: list[bytes]) -> bool:
-        """Register a context and pin its blocks; return whether it fits."""
+        """Register a context and pin its blocks; return whether it is within the settings."""
         name = self._name(prefix, extras)
         pin = Pin(keys, self._pins.external_blocks(keys), terms=terms_of(prefix))
-        pins = self._pins.update(partial(self._with_context, name, self._used(pin, time.time())))
-        if name in pins:
-            self._pins.reconcile(keys, pins)
-        return name in pins
+        register = partial(self._with_context, name, self._used(pin, time.time()))
+        return self._pins.hold_context(name, register)
 
-    def _extend_run(self, ids: Ids, extras: KeyExtras, stream: str) -> None:
-        run = self._runs.pop((stream, extras), None) or SimilarRun(self._settings.jaccard)
-        run.add(ids[: self._settings.quota_tokens])
-        if run.length < self._settings.requests:
+    def _extend_run(self, request: Observed, extras: KeyExtras, stream: str) -> None:
+        settings = self._settings
+        run = self._runs.pop((stream, extras), None)
+        if run is None:
+            run = SimilarRun(settings.jaccard, uncounted_max=2 * settings.requests)
+        stored_tokens = min(request.stored_tokens, settings.quota_tokens)
+        run.add(Observed(request.tokens[: self.tokens_max], stored_tokens, request.user))
+        if run.length < settings.requests:
             self._runs[stream, extras] = run
             if len(self._runs) > STREAMS_MAX:
                 del self._runs[next(iter(self._runs))]
@@ -224,7 +241,7 @@ class SharedContexts:
         }
 
     def _with_context(self, name: str, pin: Pin, pins: Pins) -> Pins:
-        contexts = {name: pin} | _contexts(pins)
+        contexts = {name: pin} | contexts_of(pins)
         # A block that contexts share counts once. Blocks with opaque keys differ in length.
         tokens = {key: _tokens(x) / len(x.keys) for x in contexts.values() for key in x.keys}
         fits = round(sum(tokens.values())) <= self._settings.quota_tokens
@@ -261,7 +278,3 @@ def _scope(extras: KeyExtras) -> str:
 def _tokens(context: Pin) -> int:
     """Return a context's length. It has a term of two bytes for each pair of adjacent tokens."""
     return len(context.terms) // 2 + 1
-
-
-def _contexts(pins: Pins) -> Pins:
-    return {name: pin for name, pin in pins.items() if pin.used_at is not None}

@@ -5,6 +5,8 @@ blocks, so that releasing one prefix leaves the others pinned.
 
 Each block is pinned until the latest expiry of its prefixes. The nodes enforce that, so a pin ends
 even if no worker is left to remove its entry.
+
+Shared contexts only use the room that other pins leave, and never shorten a permanent pin.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
+from functools import partial
 from itertools import groupby
 from typing import Final, TypeAlias
 
@@ -26,7 +29,8 @@ from kvorum.client.prompts.records import Id, decode_record, hashed_name
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.types.results import Pinned
-from kvorum.core.errors import UnavailableError
+from kvorum.core import error_fields
+from kvorum.core.errors import KvorumError, OverloadedError, QuotaError, UnavailableError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.tokens import Tokens, token_array
@@ -135,8 +139,80 @@ class PinnedPrefixes:
     ) -> Pins:
         """Internal: pin stored blocks or renew their pin, and return the registry.
 
-        `admit` gets the registry as it would become, and may raise to refuse the pin.
+        `admit` gets the registry as it would become, and may raise `QuotaError` to refuse the pin.
+        If the pin does not fit, shared contexts make way for it.
         """
+        try:
+            return self._hold(name, keys, expires_at, admit)
+        except OverloadedError as error:
+            if not is_out_of_room(error):
+                raise
+            pins = self.read()
+            if not (contexts := contexts_of(pins)):
+                raise
+        others = {other: pin for other, pin in pins.items() if other not in contexts}
+        admit(others | {name: Pin(keys)})
+        # Only the nodes know how much room is missing. So all go, and those that fit return.
+        try:
+            for other in contexts:
+                self.release(other, lambda _: True)
+            return self._hold(name, keys, expires_at, admit)
+        finally:
+            self._restore_contexts(contexts, admit)
+
+    def _restore_contexts(self, contexts: Pins, admit: Callable[[Pins], Pins]) -> None:
+        """Pin released contexts again as far as they fit, the most recently used first."""
+
+        def add(name: str, pins: Pins) -> Pins:
+            return admit({name: contexts[name]} | pins)
+
+        for name in sorted(contexts, key=lambda name: contexts[name].expires_at, reverse=True):
+            try:
+                self.hold_context(name, partial(add, name))
+            except KvorumError as error:
+                _LOG.info("a shared context has made way for a pin: name=%s (%s)", name, error)
+
+    def hold_context(self, name: str, register: Callable[[Pins], Pins]) -> bool:
+        """Internal: pin a shared context if `register` adds it; return whether it did.
+
+        Raises:
+            KvorumError: the pin failed. A new context is then not registered either.
+        """
+        is_new = False
+
+        def change(pins: Pins) -> Pins:
+            nonlocal is_new
+            is_new = name not in pins
+            return register(pins)
+
+        pins = self.update(change)
+        if name not in pins:
+            return False
+        try:
+            self.renew_context(pins[name], pins)
+        except KvorumError:
+            if is_new:
+                self.release(name, lambda _: True)
+            raise
+        return True
+
+    def renew_context(self, context: Pin, pins: Pins) -> None:
+        """Internal: pin a context's blocks for as long as the registry `pins` needs them."""
+        self.reconcile(context.keys, pins, first_block=self._first_own_block(context))
+
+    def _first_own_block(self, pin: Pin) -> int:
+        """Return how many leading blocks a context must leave alone, as their pin is permanent.
+
+        `Client.pin` may have pinned them after the context, which the registry does not show.
+        """
+        if pin.used_at is None:
+            return 0
+        stats = self.chains.stat(pin.keys)
+        return next((stat.index for stat in stats if stat.pin_s < math.inf), len(stats))
+
+    def _hold(
+        self, name: str, keys: list[bytes], expires_at: float, admit: Callable[[Pins], Pins]
+    ) -> Pins:
         was_current = False
 
         def renew(pins: Pins) -> Pins:
@@ -221,22 +297,27 @@ class PinnedPrefixes:
         if pin is None or not condition(pin):
             return False
         # Unpinning comes first, so that a crash leaves no pinned block without an entry.
-        self._unpin_except(pin, _needed(pin.keys, pins.values()))
+        first_block = self._first_own_block(pin)
+        released = msgspec.structs.replace(pin, external=max(pin.external, first_block))
+        self._unpin_except(released, _needed(pin.keys, pins.values()))
         pins = self.update(lambda old: {n: p for n, p in old.items() if (n, p) != (name, pin)})
-        self.reconcile(pin.keys, pins, pin)
+        self.reconcile(pin.keys, pins, released, first_block)
         return True
 
-    def reconcile(self, keys: list[bytes], pins: Pins, released: Pin | None = None) -> None:
+    def reconcile(
+        self, keys: list[bytes], pins: Pins, released: Pin | None = None, first_block: int = 0
+    ) -> None:
         """Internal: pin blocks for as long as the registry needs them, after it changed to `pins`.
 
-        The blocks of `released` that it does not need are unpinned.
+        The blocks of `released` that it does not need are unpinned. Those before `first_block`
+        keep the pins that they have.
         """
         # Other workers may be adding or removing prefixes with the same blocks.
         applied = None
         for _ in range(_RECONCILE_ATTEMPTS):
             if (expiries := _expiries(keys, pins.values())) == applied:
                 break
-            self._pin_until(keys, expiries)
+            self._pin_until(keys, [0.0] * first_block + expiries[first_block:])
             if released is not None:
                 self._unpin_except(released, _needed(keys, pins.values()))
             applied, pins = expiries, self.read()
@@ -281,6 +362,16 @@ class PinnedPrefixes:
                 return False
             time.sleep(_POLL_S)
         return True
+
+
+def is_out_of_room(error: OverloadedError) -> bool:
+    """Return whether a pin has exceeded a limit, rather than met a busy node."""
+    return isinstance(error, QuotaError) or error.field == error_fields.PINNED_MAX
+
+
+def contexts_of(pins: Pins) -> Pins:
+    """Return the shared contexts of a registry."""
+    return {name: pin for name, pin in pins.items() if pin.used_at is not None}
 
 
 def is_automatic(name: str, pin: Pin) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -11,6 +11,8 @@ import numpy.typing as npt
 Ids: TypeAlias = npt.NDArray[np.uint32]
 
 _TERMS: Final = 1 << 16
+_OPENING_TOKENS: Final = 16
+"""Different questions may start with almost this many equal tokens."""
 
 
 def jaccard(first: Ids, second: Ids) -> float:
@@ -19,31 +21,64 @@ def jaccard(first: Ids, second: Ids) -> float:
     return shared / max(first.size + second.size - shared, 1)
 
 
+class Observed(NamedTuple):
+    """A request: its tokens, how many of them are stored, and its user if that is known."""
+
+    tokens: Ids
+    stored_tokens: int
+    user: str | None = None
+
+
 class SimilarRun:
     """Consecutive requests of which each is similar to the one before.
 
+    The turns of one conversation are similar too, but their prefix serves no one else. So a request
+    counts only if it parts from the one before where their common prefix ends, and has another
+    user. After `uncounted_max` others in a row, the run starts again.
+
     Attributes:
-        length: the number of requests.
-        prefix: their common prefix.
+        length: the number of requests that count.
+        prefix: the common prefix of all requests.
     """
 
-    def __init__(self, threshold: float) -> None:
+    def __init__(self, threshold: float, uncounted_max: int) -> None:
         self._threshold = threshold
-        self._last: Ids = np.empty(0, np.uint32)
+        self._uncounted_max = uncounted_max
+        self._uncounted = 0
         self.length = 0
-        self.prefix = self._last
+        self.prefix: Ids = np.empty(0, np.uint32)
+        self._distinct = self.prefix
+        self._last = Observed(self.prefix, 0)
+        self._shared_tokens = 0  # like the size of `prefix`, but also beyond what is stored
 
-    def add(self, tokens: Ids) -> None:
+    def add(self, request: Observed) -> None:
         """Extend the run, or start a new one with a dissimilar request."""
-        distinct = np.unique(tokens)
-        if jaccard(distinct, self._last) > self._threshold:
-            size = min(self.prefix.size, tokens.size)
-            differences = np.flatnonzero(self.prefix[:size] != tokens[:size])
-            self.prefix = self.prefix[: differences[0] if differences.size else size]
-            self.length += 1
+        request = request._replace(tokens=request.tokens.copy())
+        stored = request.tokens[: request.stored_tokens]
+        distinct = np.unique(stored)
+        is_similar = jaccard(distinct, self._distinct) > self._threshold
+        if is_similar and self._uncounted < self._uncounted_max:
+            self._extend(request)
+            self.prefix = stored[: min(self.prefix.size, self._shared_tokens)]
         else:
-            self.prefix, self.length = tokens.copy(), 1
-        self._last = distinct
+            self.prefix, self._shared_tokens = stored, request.tokens.size
+            self.length, self._uncounted = 1, 0
+        self._last, self._distinct = request, distinct
+
+    def _extend(self, request: Observed) -> None:
+        last = self._last
+        size = min(last.tokens.size, request.tokens.size)
+        differences = np.flatnonzero(last.tokens[:size] != request.tokens[:size])
+        shared = int(differences[0]) if differences.size else size
+        self._shared_tokens = min(self._shared_tokens, shared)
+        # A chat template may drop the end of the last turn, so a next turn can differ from it too.
+        is_branch = shared < size and shared < self._shared_tokens + _OPENING_TOKENS
+        is_same_user = request.user is not None and request.user == last.user
+        if is_branch and not is_same_user:
+            self.length += 1
+            self._uncounted = 0
+        else:
+            self._uncounted += 1
 
 
 def terms_of(tokens: Ids) -> bytes:

@@ -325,6 +325,7 @@ class BlockStat:
         version: its version on the strong tier; 0 on the eventual tier.
         staleness_s: upper bound on staleness in seconds; 0.0 unless the consistency is "replica".
         single_copy: whether it is pinned on a host node, and the members have not taken the pin.
+        pin_s: seconds until its own pin ends; infinite without a TTL, and 0 without such a pin.
     """
 
     index: int
@@ -342,6 +343,7 @@ class BlockStat:
     version: int = 0
     staleness_s: float = 0.0
     single_copy: bool = False
+    pin_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

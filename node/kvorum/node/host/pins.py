@@ -91,6 +91,11 @@ class PinHandoff:
         """The pinned blocks that the members have not taken."""
         return sum(len(pins.single) for pins in self._pins.values())
 
+    @property
+    def held_bytes(self) -> int:
+        """The size of the pins that `make_room` may release."""
+        return sum(pin.size_bytes for pins in self._pins.values() for pin in pins.held.values())
+
     def is_single(self, name: NamespaceId, key: bytes, offered: asyncio.Event) -> bool:
         """Return whether the members may lack a new pin. `offered` is from `send_new`."""
         pins = self._pins.get(name, _Pins())

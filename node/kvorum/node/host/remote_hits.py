@@ -118,6 +118,7 @@ class RemoteHits(RemoteBlocks):
                 if stat.miss:
                     stat.CopyFrom(other)
                 stat.pinned |= other.pinned
+                stat.pin_s = max(stat.pin_s, other.pin_s)
         described = {key for answer in answers for key in answer.stats}
         return described - {key for x in answers for key, one in x.stats.items() if not one.pinned}
 

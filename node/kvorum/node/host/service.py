@@ -20,6 +20,7 @@ from kvorum.node.control.rpc.context import ReadContext
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.control.rpc.proto_conversion import check_lease
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
+from kvorum.node.engine.events.cluster import GetPinCost
 from kvorum.node.host.pins import PinHandoff
 from kvorum.node.host.read_ahead import ReadAhead
 from kvorum.node.host.remote_hits import RemoteHits
@@ -84,6 +85,7 @@ class HostBlocks(EventualBlocks):
         record = self._driver.namespace(self._namespace(request, context))
         if request.namespace.fingerprint_digest != record.fingerprint.digest():
             return response
+        elsewhere = [stat for stat in response.stats if stat.miss]  # filled in below
         held: set[bytes] = set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(remaining_s() / 2):
@@ -94,6 +96,11 @@ class HostBlocks(EventualBlocks):
             response.stats[absent[run.first]].CopyFrom(run.stats[0])
         for block, stat in zip(request.blocks, response.stats, strict=True):
             stat.single_copy = stat.pinned and block.key not in held
+        if request.before_pin:
+            keys = tuple(block.key for block in request.blocks)
+            own_bytes, free_bytes = await self._driver.apply(GetPinCost(record.id, keys))
+            response.pin_bytes = own_bytes + sum(stat.size_bytes for stat in elsewhere)
+            response.pin_room_bytes = free_bytes + self._pins.held_bytes
         return response
 
     async def Touch(

@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 from kvorum.client.engines.shared.request_pins import PinBudget
 from kvorum.client.prompts.contexts import Candidate, SharedContexts
 from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins
-from kvorum.core.errors import KvorumError, QuotaError
+from kvorum.client.prompts.similarity import Observed
+from kvorum.core.errors import KvorumError, OverloadedError
 from kvorum.core.extras import KeyExtras
 from kvorum.core.tokens import token_array
 
@@ -62,15 +63,16 @@ class RequestContexts(SharedContexts):
         self._warn_at_s = 0.0
         super().__init__(pins)
 
-    @property
-    def tokens_max(self) -> int:
-        """The leading tokens of a prompt that can be part of a context."""
-        return self._settings.quota_tokens
-
-    def submit(self, prompt: Sequence[int], extras: Callable[[], KeyExtras]) -> None:
+    def submit(
+        self,
+        prompt: Sequence[int],
+        stored_tokens: int,
+        user: str | None,
+        extras: Callable[[], KeyExtras],
+    ) -> None:
         """Queue up to `tokens_max` tokens of a request. `extras` may block."""
         if self._room.acquire(blocking=False):
-            self._observer.submit(self._observe, prompt, extras)
+            self._observer.submit(self._observe, prompt, stored_tokens, user, extras)
 
     def sync(self) -> None:
         """Like the inherited method, but an error neither ends the thread nor stops the engine."""
@@ -90,9 +92,16 @@ class RequestContexts(SharedContexts):
     def _block_tokens(self) -> int:
         return self._blocks.step_tokens
 
-    def _observe(self, prompt: Sequence[int], extras: Callable[[], KeyExtras]) -> None:
+    def _observe(
+        self,
+        prompt: Sequence[int],
+        stored_tokens: int,
+        user: str | None,
+        extras: Callable[[], KeyExtras],
+    ) -> None:
         try:
-            self._record(token_array(prompt), extras(), "", self._sizes)
+            request = Observed(token_array(prompt), stored_tokens, user)
+            self._record(request, extras(), "", self._sizes)
         except KvorumError as error:  # its lookup has logged why it bypasses the cache
             _LOG.debug("request is not part of a shared context: %s", error)
         except Exception:  # noqa: BLE001  # a future would hide it
@@ -111,7 +120,7 @@ class RequestContexts(SharedContexts):
                 self._warn("it is not stored")
             elif stored.keys and not self._pin(prefix[: stored.tokens], extras, stored.keys):
                 self._warn("the namespace has as many contexts, or tokens in them, as it may")
-        except QuotaError as error:
+        except OverloadedError as error:
             self._warn(str(error))
 
     def _with_context(self, name: str, pin: Pin, pins: Pins) -> Pins:

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvorum.client.engines.shared.request_params import RequestParams
-from kvorum.client.prompts.pins import REQUEST_PREFIX, PinnedPrefixes, Pins
+from kvorum.client.prompts.pins import REQUEST_PREFIX, PinnedPrefixes, Pins, is_out_of_room
 from kvorum.client.prompts.records import hashed_name, short_name
-from kvorum.core.errors import KvorumError, QuotaError, UnavailableError
+from kvorum.core.errors import KvorumError, OverloadedError, QuotaError, UnavailableError
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ _UNNAMED: Final = "#"  # no name has it
 class PinLimits(NamedTuple):
     """The longest TTL, and the size of all blocks that requests pin in a namespace.
 
-    With `has_contexts`, the engine pins shared contexts, and those count too.
+    With `has_contexts`, the engine pins shared contexts, which count too but make way.
     """
 
     ttl_s: float
@@ -195,8 +195,8 @@ class RequestPins:
         expires_at = ((time.time() + job.ttl_s) // step_s + 2) * step_s
         try:
             pins = self._pins.hold(name, keys, expires_at, self._budget.admit)
-        except QuotaError:
-            job.is_done = True
+        except OverloadedError as error:
+            job.is_done |= is_out_of_room(error)  # each attempt would displace the contexts again
             raise
         job.is_done = True
         # A conversation marks a longer prefix in each turn, which makes the last one redundant.

@@ -315,6 +315,7 @@ def block_stat(info: BlockInfo) -> cache_pb2.BlockStat:
         idle_ms=info.idle_ms,
         lease_ms=info.lease_ms,
         pinned=info.pinned,
+        pin_s=info.pin_s,
         digest=info.digest,
     )
 

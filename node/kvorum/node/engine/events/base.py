@@ -160,6 +160,7 @@ class BlockInfo:
     pinned: bool = False
     digest: int = 0
     saved_bytes: int = 0
+    pin_s: float = 0.0
 
 
 class WriteItem(NamedTuple):

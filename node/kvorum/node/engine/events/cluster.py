@@ -302,6 +302,14 @@ class GetHeldSlots(Event[bytes]):
 
 
 @dataclass(frozen=True, slots=True)
+class GetPinCost(Event["tuple[int, int]"]):
+    """Return how much of `pinned_max` a pin of the present blocks would take, and what is free."""
+
+    namespace: NamespaceId
+    keys: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class GetPinRoom(Event[int]):
     """Return the bytes that can still be pinned in a namespace, within its quotas."""
 

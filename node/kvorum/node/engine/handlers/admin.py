@@ -8,6 +8,7 @@ from kvorum.core.structures.columns import sorted_by
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events.base import BlockInfo, Miss, ReplicateTombstone
 from kvorum.node.engine.events.blocks import ApplyTombstone, Delete, Pin, Prune, Stat
+from kvorum.node.engine.events.cluster import GetPinCost
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import NO_ROW
@@ -52,6 +53,14 @@ class AdminHandler:
             for key, slot in zip(event.keys, event.slots, strict=True) if event.slots else held:
                 self._pins.unpin(namespace, key, slot, hlc)
         return tuple(one if isinstance(one, Miss) else None for one in found)
+
+    def pin_cost(self, event: GetPinCost) -> tuple[int, int]:
+        """Return what a pin would add to the pinned bytes, and how many more may be pinned."""
+        namespace = self._namespaces.get(event.namespace)
+        check_keys(event.keys, limits.BATCH_ITEMS_MAX)
+        found = [self._reachable(namespace, key) for key in event.keys]
+        rows = [one for one in found if not isinstance(one, Miss)]
+        return self._retention.unprotected_bytes(rows), max(self._retention.pinnable_bytes, 0)
 
     def delete(self, event: Delete) -> tuple[int, ...]:
         """Delete blocks and their descendants within the segment."""
@@ -166,4 +175,5 @@ class AdminHandler:
             pinned=rows.pins[row] > 0,
             digest=self._parts.digest(run),
             saved_bytes=self._parts.size_bytes(run) - self._store.stored_bytes(row),
+            pin_s=self._pins.left_s(namespace, key) if rows.pins[row] else 0.0,
         )

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -260,6 +261,13 @@ class PinTable:
         """Return the timestamp of a present block's own pin; 0 if there is none."""
         known = self._find(namespace.number, key)
         return known.clock if known is not None and known.pinned else 0
+
+    def left_s(self, namespace: Namespace, key: bytes) -> float:
+        """Return the time until a block's own pin ends, which may be infinite; 0 without one."""
+        known = self._find(namespace.number, key)
+        if known is None or not known.pinned:
+            return 0.0
+        return max(known.ends_ms - self._clock.now_ms, 1) / 1000 if known.ends_ms else math.inf
 
     def waiting_at(self, namespace: Namespace, key: bytes) -> int:
         """Return the timestamp of the pin that waits for a block; 0 if there is none."""

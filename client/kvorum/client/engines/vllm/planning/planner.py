@@ -443,5 +443,7 @@ class Planner(ABC, Generic[Found]):
         contexts = self.actions.contexts
         may_keep = state.save_tokens_max and not (state.unknown_param or state.is_disputed)
         if contexts and may_keep and (extras := self.lookups.extras(state)):
-            end = min(request.num_prompt_tokens, contexts.tokens_max, state.save_tokens_max)
-            contexts.submit(request.all_token_ids[:end], extras)
+            end = min(request.num_prompt_tokens, contexts.tokens_max)
+            user = None if state.params.user is None else str(state.params.user)
+            stored_tokens = min(end, state.save_tokens_max)
+            contexts.submit(request.all_token_ids[:end], stored_tokens, user, extras)
