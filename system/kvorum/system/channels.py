@@ -18,7 +18,7 @@ import grpc
 import grpc.aio
 
 from kvorum.core.parsing.values import dial_address
-from kvorum.system.grpc_poller import make_poller_nonblocking
+from kvorum.system.grpc_poller import forget_closed_loops, make_poller_nonblocking
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 Options = Sequence[tuple[str, Any]]
@@ -60,6 +60,7 @@ def _fixed_channel(address: str, tls: TlsMaterial | None, options: Options) -> g
             options = (*options, (_SERVER_NAME, address.rpartition(":")[0]))
         channel = grpc.aio.secure_channel(target, channel_credentials(tls), options=options)
     make_poller_nonblocking()
+    forget_closed_loops()
     return channel
 
 

@@ -53,7 +53,7 @@ class Sessions:
         self._now_ms = now_ms
         self._max = sessions_max
         self._tenant_max = sessions_max // 2
-        self._sessions: dict[bytes, Session] = {}
+        self._sessions: dict[bytes, Session] = {}  # least recently renewed first
         self._of_tenant: Counter[str] = Counter()
 
     def __len__(self) -> int:
@@ -68,6 +68,7 @@ class Sessions:
         """
         session = self._sessions.get(digest)
         if session is None:
+            self._drop_expired()
             self._ensure_space(tenant)
             self._sessions[digest] = Session(tenant, expires_ms, zone)
             self._of_tenant[tenant] += 1
@@ -75,6 +76,7 @@ class Sessions:
             raise UnauthenticatedError("session belongs to another tenant", field="session")
         else:
             session.expires_ms = expires_ms
+            self._sessions[digest] = self._sessions.pop(digest)
 
     def close(self, digest: bytes) -> None:
         """Close a session; its connections fail on their next request."""
@@ -86,6 +88,15 @@ class Sessions:
         """Return a token's live session, or None. Hashing first prevents timing attacks."""
         session = self._sessions.get(hashlib.sha256(token).digest())
         return None if session is None or self._now_ms() >= session.expires_ms else session
+
+    def _drop_expired(self) -> None:
+        """Drop the leading expired sessions, so that clients that have left take no memory."""
+        now_ms = self._now_ms()
+        while self._sessions:
+            digest, oldest = next(iter(self._sessions.items()))
+            if now_ms < oldest.expires_ms:
+                return
+            self._forget(digest)
 
     def _ensure_space(self, tenant: str) -> None:
         """Drop expired sessions if at a limit, and raise if that is not enough."""

@@ -70,6 +70,17 @@ def test_sessions_are_bounded_and_expired_ones_make_room() -> None:
     assert [sessions.find(token) is not None for token in (b"a", b"b", b"c")] == [False, True, True]
 
 
+def test_expired_sessions_are_dropped_below_the_limit_and_behind_a_renewed_one() -> None:
+    now = Now()
+    sessions = Sessions(now)
+    for token in (b"a", b"b", b"c"):
+        sessions.open(digest(token), "tenant", 2_000)
+    sessions.open(digest(b"a"), "tenant", 3_000)
+    now.ms = 2_000
+    sessions.open(digest(b"d"), "tenant", 3_000)
+    assert len(sessions) == 2
+
+
 def test_one_tenant_cannot_use_up_all_sessions() -> None:
     now = Now()
     sessions = Sessions(now, sessions_max=4)

@@ -145,8 +145,12 @@ class BulkService(bulk_pb2_grpc.BulkServiceServicer):
     async def _open(self, digest: bytes, session: _Session) -> None:
         # Recorded first, so that a concurrent revocation sees it.
         self._sessions.pop(digest, None)
-        if len(self._sessions) >= RENEWED_MAX:
-            del self._sessions[next(iter(self._sessions))]
+        now_ms = self._node.driver.clock.now_ms()
+        while self._sessions:
+            first, oldest = next(iter(self._sessions.items()))
+            if now_ms < oldest.expires_ms and len(self._sessions) < RENEWED_MAX:
+                break
+            del self._sessions[first]
         self._sessions[digest] = session
         try:
             await self._node.driver.apply(

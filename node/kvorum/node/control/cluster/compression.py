@@ -184,12 +184,20 @@ class Compressor:
                 extent.codec for extent in extents
             ):
                 continue
+            if namespace not in self._policies:
+                self._forget_deleted(driver)
             record = driver.record(namespace)
             if record is None or not self._policies[namespace].is_enabled(now_s):
                 continue
             parts = [(driver.view(extent), extent.frame_sizes) for extent in extents]
             chosen.append(_Block(sequence, namespace, record.fingerprint, parts))
         return chosen
+
+    def _forget_deleted(self, driver: EngineClient) -> None:
+        for namespace in list(self._policies):
+            record = driver.record(namespace)
+            if record is None or record.deleted:
+                del self._policies[namespace]
 
 
 def _compress(

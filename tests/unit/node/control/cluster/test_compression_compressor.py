@@ -293,6 +293,15 @@ async def test_compression_of_an_incompressible_namespace_is_suspended_and_retri
     await compressor.close()
 
 
+async def test_the_policies_of_namespaces_that_are_gone_are_dropped() -> None:
+    source, compressor = fake_node(16 * MIB), Compressor("on")
+    compressor._policies[SPACE._replace(name="gone")].record(0.0, 1, 1, 0.0)
+    await store(source, TEXT)
+    await send(source, compressor)
+    assert list(compressor._policies) == [SPACE]
+    await compressor.close()
+
+
 async def test_already_encoded_blocks_are_not_compressed() -> None:
     source, compressor = fake_node(16 * MIB, TENSORS), Compressor("on")
     frames = [bytes(encode(normal(SHAPE, seed), SHAPE, dense=False)) for seed in range(6)]
