@@ -42,7 +42,8 @@ class ClientSettings:
             quorum. A call's own `budget_s` overrides it.
         fetch_deadline_s: time limit of a fetch in seconds. The default applies per GiB above 1 GiB.
         store_deadline_s: time limit of a store in seconds. The default applies per GiB above 1 GiB.
-        call_deadline_s: time limit of any other call, in seconds.
+        call_deadline_s: time limit of any other call, in seconds. The default applies per 1,024
+            blocks of a longer pin, unpin, delete, touch or stat.
         connect_wait_s: seconds that entering a `with` block waits for the first connection attempt;
             0 does not wait.
         stall_s: seconds without progress after which a transfer fails over to another replica, if

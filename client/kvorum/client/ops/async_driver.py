@@ -25,7 +25,7 @@ from kvorum.client.cluster.hangs import HangDetector
 from kvorum.client.cluster.refresher import STALE_MAP_ERRORS, MetadataRefresher, needs_refresh
 from kvorum.client.cluster.status import node_statuses
 from kvorum.client.config.policy import Consistency
-from kvorum.client.config.settings import ClientSettings
+from kvorum.client.config.settings import DEFAULT_SETTINGS, ClientSettings
 from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids, pin_ttl_ms
@@ -463,6 +463,7 @@ class AsyncDriver:
         with self.unless_deleted():
             meta, deadline = await self.begin(confirms_absence=True)
             chain = meta.chain(tokens, extras)
+            deadline += self._extra_s(len(chain.keys) - first_block)
             self.planner.record_change(meta, chain, time.monotonic())
             with self.recording.record_delete(meta, chain.keys[first_block:]):
                 return await self.with_redirects(
@@ -481,6 +482,7 @@ class AsyncDriver:
             meta, deadline = await self.begin()
         except KvorumError:
             return 0
+        deadline += self._extra_s(len(blocks))
         return await self._block_ops.touch(meta, blocks, lease_s, deadline)
 
     async def pin(
@@ -501,6 +503,7 @@ class AsyncDriver:
         with self.unless_deleted():
             meta, deadline = await self.begin(confirms_absence=not pinned)
             blocks = block_ids(meta, tokens, extras)[first_block:]
+            deadline += self._extra_s(len(blocks))
             earlier: dict[BlockId, float] = {}
             if pinned:
                 earlier = await self.with_redirects(
@@ -544,6 +547,7 @@ class AsyncDriver:
         for pin_s, blocks in sorted(by_ttl.items()):  # the unpin first, which makes room
             try:
                 meta, deadline = await self.begin()
+                deadline += self._extra_s(len(blocks))
                 await self._set_pins(
                     meta, blocks, deadline, pinned=pin_s > 0, ttl_ms=pin_ttl_ms(pin_s)
                 )
@@ -557,6 +561,7 @@ class AsyncDriver:
         with self.unless_deleted():
             meta, deadline = await self.begin()
             blocks = block_ids(meta, tokens, extras)
+            deadline += self._extra_s(len(blocks))
             return await self._block_ops.stat(meta, blocks, deadline, consistency)
         keys = await self.keys(tokens, extras)
         return [BlockStat(at, key, MissReason.NEVER_STORED) for at, key in enumerate(keys)]
@@ -603,6 +608,13 @@ class AsyncDriver:
         """
         errors = (NamespaceNotFoundError,) if self._target.create else ()
         return contextlib.suppress(*errors)
+
+    def _extra_s(self, blocks: int) -> float:
+        """Return what a call for many blocks adds to the default deadline, which is for a batch."""
+        deadline_s = self._settings.call_deadline_s
+        if deadline_s != DEFAULT_SETTINGS.call_deadline_s:
+            return 0.0
+        return deadline_s * max(blocks / limits.BATCH_ITEMS_MAX - 1, 0.0)
 
     async def begin(
         self, *, is_write: bool = False, confirms_absence: bool = False
