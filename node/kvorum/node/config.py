@@ -162,6 +162,8 @@ class NodeConfig:
         cold_max: size of the cold tier on all drives together; 0 if it is disabled.
         cold_daily_max: bytes that the cold tier may write to all drives in 24 hours, to preserve
             their endurance; 0 for no limit.
+        discard_drives: empty the drives of `cold_dir` that have another cluster's blocks. If false,
+            the node refuses to start with such a drive. See docs/guides/disks.md.
         cold_store: URL of a remote store behind the cold tier, s3://... or redis://...; empty for
             none.
         offload: name of the engine that takes over checksum, compression and decompression work.
@@ -249,6 +251,7 @@ class NodeConfig:
     cold_dir: str = ""
     cold_max: int = setting(0, SIZE, 0, 1 << 60)
     cold_daily_max: int = setting(0, SIZE, 0, 1 << 60)
+    discard_drives: bool = setting(False, BOOLEAN)
     cold_store: str = ""
     offload: str = setting("software", TEXT, 1, limits.OFFLOAD_CHARS_MAX)
     tls_cert: str = ""

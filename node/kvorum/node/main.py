@@ -160,6 +160,8 @@ async def _serve_non_voting(
         state = successor or await join.discover(config, current_file(), current_token)
         token = current_token()
         await wait_for_memory(config)
+        if kind is HostNode:  # an edge has no state
+            incarnation = max(incarnation, load_incarnation(config.state_folder))
         incarnation = new_incarnation(time.time_ns(), incarnation)
         node = kind(
             config,

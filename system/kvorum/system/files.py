@@ -21,6 +21,7 @@ NO_SPACE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """Errors that mean a full disk or quota rather than a failing disk."""
 
 _CRC_BYTES: Final = 4
+_KEEP_SIZE: Final = 0x1
 _PUNCH_HOLE_KEEP_SIZE: Final = 0x3
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _IOVECS_MAX: Final = 512
@@ -69,6 +70,17 @@ def punch_hole(fd: int, offset: int, size_bytes: int) -> bool:
     if code in (errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOSPC, errno.EINTR):
         return False
     raise OSError(code, os.strerror(code))
+
+
+def reserve(fd: int, size_bytes: int) -> None:
+    """Allocate space for appends to an empty file, or only check for it if that is unsupported."""
+    span = ctypes.c_int64(0), ctypes.c_int64(size_bytes)
+    if hasattr(_LIBC, "fallocate") and _LIBC.fallocate(fd, _KEEP_SIZE, *span) == 0:
+        return
+    is_refused = hasattr(_LIBC, "fallocate") and ctypes.get_errno() in NO_SPACE_ERRNOS
+    usage = os.fstatvfs(fd)
+    if is_refused or usage.f_bavail * usage.f_frsize < size_bytes:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def sync_path(path: Path) -> None:

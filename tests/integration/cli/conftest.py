@@ -38,3 +38,10 @@ def kvorum(cluster: LocalCluster, here: Kvorum, monkeypatch: pytest.MonkeyPatch)
     """The same with the cluster's endpoints."""
     monkeypatch.setenv("KVORUM_ENDPOINTS", ",".join(cluster.endpoints))
     return here
+
+
+@pytest.fixture
+def in_scratch_directory(tmp_path, monkeypatch):
+    """An empty working directory but for `drive`, as `single_host.py` expects it."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "drive").mkdir()

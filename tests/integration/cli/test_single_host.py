@@ -1,75 +1,23 @@
 """`kvorum up --state-dir` keeps its data and its sizes, and restarts its nodes."""
 
 import contextlib
-import json
 import os
 import shutil
 import signal
 import socket
-import subprocess
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
 import pytest
 
-from kvorum.client import Client
 from kvorum.node.http.listener import PORT_OFFSET
 from kvorum.tools.local.ports import free_ports
-from tests.integration.cli.commands import call, command, environment, gone
-from tests.integration.support.prompts import Prompt, load, same_kv, store
+from tests.integration.cli.commands import call, gone
+from tests.integration.cli.single_host import FIRST, OTHER, check, connect, fill, has, pids, up
+from tests.integration.support.prompts import store
 from tests.integration.support.settling import eventually
-from tests.integration.support.values import TENSORS
 
-FIRST = ("--memory", "64MiB", "--drive", "drive", "--disk", "256MiB", "--port", "0")
-PINNED, OTHER = Prompt.draw(4, 1), Prompt.draw(4, 2)
-
-
-@pytest.fixture(autouse=True)
-def _in_scratch_directory(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "drive").mkdir()
-
-
-@contextlib.contextmanager
-def up(*flags):
-    with subprocess.Popen(
-        command("up", "--state-dir", "state", "--json", *flags),
-        stdout=subprocess.PIPE,
-        env=environment() | {"KVORUM_NODE_UNIX_DIR": ""},
-    ) as process:
-        try:
-            value = json.loads(process.stdout.readline())
-            assert value.get("ready"), value
-            yield value | {"process": process}
-        finally:
-            process.terminate()
-
-
-def connect(running):
-    return Client(running["endpoints"], namespace="kept", fingerprint=TENSORS)
-
-
-def has(client, prompt):
-    fetched = load(client, prompt.tokens)
-    return fetched.tokens == len(prompt.tokens) and same_kv(fetched, prompt)
-
-
-def fill(running):
-    with connect(running) as client:
-        store(client, PINNED)
-        store(client, OTHER)
-        assert client.pin(PINNED.tokens) == 4
-
-
-def check(running):
-    with connect(running) as client:
-        assert has(client, PINNED)
-        assert has(client, OTHER)
-        eventually(lambda: all(block.pinned for block in client.stat(PINNED.tokens)))
-
-
-def pids(running):
-    return [node["pid"] for node in (*running["members"], *running["hosts"])]
+pytestmark = pytest.mark.usefixtures("in_scratch_directory")
 
 
 @pytest.mark.slow

@@ -99,6 +99,11 @@ class StopSignals:
     "keep their state and settings here.",
 )
 @drives_option
+@click.option(
+    "--discard-drives",
+    is_flag=True,
+    help="Empty the drives that have another cluster's KV, instead of refusing them.",
+)
 @click.option("--zones", type=int, default=3, show_default=True, help="Zones.")
 @click.option("--shards", type=int, default=1, show_default=True, help="Nodes in each zone.")
 @click.option(
@@ -170,6 +175,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     *,
     state_dir: Path | None,
     drives: tuple[str, ...],
+    discard_drives: bool,
     zones: int,
     shards: int,
     hosts: int,
@@ -199,11 +205,13 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             Resources.parse(memory if _is_given("memory") else None, drives, disk),
             port=port if _is_given("port") else None,
             drain_s=drain_s if _is_given("drain_s") else None,
+            discard_drives=discard_drives,
         )
         _serve_single_host(single, as_json)
         return ExitCode.OK
-    if drives:
-        raise UsageError("--drive needs --state-dir", field="--drive")
+    if drives or discard_drives:
+        flag = "--drive" if drives else "--discard-drives"
+        raise UsageError(f"{flag} needs --state-dir", field=flag)
     settings = LocalSettings(
         zones=zones,
         shards=shards,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -25,6 +26,11 @@ _SAMPLES: Final = 128
 _UPDATE_EVERY: Final = 8
 _LOG: Final = logging.getLogger(__name__)
 
+STALE_S_MAX: Final = 2.0
+"""A lower incarnation that alone responds for longer is no late response of an earlier run.
+
+The node has restarted with its clock set back, and has no record of that run.
+"""
 _DRAINING_S: Final = 2.0
 _ROUND_TRIP_DECAY: Final = 0.95
 _STATE_NAMES: Final = {BreakerState.SUSPECT: "doubted", BreakerState.PROBING: "half-open"}
@@ -67,6 +73,7 @@ class NodeHealth:
     Attributes:
         reads: time to the first byte of its reads.
         incarnation: 0 until it has responded.
+        stale_since_s: since when only a lower incarnation has responded; 0 if none has.
         draining_until: stores prefer other nodes until this time.
         round_trip_s: decaying maximum of recent response times.
         responses: gRPC responses so far.
@@ -78,6 +85,7 @@ class NodeHealth:
     lookups: LatencyTracker
     reads: LatencyTracker
     incarnation: int = 0
+    stale_since_s: float = 0.0
     draining_until: float = field(default=0.0)
     round_trip_s: float = 0.0
     responses: int = 0
@@ -157,13 +165,17 @@ class HealthTracker:
         """Record a success; raises `IncarnationError` if the incarnation went backwards."""
         node = self.of(name)
         if incarnation < node.incarnation:
-            raise IncarnationError(
-                f"stale incarnation from {name}: expected {node.incarnation} or later, got "
-                f"{incarnation}"
-            )
-        if node.incarnation and incarnation > node.incarnation:
+            now_s = time.monotonic()
+            node.stale_since_s = node.stale_since_s or now_s
+            if now_s - node.stale_since_s < STALE_S_MAX:
+                raise IncarnationError(
+                    f"stale incarnation from {name}: expected {node.incarnation} or later, got "
+                    f"{incarnation}"
+                )
+        if node.incarnation and incarnation != node.incarnation:
             _LOG.info("node restarted: node=%s incarnation=%d", name, incarnation)
         node.incarnation, node.silent = incarnation, False
+        node.stale_since_s = 0.0
         node.responses += 1
         node.breaker.record_success()
 

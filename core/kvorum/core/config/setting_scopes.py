@@ -56,7 +56,8 @@ SCOPES: Final[Mapping[str, Mapping[str, Scope]]] = {
         (Scope(("host", "edge")), "host_token_file"),
         (
             Scope(_NOT_EDGES),
-            "pinned_max compact_raw cold_max cold_daily_max concurrent_puts_max drain_s",
+            """pinned_max compact_raw cold_max cold_daily_max discard_drives concurrent_puts_max
+            drain_s""",
         ),
         (Scope(_NOT_EDGES, rejected_by=("edge",)), "cold_dir"),
         (Scope(_MEMBERS, rejected_by=("host", "edge")), "shard"),

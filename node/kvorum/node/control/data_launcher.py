@@ -154,6 +154,7 @@ def data_settings(
         decode_buffer_bytes=config.decode_buffer_bytes,
         cold_bytes_max=config.cold_max,
         cold_store=config.cold_store,
+        discard_drives=config.discard_drives,
         offload=config.offload,
         scrub_bytes_per_s=config.scrub_max,
         log_level=logging.getLogger().getEffectiveLevel(),

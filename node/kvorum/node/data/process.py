@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.config.tuning import Tuning
-from kvorum.core.errors import DeadlineError, InternalError, InvalidArgumentError, KvorumError
+from kvorum.core.errors import DeadlineError, InternalError, KvorumError
 from kvorum.core.status.disk_status import Unwritten
 from kvorum.core.status.reuse import HOST_GROWTH_MAX
 from kvorum.node.bulk.requests.calls import CallRelay
@@ -104,7 +104,9 @@ from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver, ReplyT, start_offloader, with_offload_counts
 from kvorum.node.runtime.request_counts import DataTimings
 from kvorum.node.runtime.storage.payload_paths import PAYLOAD_DIRECTORY
+from kvorum.node.runtime.storage.state_errors import unusable_state
 from kvorum.node.tiers.cold.drive_list import DriveList
+from kvorum.node.tiers.cold.ownership import Claim
 from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.settings import TieringSettings
@@ -236,8 +238,7 @@ class DataProcess:
     async def _start(self) -> Endpoints:
         """Start the components and return the bulk plane's addresses."""
         if self._tiers is not None:
-            self._disown_drives_if_new()
-            await self._tiers.start()
+            await self._tiers.start(self._claim())
         elif not self._settings.is_edge:
             DriveList(Path(self._settings.state_dir)).clear()
         if self._pin_log is not None:
@@ -443,15 +444,12 @@ class DataProcess:
         except OSError as error:
             return error.errno or errno.EIO
 
-    def _disown_drives_if_new(self) -> None:
-        """With a new `state_dir`, the drives' blocks may be deleted ones or another cluster's."""
+    def _claim(self) -> Claim:
         try:
-            if not self._deletes.exists():
-                DriveList(Path(self._settings.state_dir)).save(())
+            has_history = self._deletes.exists()
         except OSError as error:
-            raise InvalidArgumentError(
-                f"cannot use {self._settings.state_dir}: {error.strerror}", field="state_dir"
-            ) from error
+            raise unusable_state(Path(self._settings.state_dir), error) from error
+        return Claim(self._settings.map_digest, has_history, self._settings.discard_drives)
 
     def _apply_namespace(self, request: ApplyNamespace) -> bool:
         if self._ipc is None:

@@ -32,6 +32,7 @@ from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.engine.index.tombstones import Tombstone
 from kvorum.node.ipc.change_messages import ChangePage
 from kvorum.node.runtime.storage.record_log import CRC_BYTES, RecordLog, parse_log, read_log
+from kvorum.node.runtime.storage.state_errors import unusable_state
 from kvorum.system.files import errno_name, sync_existing
 
 _LOG: Final = logging.getLogger(__name__)
@@ -207,11 +208,7 @@ class TombstoneLog:
             if self._log is None:
                 self._rotate()
         except OSError as error:
-            raise InvalidArgumentError(
-                f"cannot use {self._directory}: {error.strerror}",
-                field="state_dir",
-                hint="state_dir must be a writable directory",
-            ) from error
+            raise unusable_state(self._directory, error) from error
 
     def take_restored(self, record: NamespaceRecord) -> list[Tombstone]:
         """Return a namespace's deletes from before the restart, oldest first; only once."""

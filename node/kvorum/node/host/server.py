@@ -17,6 +17,7 @@ from kvorum.core.status.host_status import LEAVING
 from kvorum.node.control.cluster.channels import request_context
 from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.host_changes import OutboxSender, change_messages
+from kvorum.node.control.cluster.incarnation import save_incarnation
 from kvorum.node.control.copies.fills import FillSource
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import HostPeers
@@ -54,7 +55,8 @@ class HostNode(NonVotingNode):
     kind = "host"
 
     def _prepare(self, settings: DataSettings) -> DataSettings:
-        claim_state(self._config.state_folder, self._state)
+        claim_state(self._config, self._state)
+        save_incarnation(self._config.state_folder, settings.incarnation)
         if len(settings.tenants) > 1 and not settings.share_arena_across_tenants:
             _LOG.warning(
                 "engines fetch through the socket instead of shared memory: "

@@ -38,6 +38,7 @@ class DataSettings:
         cold_dirs: the cold tier's directories, one per drive; none disables it.
         cold_bytes_max: disk quota of the cold tier.
         cold_daily_bytes: bytes that the cold tier may write per day; 0 for no limit.
+        discard_drives: whether drives of another cluster are emptied instead of refused.
         read_buffer_bytes: size of the read buffers, which follow the arena in its memory file.
         cold_store: URL of the remote store; empty for none.
         offload: name of the offload engine.
@@ -79,6 +80,7 @@ class DataSettings:
     cold_dirs: tuple[str, ...]
     cold_bytes_max: int
     cold_daily_bytes: int
+    discard_drives: bool = False
     read_buffer_bytes: int
     cold_store: str
     offload: str

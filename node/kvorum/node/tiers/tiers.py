@@ -44,6 +44,7 @@ from kvorum.node.runtime.process import ignore_exception
 from kvorum.node.tiers.cold.demotion import Demoter
 from kvorum.node.tiers.cold.drives import Drives
 from kvorum.node.tiers.cold.erasure import ErasureLag
+from kvorum.node.tiers.cold.ownership import Claim
 from kvorum.node.tiers.cold.promotion import Promoter
 from kvorum.node.tiers.cold.warming import Warmer
 from kvorum.node.tiers.cold.working_set import WorkingSet
@@ -157,13 +158,13 @@ class Tiers:
     def _has_large_backlog(self) -> bool:
         return self._driver.engine.unwritten_share > _BACKLOG_SHARE_MAX
 
-    async def start(self) -> None:
+    async def start(self, claim: Claim | None = None) -> None:
         """Lock the directories and start; existing blocks wait for `begin_restore`.
 
         Raises:
-            InvalidArgumentError: another process uses a directory, or the settings are wrong.
+            InvalidArgumentError: see `Drives.start`.
         """
-        await self._drives.start()
+        await self._drives.start(claim)
         if self._remote is not None:
             await self._remote.start()
         self.demoter.start()

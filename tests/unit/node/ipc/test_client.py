@@ -37,7 +37,7 @@ from kvorum.node.engine.events.blocks import (
 )
 from kvorum.node.ipc import client, server
 from kvorum.node.ipc.host_messages import WaitHeldChange
-from kvorum.node.ipc.messages import Ping, PromoteCold, TakeSnapshot
+from kvorum.node.ipc.messages import FlushCold, Ping, PromoteCold, SyncDeletes, TakeSnapshot
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
 from tests.unit.node.ipc.connected import Connected, connected
@@ -290,20 +290,19 @@ async def test_effect_overflow_drops_and_counts_the_oldest(
         assert [e.key for e in one.effects if isinstance(e, Replicate)] == [key(3), key(4), key(5)]
 
 
-async def test_a_long_poll_outlasts_the_timeout_of_other_requests(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("event", [WaitHeldChange(), FlushCold(60.0), PromoteCold(SPACE, ())])
+async def test_a_long_request_outlasts_the_timeout_of_other_requests(
+    monkeypatch: pytest.MonkeyPatch, event: Any
 ) -> None:
     monkeypatch.setattr(client, "TICK_S", 0.01)
     monkeypatch.setattr(client, "SILENT_TICKS", 1_000_000)
     changed = asyncio.get_running_loop().create_future()
-    async with connected(
-        {WaitHeldChange: lambda _: changed, PromoteCold: lambda _: changed}
-    ) as one:
+    async with connected({type(event): lambda _: changed, SyncDeletes: lambda _: changed}) as one:
         watching = asyncio.ensure_future(one.driver.watch())
-        waiting = asyncio.ensure_future(one.driver.apply(WaitHeldChange()))
+        waiting = asyncio.ensure_future(one.driver.apply(event))
         await asyncio.sleep(0)
         with pytest.raises(UnavailableError):
-            await one.driver.apply(PromoteCold(SPACE, ()))
+            await one.driver.apply(SyncDeletes())
         assert not waiting.done()
         waiting.cancel()
         watching.cancel()

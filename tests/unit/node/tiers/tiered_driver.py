@@ -36,6 +36,7 @@ from kvorum.node.engine.settings import EngineSettings, default_read_buffer_byte
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver
+from kvorum.node.tiers.cold.ownership import Claim
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.node.tiers.tiers import ReadThroughDriver, TierHooks, Tiers, build_tiers
 from kvorum.offload import Offloader
@@ -154,6 +155,7 @@ async def open_tiered(
     created: int = 1,
     offloader: Offloader | None = None,
     restores: bool = True,
+    claim: Claim | None = None,
     **fields: Any,
 ) -> TieredDriver:
     """Start a node's engine and tiers, then apply the namespace."""
@@ -176,7 +178,7 @@ async def open_tiered(
     assert tiers is not None
     driver.on_effect = tiers.apply_effect
     try:
-        await tiers.start()
+        await tiers.start(claim)
     except BaseException:
         await tiers.close()
         raise

@@ -28,7 +28,13 @@ from kvorum.core.status.disk_status import FLUSH_PROGRESS
 from kvorum.core.validation import check_range
 from kvorum.node.config import environment_of
 from kvorum.node.http.listener import PORT_OFFSET
+from kvorum.node.runtime.storage.state_errors import unusable_state
+from kvorum.node.tiers.cold.drive_list import DriveList, read_id
+from kvorum.node.tiers.cold.ownership import Claim, KnownDrives, foreign_drive, read_owner
+from kvorum.node.tiers.cold.recovery import has_segments
 from kvorum.placement.credentials import initial_host_token
+from kvorum.system import memfd
+from kvorum.system.files import atomic_write, reserve
 from kvorum.tools.errors import FileError
 from kvorum.tools.inputs import read_cluster_file
 from kvorum.tools.install import drives
@@ -45,7 +51,7 @@ from kvorum.tools.install.node_settings import (
     add_single_host,
 )
 from kvorum.tools.local import watchdog
-from kvorum.tools.local.cluster import LOG_BYTES_MAX, write_private
+from kvorum.tools.local.cluster import LOG_BYTES_MAX
 from kvorum.tools.local.node_process import CancelledError, NodeProcess
 from kvorum.tools.local.ports import LOOPBACK, free_ports, taken_ports
 
@@ -55,6 +61,10 @@ _START_S: Final = 1_800.0
 """A node may wait ten minutes for memory, and then reads the index of its drives."""
 _LISTED_S: Final = 30.0
 _PROGRESS: Final = re.compile(rf"{FLUSH_PROGRESS}(\d+)")
+_LOG_RESERVE_BYTES: Final = 128 << 10
+"""Room for what a node logs up to its ready line, which a full disk must not swallow."""
+_OWN_FILES: Final = re.compile(r"lost\+found|(node|host)\.toml|\.(cluster|node|host)\.toml\.\w{12}")
+"""What a first start may have left if it was killed before it had written the cluster file."""
 _RESTART_S_MIN: Final = 1.0
 _RESTART_S_MAX: Final = 30.0
 
@@ -63,7 +73,13 @@ class SingleHost:
     """The two nodes of one GPU host. A `port` of None or 0 keeps the stored one, if any."""
 
     def __init__(
-        self, directory: Path, wanted: Resources, *, port: int | None, drain_s: float | None
+        self,
+        directory: Path,
+        wanted: Resources,
+        *,
+        port: int | None,
+        drain_s: float | None,
+        discard_drives: bool = False,
     ) -> None:
         if port:
             check_range(port, 1024, _PORT_MAX - (HOST_PORT - LOCAL_PORT), "port")
@@ -71,6 +87,8 @@ class SingleHost:
         self._wanted = wanted
         self._port = port
         self._drain_s = drain_s
+        self._discard_drives = discard_drives
+        self._memory_logs: dict[str, int] = {}
         self._settings = MachineSettings(self._directory, {})
         self._processes: dict[str, NodeProcess] = {}
         self._http_listen = ""
@@ -86,14 +104,15 @@ class SingleHost:
         try:
             self._prepare(cancelled)
         except OSError as error:
-            message = f"cannot use {error.filename}: {error.strerror}"
-            raise FileError(message, field="--state-dir") from error
+            unusable = unusable_state(error.filename or self._directory, error)
+            raise FileError(unusable.message, field="--state-dir", hint=unusable.hint) from error
         for warning in self._settings.warnings:
             _report(f"warning: {warning}")
         for role in (MEMBER, HOST):
-            name, log = self._settings.config(role).name, self._directory / f"{role}.log"
-            process = self._processes[role] = NodeProcess(name, self._command(role), log)
-            _start(process)
+            name = self._settings.config(role).name
+            process = NodeProcess(name, self._command(role), self._log_path(role))
+            self._processes[role] = process
+            self._start(role)
             process.wait_ready(time.monotonic() + _START_S, cancelled)
             if role == MEMBER:
                 self._wait_listed(cancelled)
@@ -121,7 +140,7 @@ class SingleHost:
                     del due_s[role]
                     started_s[role] = now_s
                     try:
-                        _start(process)
+                        self._start(role)
                     except (OSError, UnavailableError) as error:
                         _report(f"cannot restart {process.name}: {error}")
             time.sleep(_POLL_S)
@@ -133,10 +152,30 @@ class SingleHost:
             For each node that may have left something unwritten, the reason.
         """
         failures = [self._stop_node(role, hurried) for role in reversed(self._processes)]
+        while self._memory_logs:
+            os.close(self._memory_logs.popitem()[1])
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
         return list(filter(None, failures))
+
+    def _log_path(self, role: str) -> Path:
+        return self._directory / f"{role}.log"
+
+    def _start(self, role: str) -> None:
+        """Start a node with a new log, which is in memory if the disk does not take it."""
+        process = self._processes[role]
+        if role in self._memory_logs:
+            os.close(self._memory_logs.pop(role))
+        process.log = self._log_path(role)
+        try:
+            _rotate(process.log)
+        except OSError as error:
+            descriptor = self._memory_logs[role] = memfd.create("kvorum-log")
+            path = Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+            _report(f"warning: cannot write {process.log}: {error.strerror}; the log is {path}")
+            process.log = path
+        process.start(is_supervised=True)
 
     def _stop_node(self, role: str, hurried: Callable[[], bool]) -> str:
         process, config = self._processes[role], self._settings.config(role)
@@ -205,24 +244,67 @@ class SingleHost:
         is_new = not cluster_path.exists()
         settings = self._settings = MachineSettings.read(directory)
         ports = self._ports()
+        self._check_host_settings()
         cluster = add_single_host(settings, directory, *ports)
+        self._follow_move()
         if not is_new:
             cluster = read_cluster_file(cluster_path)
         if self._drain_s is not None:
             settings.values[HOST]["drain_s"] = self._drain_s
         settings.size(self._wanted, has_hosts=True)
         self._check_drives()
+        self._check_owners(cluster.digest())
         self._wait_for_ports(ports, 0.0 if is_new else watchdog.LAST_S + 5, cancelled)
         self._http_listen = self._choose_http_listen(ports[0])
         if self._lock is None:
             directory.mkdir(mode=0o700, parents=True)
             self._take_lock()
+        # The settings come first, so that a start after a kill finds the cluster file's port.
+        files = settings.changed_files()
         if is_new:
-            write_private(cluster_path, cluster.render())
-        if not (directory / HOST_TOKEN_FILE).exists():
-            write_private(directory / HOST_TOKEN_FILE, f"{initial_host_token(cluster)}\n")
-        for path, text in settings.changed_files().items():
-            write_private(path, text)
+            files[cluster_path] = cluster.render()
+        if _is_blank(directory / HOST_TOKEN_FILE):
+            files[directory / HOST_TOKEN_FILE] = f"{initial_host_token(cluster)}\n"
+        for path, text in files.items():
+            with atomic_write(path, 0o600, is_shared=True) as file:
+                file.write(text.encode())
+
+    def _check_host_settings(self) -> None:
+        """Refuse to start without drives because their setting is lost: that would outdate them."""
+        if self._settings.stored.get(HOST) or self._wanted.directories or self._wanted.disk_bytes:
+            return
+        record = DriveList(self._directory / HOST)
+        if record.read():
+            raise FileError(
+                f"{self._settings.path(HOST)} is missing or empty, but the host node had drives",
+                field="--drive",
+                hint="restore that file, or repeat the flags of the first start",
+            )
+
+    def _follow_move(self) -> None:
+        """Update the paths into the directory if that has been moved or copied."""
+        for role, stored in self._settings.stored.items():
+            earlier = Path(stored.get("state_dir", ""))
+            if earlier.name != role or earlier.parent == self._directory:
+                continue
+            for name, value in stored.items():
+                moved = _rebased(value, earlier.parent, self._directory)
+                if self._settings.values[role][name] == value:
+                    self._settings.values[role][name] = moved
+
+    def _check_owners(self, cluster: bytes) -> None:
+        """Refuse a drive as the host node would, but before any file is written."""
+        if self._discard_drives:
+            return
+        state_dir = self._directory / HOST
+        known = KnownDrives.read(state_dir, Claim(cluster, has_history=state_dir.exists()))
+        stored = self._settings.stored.get(HOST, {}).get("cold_dir", ())
+        for directory in self._wanted.directories:
+            if str(directory) in stored or not has_segments(directory):
+                continue
+            owner = read_owner(directory)
+            if not known.owns(directory, read_id(directory), owner):
+                raise foreign_drive(directory, owner, "--discard-drives")
 
     def _wait_for_ports(
         self, ports: list[int], wait_s: float, cancelled: Callable[[], bool]
@@ -232,7 +314,7 @@ class SingleHost:
         `wait_s` does not include the time in which the host node writes its drives.
         """
         name = self._settings.config(HOST).name
-        progress = _FlushProgress(NodeProcess(name, (), self._directory / f"{HOST}.log"))
+        progress = _FlushProgress(NodeProcess(name, (), self._log_path(HOST)))
         deadline_s = time.monotonic() + wait_s
         while taken := taken_ports(ports):
             if cancelled():
@@ -274,6 +356,12 @@ class SingleHost:
     def _check_directory(self) -> None:
         """Refuse to create secrets beside other files, or to run another cluster's member."""
         names = {path.name for path in self._directory.iterdir()}
+        if CLUSTER_FILE in names and _is_blank(self._directory / CLUSTER_FILE):
+            raise FileError(
+                f"{self._directory / CLUSTER_FILE} is empty, and had the cluster's secrets",
+                field="--state-dir",
+                hint="restore it from a copy, or choose a new directory",
+            )
         if CLUSTER_FILE in names:
             cluster = read_cluster_file(self._directory / CLUSTER_FILE)
             if cluster.map.cluster != "local" or len(cluster.map.members) > 1:
@@ -282,7 +370,7 @@ class SingleHost:
                     field="--state-dir",
                     hint="choose a new directory",
                 )
-        elif others := names - {"lost+found", f"{MEMBER}.toml", f"{HOST}.toml"}:
+        elif others := {name for name in names if not _OWN_FILES.fullmatch(name)}:
             raise FileError(
                 f"{self._directory} has other files, such as {min(others)}, but no {CLUSTER_FILE}",
                 field="--state-dir",
@@ -326,6 +414,8 @@ class SingleHost:
         if role == MEMBER:
             command.append(f"--http-listen={self._http_listen}")
             return [*command, f"--cluster={self._directory / CLUSTER_FILE}"]
+        if self._discard_drives:
+            command.append("--discard-drives=true")
         is_chosen = self._settings.config(HOST).unix_dir or environment_of("unix_dir") in os.environ
         # Engines of other users and in containers find the socket only there.
         nearest = SOCKET_DIRECTORY if SOCKET_DIRECTORY.exists() else SOCKET_DIRECTORY.parent
@@ -354,11 +444,29 @@ class _FlushProgress:
         return next(filter(_PROGRESS.search, reversed(self._process.tail().splitlines())), "")
 
 
-def _start(process: NodeProcess) -> None:
-    """Start a node with a new log, and keep the last one."""
-    with contextlib.suppress(FileNotFoundError):
-        process.log.replace(process.log.with_suffix(".previous.log"))
-    process.start(is_supervised=True)
+def _rotate(log: Path) -> None:
+    """Create a new log with some room, and keep the last one."""
+    if not _is_blank(log):
+        log.replace(log.with_suffix(".previous.log"))
+    descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        reserve(descriptor, _LOG_RESERVE_BYTES)
+    finally:
+        os.close(descriptor)
+
+
+def _is_blank(path: Path) -> bool:
+    """Return whether a file is missing or empty."""
+    return not path.exists() or not path.stat().st_size
+
+
+def _rebased(value: object, earlier: Path, current: Path) -> object:
+    """Return a setting with its paths below `earlier` below `current` instead."""
+    if isinstance(value, list):
+        return [_rebased(one, earlier, current) for one in value]
+    if isinstance(value, str) and Path(value).is_relative_to(earlier):
+        return str(current / Path(value).relative_to(earlier))
+    return value
 
 
 def _report(text: str) -> None:

@@ -31,6 +31,7 @@ from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.state import FILE, ClusterState, RedactedState
 from kvorum.node.runtime import tls_checks
+from kvorum.node.runtime.storage.state_errors import unusable_state
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.topology import Member
 from kvorum.system.files import sync_path
@@ -216,11 +217,7 @@ def _save(state: ClusterState, config: NodeConfig) -> None:
     try:
         state.save(config.state_folder)
     except OSError as error:
-        raise InvalidArgumentError(
-            f"cannot write to {config.state_folder}: {error.strerror}",
-            field="state_dir",
-            hint="choose a writable directory",
-        ) from error
+        raise unusable_state(config.state_folder, error) from error
 
 
 class _Retries:

@@ -8,13 +8,15 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvorum.core.status.disk_status import DRIVE_CONDITIONS, DriveCondition
 from kvorum.node.engine.events.tiers import ForgetCold
 from kvorum.node.tiers.cold.drive_list import create_id, read_id
 from kvorum.node.tiers.cold.health import DriveHealth, condition_of
-from kvorum.node.tiers.cold.recovery import DirectoryLock, remove_segments
+from kvorum.node.tiers.cold.ownership import Owner, read_owner, save_owner
+from kvorum.node.tiers.cold.recovery import DirectoryLock, has_segments, remove_segments
 from kvorum.node.tiers.cold.retention import LossListener
 from kvorum.node.tiers.cold.space import FileSystem, file_system
 from kvorum.node.tiers.cold.store import SegmentStore
@@ -39,6 +41,8 @@ class Drive:
     Attributes:
         number: its position in `cold_dir`.
         id: see `read_id`.
+        owner: its label before this start, if any.
+        had_segments: whether it had any then.
         system: its file system; None if the drive is absent or could not be inspected.
         holds_state: whether `state_dir` is on that file system.
         error: the error that failed it, if any did.
@@ -58,6 +62,8 @@ class Drive:
         self.number = number
         self.directory = settings.directory
         self.id: bytes | None = None
+        self.owner: Owner | None = None
+        self.had_segments = False
         self.system: FileSystem | None = None
         self.holds_state = False
         self.error: OSError | None = None
@@ -111,9 +117,13 @@ class Drive:
         return [one & SEQUENCE_MASK for one in handles]
 
     async def inspect(self) -> None:
-        """Find `id` and `system`, without creating anything."""
+        """Find `id`, `owner`, `had_segments` and `system`, without creating anything."""
         try:
             self.id = await self.threads.run(read_id, self.directory)
+            self.owner = await self.threads.run(read_owner, self.directory)
+            if self.id == b"" and self.owner is not None:
+                self.id = self.owner.drive_id
+            self.had_segments = await self.threads.run(has_segments, self.directory)
             self.system = await self.threads.run(file_system, self.directory)
         except OSError as error:
             self._fail("inspect it", error)
@@ -122,8 +132,8 @@ class Drive:
         """Set its share of `cold_max`."""
         self.store = self._new_store(SegmentSettings(directory=self.directory, bytes_max=bytes_max))
 
-    async def open(self, *, is_current: bool) -> None:
-        """Lock the directory and start the store, which is emptied unless it `is_current`.
+    async def open(self, cluster: bytes, state_dir: Path, *, is_current: bool) -> None:
+        """Lock and label the directory, and start the store; empty it unless it `is_current`.
 
         Raises:
             DirectoryInUseError: another process has locked it.
@@ -133,6 +143,9 @@ class Drive:
             if not is_current:
                 await self._empty()
             self.id = self.id or await self.threads.run(create_id, self.directory)
+            owner = Owner(cluster, str(state_dir), self.id)
+            if owner != self.owner:
+                await self.threads.run(save_owner, self.directory, owner)
             await self.store.start()
         except OSError as error:
             self._fail("open it", error)
@@ -155,7 +168,7 @@ class Drive:
 
     async def _empty(self) -> None:
         if removed := await self.threads.run(remove_segments, self.store.disk):
-            message = "emptied a drive that missed deletes: directory=%s files=%d"
+            message = "emptied a drive whose blocks may be outdated: directory=%s files=%d"
             _LOG.warning(message, self.directory, removed)
 
     async def _run(self) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -20,32 +20,39 @@ from kvorum.system.paths import exists
 _LIST_MAGIC: Final = b"KVD1"
 _ID_MAGIC: Final = b"KVI1"
 _MOUNTS_MAGIC: Final = b"KVM1"
+_CLUSTERS_MAGIC: Final = b"KVL1"
 _ID_BYTES: Final = 16
+_CLUSTERS_MAX: Final = 16
 ID_FILE: Final = "drive.id"
 
 
 class DriveList:
-    """`cold_drives` and `cold_mounts` in `state_dir`. Methods block and may raise `OSError`."""
+    """The files `cold_*` in `state_dir`. Methods block and may raise `OSError`."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._path = state_dir / "cold_drives"
+        self.path = state_dir / "cold_drives"
+        self._clusters_path = state_dir / "cold_clusters"
         self._mounts_path = state_dir / "cold_mounts"
 
     def read(self) -> list[bytes] | None:
         """Return the ids; None if there is no list."""
-        if not exists(self._path):
+        if not exists(self.path):
             return None
-        body = read_checksummed(self._path, _LIST_MAGIC) or b""
+        body = read_checksummed(self.path, _LIST_MAGIC) or b""
         return [body[at : at + _ID_BYTES] for at in range(0, len(body), _ID_BYTES)]
+
+    def is_corrupt(self) -> bool:
+        """Return whether the list exists but is unreadable, so that `read` returns no id."""
+        return exists(self.path) and read_checksummed(self.path, _LIST_MAGIC) is None
 
     def save(self, ids: Iterable[bytes]) -> None:
         """Durably replace the list."""
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        _save(self._path, _LIST_MAGIC, b"".join(ids))
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        _save(self.path, _LIST_MAGIC, b"".join(ids))
 
     def clear(self) -> None:
         """Record that the node runs without its drives, if it ever had any."""
-        if exists(self._path):
+        if exists(self.path):
             self.save(())
 
     def read_mounts(self) -> dict[str, str]:
@@ -58,6 +65,16 @@ class DriveList:
     def save_mounts(self, mounts: Mapping[str, str]) -> None:
         """Durably replace what `read_mounts` returns."""
         _save(self._mounts_path, _MOUNTS_MAGIC, json.dumps(mounts).encode())
+
+    def read_clusters(self) -> list[bytes]:
+        """Return the digests of the clusters for which the node has used drives."""
+        body = read_checksummed(self._clusters_path, _CLUSTERS_MAGIC) or b""
+        return [bytes.fromhex(line) for line in body.decode().splitlines()]
+
+    def save_clusters(self, digests: Sequence[bytes]) -> None:
+        """Durably replace what `read_clusters` returns with the last of `digests`."""
+        lines = "".join(f"{digest.hex()}\n" for digest in digests[-_CLUSTERS_MAX:])
+        _save(self._clusters_path, _CLUSTERS_MAGIC, lines.encode())
 
 
 def _save(path: Path, magic: bytes, body: bytes) -> None:

@@ -18,13 +18,15 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import numpy as np
 
 from kvorum.core import limits
-from kvorum.core.errors import ChecksumError, InvalidArgumentError, KvorumError
+from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.core.status.disk_status import drive_counter
 from kvorum.node.engine.events.base import ReplicaBlock
 from kvorum.node.engine.events.tiers import ColdRows, ForgetCold
+from kvorum.node.runtime.storage.state_errors import unusable_state
 from kvorum.node.tiers.cold import health
 from kvorum.node.tiers.cold.drive import SEQUENCE_BITS, SEQUENCE_MASK, Drive
 from kvorum.node.tiers.cold.drive_list import DriveList
+from kvorum.node.tiers.cold.ownership import Claim
 from kvorum.node.tiers.cold.startup import check_share, open_drives
 from kvorum.node.tiers.cold.store import Offer, WriteItem
 from kvorum.node.tiers.counts import counts_by_name
@@ -70,7 +72,7 @@ class Drives:
         self.is_stopping = False
         self._bytes_max = bytes_max
         self._forget = forget
-        self._state_dir = state_dir
+        self._state_dir = state_dir.absolute()
         self._is_started = False
         self._listed: list[Drive] | None = None  # None while the saved list is unknown
         self._saving = asyncio.Lock()
@@ -117,19 +119,17 @@ class Drives:
         """The largest `Eraser.lag_s` of the drives that have not failed."""
         return max((drive.store.eraser.lag_s for drive in self.working), default=0.0)
 
-    async def start(self) -> None:
+    async def start(self, claim: Claim | None = None) -> None:
         """Start the drives; one that is unusable is left out, even if it is the only one.
 
         Raises:
-            InvalidArgumentError: another process uses a directory, or the settings are wrong.
+            InvalidArgumentError: see `open_drives`; or `state_dir` is unusable.
         """
         self._watcher = asyncio.get_running_loop().create_task(self._watch(), name="cold-health")
         try:
-            await open_drives(self.all, self._bytes_max, self._state_dir)
+            await open_drives(self.all, self._bytes_max, self._state_dir, claim or Claim())
         except OSError as error:
-            raise InvalidArgumentError(
-                f"cannot record the cold tier's drives: {error.strerror}", field="state_dir"
-            ) from error
+            raise unusable_state(self._state_dir, error) from error
         self._listed = self._current()
         self._is_started = True
 

@@ -113,6 +113,14 @@ def existing_segments(disk: SegmentDirectory) -> list[ExistingSegment]:
     return [_existing(disk, number) for number in sorted(numbers, reverse=True)]
 
 
+def has_segments(directory: Path) -> bool:
+    """Return whether a directory exists and has segments."""
+    try:
+        return bool(_file_numbers(directory, ".seg"))
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
 def remove_segments(disk: SegmentDirectory) -> int:
     """Durably remove all segments; return how many there were."""
     numbers = _file_numbers(disk.directory, ".seg")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -12,21 +13,29 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.status.disk_status import DriveCondition
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drive_list import ID_FILE, DriveList, is_below_mount_point
+from kvorum.node.tiers.cold.ownership import Claim, KnownDrives, foreign_drive
 from kvorum.node.tiers.cold.space import divide_quota, file_system
 from kvorum.node.tiers.settings import DRIVE_BYTES_MIN
 
 _MISCONFIGURED: Final = (PermissionError, FileExistsError, NotADirectoryError)
+_DISCARD: Final = "--discard-drives=true"
 
 
-async def open_drives(drives: Sequence[Drive], bytes_max: int, state_dir: Path) -> None:
+async def open_drives(
+    drives: Sequence[Drive], bytes_max: int, state_dir: Path, claim: Claim
+) -> None:
     """Open or fail each drive, and record the result in `state_dir`.
 
     Raises:
-        InvalidArgumentError: another process uses a directory, or the settings are wrong.
+        InvalidArgumentError: another process or cluster uses a directory, or the settings or the
+            list of drives are wrong.
         OSError: `state_dir` is unusable.
     """
     record = DriveList(state_dir)
-    listed, mounts = record.read(), record.read_mounts()
+    known = KnownDrives.read(state_dir, claim)
+    mounts = dict(known.mounts)
+    # With a new `state_dir`, the drives' blocks may be deleted ones.
+    listed = known.ids if claim.has_history else []
     state_device = file_system(state_dir).device
     shared_devices = {state_device, file_system(Path("/")).device}
     await asyncio.gather(*(drive.inspect() for drive in drives))
@@ -34,10 +43,19 @@ async def open_drives(drives: Sequence[Drive], bytes_max: int, state_dir: Path) 
         drive.system = None
         hint = f"to use the directory as it is, create the empty file {drive.directory / ID_FILE}"
         drive.health.fail(DriveCondition.ABSENT, f"it is not mounted; {hint}")
+    used = [drive for drive in drives if drive.had_segments and not drive.health.has_failed]
+    foreign = [one for one in used if not known.owns(one.directory, one.id, one.owner)]
+    if foreign and not claim.discards:
+        raise foreign_drive(foreign[0].directory, foreign[0].owner, _DISCARD)
+    if used and claim.has_history and not claim.discards:
+        _check_list(record)
     _divide(drives, bytes_max, shared_devices)
     for drive in drives:
         drive.holds_state = drive.system is not None and drive.system.device == state_device
-    opening = (drive.open(is_current=listed is None or drive.id in listed) for drive in drives)
+    current = [one for one in drives if one not in foreign and (listed is None or one.id in listed)]
+    opening = (
+        drive.open(claim.cluster, state_dir, is_current=drive in current) for drive in drives
+    )
     for error in await asyncio.gather(*opening, return_exceptions=True):
         if error is not None:
             raise error
@@ -47,7 +65,9 @@ async def open_drives(drives: Sequence[Drive], bytes_max: int, state_dir: Path) 
         if drive.system is not None and not drive.health.has_failed:
             mounts[str(drive.directory)] = drive.system.inner_path
     record.save(drive.id for drive in drives if drive.id and drive.is_current)
-    record.save_mounts(mounts)
+    with contextlib.suppress(OSError):  # no delete depends on them, so a full disk may refuse them
+        record.save_mounts(mounts)
+        record.save_clusters(known.clusters)
 
 
 def check_share(share_bytes: int, bytes_max: int) -> None:
@@ -57,6 +77,17 @@ def check_share(share_bytes: int, bytes_max: int) -> None:
             f"cold_max of {bytes_max} bytes leaves {share_bytes} for a drive",
             field="cold_max",
             limit=f"at least {DRIVE_BYTES_MIN >> 20} MiB for each directory of cold_dir",
+        )
+
+
+def _check_list(record: DriveList) -> None:
+    """Refuse to empty the drives only because their list is corrupt."""
+    if record.is_corrupt():
+        raise InvalidArgumentError(
+            f"{record.path} is corrupt, so it is unknown whether a drive has missed deletes",
+            field="state_dir",
+            hint=f"delete that file if all drives were in use at the last stop, or pass {_DISCARD} "
+            "to empty them",
         )
 
 

@@ -15,6 +15,7 @@ from kvorum.node.engine.events.base import Condition, Miss
 from kvorum.node.engine.events.blocks import Delete
 from kvorum.node.tiers.cold import space
 from kvorum.node.tiers.cold.drive_list import DriveList
+from kvorum.node.tiers.cold.ownership import FILE, Claim
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
@@ -214,3 +215,44 @@ async def test_other_drives_take_the_writes_of_one_that_rejects_them(tmp_path, m
     assert await served(tiered, range(120)) == list(range(120))
     monkeypatch.undo()
     await tiered.tiers.close()
+
+
+async def filled(folder, claim):
+    tiered = await open_tiered(folder / "a", state_dir=folder / "state", claim=claim)
+    await tiered.fill(range(10))
+    await tiered.tiers.close()
+
+
+async def kept(folder, state, claim):
+    tiered = await open_tiered(folder / "a", state_dir=folder / state, claim=claim)
+    await eventually_async(lambda: not tiered.count("restoring"))
+    found = await served(tiered, range(10))
+    await tiered.tiers.close()
+    return len(found)
+
+
+@pytest.mark.parametrize("has_label", [True, False], ids=["labelled", "of 0.7.0"])
+async def test_drive_of_another_cluster_is_refused_unless_it_is_discarded(tmp_path, has_label):
+    await filled(tmp_path, Claim(b"first"))
+    if not has_label:
+        (tmp_path / "a" / FILE).unlink()
+    with pytest.raises(InvalidArgumentError, match="another"):
+        await kept(tmp_path, "other", Claim(b"second", has_history=False))
+    assert await kept(tmp_path, "state", Claim(b"first")) == 10
+    assert await kept(tmp_path, "other", Claim(b"second", has_history=False, discards=True)) == 0
+
+
+async def test_own_drive_needs_no_confirmation_after_a_lost_state_or_a_rebuild(tmp_path):
+    await filled(tmp_path, Claim(b"first"))
+    assert await kept(tmp_path, "new", Claim(b"first", has_history=False)) == 0
+    await filled(tmp_path, Claim(b"first"))
+    assert await kept(tmp_path, "state", Claim(b"rebuilt", has_history=False)) == 0
+
+
+async def test_corrupt_drive_list_is_refused_and_empties_no_drive(tmp_path):
+    await filled(tmp_path, Claim())
+    (tmp_path / "state/cold_drives").write_bytes(b"")
+    with pytest.raises(InvalidArgumentError, match="cold_drives is corrupt"):
+        await kept(tmp_path, "state", Claim())
+    (tmp_path / "state/cold_drives").unlink()
+    assert await kept(tmp_path, "state", Claim()) == 10
