@@ -11,7 +11,7 @@ import re
 import string
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 import tomli_w
 from msgspec import Struct, structs
@@ -216,7 +216,7 @@ def _read_namespaces(document: ClusterDocument, default_replicas: int) -> tuple[
 
 
 def _render_namespace(spec: NamespaceSpec) -> str:
-    values = asdict(spec) | {"codec": CodecPolicy(spec.codec).value}
+    values: dict[str, Any] = asdict(spec) | {"codec": CodecPolicy(spec.codec).value}
     fingerprint = tomli_w.dumps(values.pop("fingerprint"))
     return f"[[namespaces]]\n{tomli_w.dumps(values)}[namespaces.fingerprint]\n{fingerprint}"
 

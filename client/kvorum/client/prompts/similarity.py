@@ -85,7 +85,8 @@ def terms_of(tokens: Ids) -> bytes:
     """Return the pairs of adjacent tokens, hashed to 16 bits and sorted."""
     pairs = tokens[:-1].astype(np.uint64) << np.uint64(32) | tokens[1:]
     hashed = (pairs * np.uint64(0x9E3779B97F4A7C15)) >> np.uint64(48)
-    return np.sort(hashed.astype("<u2")).tobytes()
+    terms: bytes = np.sort(hashed.astype("<u2")).tobytes()
+    return terms
 
 
 class TfIdfIndex:

@@ -378,7 +378,8 @@ class WarmTier:
         """Return the size of a sample of a block, before and after encoding."""
         raw = self._driver.view(block.extents[0])
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._pool, _coding().sample_sizes, elements, raw)
+        sample_sizes: Callable[..., tuple[int, int]] = _coding().sample_sizes
+        return await loop.run_in_executor(self._pool, sample_sizes, elements, raw)
 
     async def _encode(
         self, block: Recodable, elements: Elements

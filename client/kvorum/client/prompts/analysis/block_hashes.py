@@ -127,4 +127,4 @@ def prefix_hashes(request: HashedRequest) -> NDArray[np.uint64]:
         mixed ^= mixed >> _SHIFT
         mixed *= multiplier
     mixed ^= mixed >> _SHIFT
-    return mixed.cumsum()
+    return mixed.cumsum(dtype=np.uint64)

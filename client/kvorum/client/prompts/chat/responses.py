@@ -116,7 +116,8 @@ class CachedCall:
     def events(self) -> bytes:
         """Return the hit as the server-sent events of a stream."""
         completion = self.hit or {}
-        chunk = completion | {"object": "chat.completion.chunk", "usage": None, "choices": []}
+        fields: dict[str, Any] = {"object": "chat.completion.chunk", "usage": None, "choices": []}
+        chunk = completion | fields
         chunks = []
         for choice in completion["choices"]:
             delta = dict(choice["message"])

@@ -12,7 +12,7 @@ import hashlib
 import math
 import threading
 from collections import OrderedDict
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -68,10 +68,9 @@ class SignatureIndex:
 
     def apply(self, records: bytes) -> None:
         """Add, replace or delete entries, evicting the oldest when the index is full."""
+        entries: list[Any] = np.frombuffer(records, RECORD).tolist()
         with self._lock:
-            for entry_id, scope, key, written_s, signature in np.frombuffer(
-                records, RECORD
-            ).tolist():
+            for entry_id, scope, key, written_s, signature in entries:
                 if (row := self._rows.pop(entry_id, None)) is not None:
                     self._written_s[row] = 0
                     self._free.append(row)

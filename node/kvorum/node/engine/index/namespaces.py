@@ -86,7 +86,7 @@ def key_words(keys: Sequence[bytes], offset: int) -> list[int]:
 def block_hashes(keys: Sequence[bytes], groups: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Return the 64-bit hash of each block."""
     words = np.frombuffer(b"".join(keys), "<u8")[_START // 8 :: _KEY_WORDS]
-    mixed = (words ^ groups) * np.uint64(_FACTOR)
+    mixed: NDArray[np.uint64] = (words ^ groups) * np.uint64(_FACTOR)
     return mixed ^ (mixed >> np.uint64(32))
 
 

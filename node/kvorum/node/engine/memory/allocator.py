@@ -149,7 +149,7 @@ def granule_bytes(size_bytes: int) -> int:
 
 def generation_index(offset: Offsets, entries: int) -> Offsets:
     """Return the index of an offset's counter in a generation table of size `entries`."""
-    return (offset // GRANULE_BYTES * _SPREAD >> 12) % entries  # type: ignore[return-value]  # NumPy keeps the dtype
+    return (offset // GRANULE_BYTES * _SPREAD >> 12) % entries
 
 
 def _class_holding(size: int) -> int:

@@ -114,7 +114,7 @@ class HitBlocks:
         """Return the short key and the start of a block that all dependents of this one find."""
         chained = np.flatnonzero(self.is_chained[: index + 1])
         if len(chained):
-            index = chained[-1]
+            index = int(chained[-1])
         return int(self.short_keys[index]), int(self.starts[index])
 
     def successors(self, indices: Sequence[int]) -> list[int | None]:
