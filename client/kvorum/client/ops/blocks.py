@@ -50,6 +50,8 @@ from kvorum.wire.connections.stream import CHECK_S
 T = TypeVar("T")
 
 _LEASE_MS: Final = round(limits.LEASE_S_DEFAULT * 1000)
+_BATCHES_MAX: Final = 2
+"""Batches of one call that a node has at once. More would wait there, and run into its timeouts."""
 _MISSES: Final = attrgetter("misses")
 
 BuildRequest: TypeAlias = "Callable[[NodeStubs, dict[str, Any]], tuple[Any, Any]]"
@@ -435,10 +437,12 @@ class BlockOps:
         results: dict[tuple[int, Member], T | KvorumError] = {}
         pending: dict[asyncio.Task[None], _Request] = {}
         for member, positions in by_node.items():
+            turns = asyncio.Semaphore(_BATCHES_MAX)
             for start in range(0, len(positions), limits.BATCH_ITEMS_MAX):
                 batch = positions[start : start + limits.BATCH_ITEMS_MAX]
                 names = [blocks[position] for position in batch]
-                call = partial(self._call_node, meta, member, names, build, items_of, deadline)
+                send = partial(self._call_node, meta, member, names, build, items_of, deadline)
+                call = partial(_in_turn, turns, send)
                 task = asyncio.create_task(_collect(call, member, batch, results))
                 pending[task] = _Request(member, batch)
         try:
@@ -574,6 +578,11 @@ class BlockOps:
                 f"response from {member.name}: expected {len(blocks)} items, got {len(items)}"
             )
         return items
+
+
+async def _in_turn(turns: asyncio.Semaphore, call: Callable[[], Awaitable[T]]) -> T:
+    async with turns:
+        return await call()
 
 
 async def _first_response(
