@@ -133,7 +133,7 @@ class HostEngine(LeasedEngine):
         removed = []
         for key in change.split_keys():
             if change.action is Action.UNPIN:
-                state.pins.merge_unpin(namespace, PinMark(key, change.slot, clock, pinned=False))
+                self._unpin(namespace, PinMark(key, change.slot, clock, pinned=False))
                 continue
             # Timestamps still reject old pins and old blocks.
             if change.action is Action.DELETE:
@@ -143,6 +143,13 @@ class HostEngine(LeasedEngine):
                 state.tombstones.record_overwrite(namespace, key, change.slot, clock)
             removed += self._remove(namespace, key, change)
         return removed
+
+    def _unpin(self, namespace: Namespace, mark: PinMark) -> None:
+        pins = self._state.pins
+        # A pin from before the clock was set back would outrank all unpins until its time comes.
+        if pins.held_at(namespace, mark.key) > self._clock.limit:
+            mark = mark._replace(clock=self._clock.tick())
+        pins.merge_unpin(namespace, mark)
 
     def _remove(self, namespace: Namespace, key: bytes, change: HostChange) -> list[bytes]:
         store, is_delete = self._state.store, change.action is Action.DELETE

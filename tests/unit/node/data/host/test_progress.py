@@ -12,6 +12,7 @@ import pytest
 from kvorum.core.errors import UnavailableError
 from kvorum.core.keys import slot_of
 from kvorum.node.data.host import engine, outbox, progress
+from kvorum.node.data.host.engine import ApplyHostChange
 from kvorum.node.data.tombstone_log import TTL_SLOT, TombstoneLog
 from kvorum.node.engine.events.base import Condition, NamespaceRecord, Policy
 from kvorum.node.engine.events.blocks import ApplyNamespace, Pin, Stat, Touch
@@ -141,6 +142,15 @@ async def test_unpins_that_are_not_on_record_end_older_pins_and_cost_no_block(ho
 
     await eventually_async(lambda: pinned()[1])
     assert (pinned(), host.present()) == ([False, True], BLOCKS)
+
+
+async def test_an_unpin_ends_a_pin_from_before_the_clock_was_set_back(host):
+    driver = host.blocks.driver
+    clock = driver.engine.timestamp()
+    driver.engine._clock.advance_past(clock + (7_200_000 << 16))  # as a restored block does
+    await host.send(Pin(SPACE, DIGEST, (key(0),), True))
+    driver.apply(ApplyHostChange(HostChange(*SPACE, Action.UNPIN, clock=clock, keys=key(0))))
+    assert not driver.apply(Stat(SPACE, DIGEST, (key(0),)))[0].pinned
 
 
 async def test_blocks_that_expired_under_an_earlier_ttl_are_not_restored(host):
