@@ -58,7 +58,7 @@ def test_empty_derived_files_lose_nothing():
     assert "repeat the flags" in refusal("--state-dir", "state")
 
     derived = "host.token node.toml host/host host/cold_mounts host/cold_clusters host/incarnation"
-    for name in (*derived.split(), "../drive/kvorum/drive.id"):
+    for name in (*derived.split(), "host/cursors", "../drive/kvorum/drive.id"):
         (STATE / name).write_bytes(b"")
     with up(*FIRST) as running:
         check(running)

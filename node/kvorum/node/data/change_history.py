@@ -133,6 +133,7 @@ class ChangeHistory:
         self._overwrites = TombstoneLog(directory, OVERWRITES_MAX, "overwrites")
         self._logs = {ChangeKind.DELETE: deletes, ChangeKind.OVERWRITE: self._overwrites}
         self._path = directory / "cursors"
+        self._previous_path = directory / "cursors.previous"
         self._cursors: dict[str, int] = {}
         self._is_checkpoint_due = asyncio.Event()
         self._last_contact_ms: int | None = None  # before this start; None without saved cursors
@@ -281,8 +282,10 @@ class ChangeHistory:
         try:
             if not exists(self._path):
                 return {}
-            body = read_checksummed(self._path, _MAGIC) or b""
-            return msgspec.json.decode(body, type=dict[str, int])
+            # Earlier cursors only repeat some changes, whereas none cost a host all its blocks.
+            body = read_checksummed(self._path, _MAGIC)
+            body = body or read_checksummed(self._previous_path, _MAGIC)
+            return msgspec.json.decode(body or b"", type=dict[str, int])
         except (OSError, msgspec.DecodeError) as error:
             _LOG.warning("cannot read the cursors, so all changes count as missed: %s", error)
             return {_OWN: 0}
@@ -440,4 +443,10 @@ class ChangeHistory:
         body = msgspec.json.encode({**self._progress.cursors(self._cursors), _OWN: now_ms})
         await tiers.sync()
         await self._progress.sync()
-        await asyncio.to_thread(write_checksummed, self._path, _MAGIC, body)
+        await asyncio.to_thread(self._save_cursors, body)
+
+    def _save_cursors(self, body: bytes) -> None:
+        with contextlib.suppress(OSError):  # there are none yet, or the file system has no links
+            self._previous_path.unlink(missing_ok=True)
+            self._previous_path.hardlink_to(self._path)
+        write_checksummed(self._path, _MAGIC, body)

@@ -20,7 +20,7 @@ FILE: Final = "host"
 _NAMED_FILE: Final = "host_cluster"
 """The content of `FILE`, and then the cluster's name. Releases up to 0.7.0 wrote none."""
 _MAGIC: Final = b"KVH1"
-_OF_CLUSTER: Final = ("deletes.*", "overwrites.*", "cursors", "pins*")
+_OF_CLUSTER: Final = ("deletes.*", "overwrites.*", "cursors*", "pins*")
 """The data process empties the drives if it finds no log of deletes."""
 
 

@@ -148,8 +148,9 @@ class HostEngine(LeasedEngine):
         pins = self._state.pins
         # A pin from before the clock was set back would outrank all unpins until its time comes.
         if pins.held_at(namespace, mark.key) > self._clock.limit:
-            mark = mark._replace(clock=self._clock.tick())
-        pins.merge_unpin(namespace, mark)
+            pins.unpin(namespace, mark.key, mark.slot, self._clock.tick())
+        else:
+            pins.merge_unpin(namespace, mark)
 
     def _remove(self, namespace: Namespace, key: bytes, change: HostChange) -> list[bytes]:
         store, is_delete = self._state.store, change.action is Action.DELETE

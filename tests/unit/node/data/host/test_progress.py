@@ -149,6 +149,7 @@ async def test_an_unpin_ends_a_pin_from_before_the_clock_was_set_back(host):
     clock = driver.engine.timestamp()
     driver.engine._clock.advance_past(clock + (7_200_000 << 16))  # as a restored block does
     await host.send(Pin(SPACE, DIGEST, (key(0),), True))
+    assert driver.engine._clock.adjust(0, is_sure=True)  # as the members' time does
     driver.apply(ApplyHostChange(HostChange(*SPACE, Action.UNPIN, clock=clock, keys=key(0))))
     assert not driver.apply(Stat(SPACE, DIGEST, (key(0),)))[0].pinned
 
