@@ -20,7 +20,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.ipc.client import ENDED, RemoteDriver
 from kvorum.node.ipc.data_settings import DataSettings, Endpoints
-from kvorum.node.ipc.messages import Boot
+from kvorum.node.ipc.messages import Boot, FinishCold
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.driver import start_offloader
 from kvorum.node.runtime.process import malloc_environment
@@ -113,6 +113,17 @@ async def launch(arena: Arena, settings: DataSettings, driver: RemoteDriver) -> 
         raise
     driver.offloader = start_offloader(settings.offload)
     return DataProcessHandle(process, driver, endpoints)
+
+
+async def finish_writes(driver: RemoteDriver) -> str:
+    """End the writes to the drives, and describe the blocks that they lack; empty if none."""
+    try:
+        unwritten = await driver.apply(FinishCold())
+    except KvorumError as error:
+        return f"the last blocks may not be on disk: {error}"
+    if not unwritten.blocks:
+        return ""
+    return f"{unwritten.blocks} blocks are not on disk, because {unwritten.reason}"
 
 
 def data_settings(

@@ -19,10 +19,10 @@ from kvorum.node.control.cluster.group import CONTROL_SHARD
 from kvorum.node.control.cluster.host_changes import OutboxSender, change_messages
 from kvorum.node.control.cluster.incarnation import save_incarnation
 from kvorum.node.control.copies.fills import FillSource
+from kvorum.node.control.data_launcher import finish_writes
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import HostPeers
 from kvorum.node.control.rpc.server import unary
-from kvorum.node.control.unsaved import finish_writes
 from kvorum.node.host.changes import ChangeFollower
 from kvorum.node.host.drain import HostDrain
 from kvorum.node.host.link import MemberLinks

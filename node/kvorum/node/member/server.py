@@ -24,13 +24,18 @@ from kvorum.node.control.cluster.host_changes import OutboxSender
 from kvorum.node.control.cluster.peer_token import TokenReloader
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
 from kvorum.node.control.cluster.tuning import apply_tuning
-from kvorum.node.control.data_launcher import DataProcessHandle, LagReporter, data_settings, launch
+from kvorum.node.control.data_launcher import (
+    DataProcessHandle,
+    LagReporter,
+    data_settings,
+    finish_writes,
+    launch,
+)
 from kvorum.node.control.health.probes import GrpcProbes, http_routes
 from kvorum.node.control.health.resources import Resources
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission
-from kvorum.node.control.unsaved import finish_writes
 from kvorum.node.engine.events.base import (
     Effect,
     NamespaceId,

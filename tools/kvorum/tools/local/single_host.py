@@ -187,7 +187,7 @@ class SingleHost:
         while process.running and time.monotonic() < deadline_s and not hurried():
             progress.report()
             process.wait(time.monotonic() + _POLL_S, hurried)
-        if process.running:
+        if process.returncode is None:
             process.kill()
             if hurried() and not config.cold_dirs:
                 return ""
