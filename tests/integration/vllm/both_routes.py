@@ -31,12 +31,12 @@ class RouteEngine:
 
 
 @contextlib.contextmanager
-def engines(route, endpoints, directory, **defaults):
-    """Yield a function that starts an engine. All of them serve one new model.
+def engines(route, endpoints, directory, model=None, **defaults):
+    """Yield a function that starts an engine. All of them serve one model, by default new.
 
     The route "tier" has a sliding window, and "tier-full" only full attention.
     """
-    model = secrets.token_hex(8)
+    model = model or secrets.token_hex(8)
     with contextlib.ExitStack() as stack:
         stack.enter_context(mock.patch.object(link, "_FIRST_LEDGER_WAIT_S", 60.0))
 
