@@ -37,7 +37,7 @@ class ContextSettings:
 
     Attributes:
         requests: consecutive similar requests that create a context. The later turns of a
-            conversation, and repeats of a request, do not count.
+            conversation do not count.
         jaccard: the Jaccard index of their token sets must exceed this.
         cosine: minimum TF-IDF cosine at which a request is assigned to a context.
         quota_tokens: tokens that all contexts together may pin.
@@ -193,9 +193,9 @@ class SharedContexts:
         settings = self._settings
         run = self._runs.pop((stream, extras), None)
         if run is None:
-            run = SimilarRun(settings.jaccard, uncounted_max=2 * settings.requests)
+            run = SimilarRun(settings.jaccard, 2 * settings.requests, self.tokens_max)
         stored_tokens = min(request.stored_tokens, settings.quota_tokens)
-        run.add(Observed(request.tokens[: self.tokens_max], stored_tokens, request.user))
+        run.add(request._replace(stored_tokens=stored_tokens))
         if run.length < settings.requests:
             self._runs[stream, extras] = run
             if len(self._runs) > STREAMS_MAX:

@@ -34,17 +34,20 @@ class SimilarRun:
 
     The turns of one conversation are similar too, but their prefix serves no one else. So a request
     counts only if it parts from the one before where their common prefix ends, and has another
-    user. After `uncounted_max` others in a row, the run starts again.
+    user. Requests also count while all are equal. After `uncounted_max` in a row that do not count,
+    the run starts again. Only `tokens_max` tokens are compared.
 
     Attributes:
         length: the number of requests that count.
         prefix: the common prefix of all requests.
     """
 
-    def __init__(self, threshold: float, uncounted_max: int) -> None:
+    def __init__(self, threshold: float, uncounted_max: int, tokens_max: int) -> None:
         self._threshold = threshold
         self._uncounted_max = uncounted_max
+        self._tokens_max = tokens_max
         self._uncounted = 0
+        self._are_all_equal = True
         self.length = 0
         self.prefix: Ids = np.empty(0, np.uint32)
         self._distinct = self.prefix
@@ -53,7 +56,7 @@ class SimilarRun:
 
     def add(self, request: Observed) -> None:
         """Extend the run, or start a new one with a dissimilar request."""
-        request = request._replace(tokens=request.tokens.copy())
+        request = request._replace(tokens=request.tokens[: self._tokens_max].copy())
         stored = request.tokens[: request.stored_tokens]
         distinct = np.unique(stored)
         is_similar = jaccard(distinct, self._distinct) > self._threshold
@@ -63,6 +66,7 @@ class SimilarRun:
         else:
             self.prefix, self._shared_tokens = stored, request.tokens.size
             self.length, self._uncounted = 1, 0
+            self._are_all_equal = True
         self._last, self._distinct = request, distinct
 
     def _extend(self, request: Observed) -> None:
@@ -74,7 +78,9 @@ class SimilarRun:
         # A chat template may drop the end of the last turn, so a next turn can differ from it too.
         is_branch = shared < size and shared < self._shared_tokens + _OPENING_TOKENS
         is_same_user = request.user is not None and request.user == last.user
-        if is_branch and not is_same_user:
+        is_repeat = shared == last.tokens.size == request.tokens.size < self._tokens_max
+        self._are_all_equal = self._are_all_equal and is_repeat
+        if (is_branch or self._are_all_equal) and not is_same_user:
             self.length += 1
             self._uncounted = 0
         else:

@@ -14,7 +14,7 @@ def words(seed, count=20):
 
 def runs(prompts):
     """Return the length and the prefix of the run after each prompt."""
-    run, states = SimilarRun(0.85, uncounted_max=20), []
+    run, states = SimilarRun(0.85, uncounted_max=20, tokens_max=4_000), []
     for prompt in prompts:
         run.add(Observed(np.array(prompt, np.uint32), len(prompt)))
         states.append((run.length, run.prefix.size))
@@ -31,10 +31,15 @@ def conversation(seed, turns, turn_tokens=20, suffix=()):
 
 @pytest.mark.parametrize("suffix", [(), (9_001, 9_002)])
 @pytest.mark.parametrize("turn_tokens", [4, 100])
-@pytest.mark.parametrize("repeats", [1, 12])
+@pytest.mark.parametrize("repeats", [1, 3])
 def test_one_conversation_never_reaches_ten(turn_tokens, suffix, repeats):
     turns = conversation(1, 60, turn_tokens, suffix)
     assert max(runs(turn for turn in turns for _ in range(repeats)))[0] < 10
+
+
+def test_equal_requests_count_unless_they_may_differ_beyond_what_is_compared():
+    assert runs([SYSTEM] * 10)[-1] == (10, len(SYSTEM))
+    assert max(runs([SYSTEM * 2] * 30))[0] == 1
 
 
 def test_edits_of_later_turns_do_not_count():
