@@ -137,7 +137,8 @@ class NodeConfig:
         directory_max: memory for the locations of host nodes' blocks, 10 bytes each; 0 for as much
             as `index_max`, which a member then hardly uses. If it is set, new namespaces use
             host nodes even before the first one has started. See docs/guides/hosts.md.
-        pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena.
+        pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena. A member
+            without `cold_dir` also writes them to `state_dir`, on up to 45 % of its file system.
         eviction: name of the eviction policy.
         compact_raw: whether the autoscaler's level 1 may compress idle blocks of namespaces whose
             codec is `raw`, the default. Turn it off so that no hit waits for decoding.
@@ -331,6 +332,11 @@ class NodeConfig:
         """The effective `index_max`."""
         for_disk = default_cold_index_bytes(self.cold_max, self.memory_limit)
         return self.index_max or default_index_bytes(self.capacity_bytes) + for_disk
+
+    @property
+    def pinned_bytes_max(self) -> int:
+        """Internal: the effective `pinned_max`."""
+        return self.pinned_max or self.capacity_bytes // 2
 
     @property
     def part_bytes_max(self) -> int:

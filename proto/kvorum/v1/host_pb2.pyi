@@ -1480,7 +1480,7 @@ Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
 
 @_typing.final
 class HoldPinsRequest(_message.Message):
-    """A host's pins for a member, or a member's for a host."""
+    """A host's pins for a member, which may forward them to another host."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1503,7 +1503,7 @@ class HoldPinsRequest(_message.Message):
 
     @_builtins.property
     def host(self) -> Global___Host:
-        """The node that has the blocks: the caller, or a leaving host whose pins a member forwards."""
+        """The node that has the blocks: the caller, or the host whose pins a member forwards."""
 
     @_builtins.property
     def blocks(self) -> _edge_pb2.EdgeBlocks:
@@ -1565,11 +1565,11 @@ class HoldPinsResponse(_message.Message):
     ENDED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions of the pins that the node does not hold, usually for lack of room."""
+        """Positions of the pins that are neither on a member's disk nor on another host."""
 
     @_builtins.property
     def saved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions of the pins that are on the node's drives, with their blocks."""
+        """Positions of the pins that are on the member's disk, with their blocks."""
 
     @_builtins.property
     def ended(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:

@@ -297,7 +297,7 @@ def test_pins_stay_on_their_host_until_the_member_is_back_and_has_room(tmp_path)
         assert [engine.pin(prompt.tokens) for prompt in prompts] == [16, 16]
         assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, 2 * MIB)
         (health,) = fleet.admin(lambda admin: admin.health("host-0"))
-        assert health.stop_costs[0].startswith("16 pinned blocks have one copy")
+        assert health.not_safe_to_stop[0].startswith("16 pinned blocks have one copy")
         assert fleet.admin(lambda admin: admin.drain("host-0")) == 16
         eventually(lambda: engine.unpin(prompts[0].tokens))
         eventually(lambda: not fleet.counter(0, "single_pins"))

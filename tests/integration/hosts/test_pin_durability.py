@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from kvorum.core.errors import OverloadedError
-from tests.integration.hosts.fleet import BLOCK_BYTES, MIB, is_restored, new_fleet, prompt_of
+from tests.integration.hosts.fleet import BLOCK_BYTES, MIB, MODEL, is_restored, new_fleet, prompt_of
 from tests.integration.hosts.test_members_as_holders import pinned_copies
 from tests.integration.support.prompts import store
 from tests.integration.support.settling import eventually
@@ -18,32 +18,74 @@ def pinned_blocks(fleet, number):
     return fleet.status(number).pinned_bytes // BLOCK_BYTES
 
 
-def test_pins_outlast_the_loss_of_their_host_and_then_a_restart_of_the_cluster(tmp_path):
-    kept, unpinned, deleted = (prompt_of(20, 1, number) for number in range(3))
-    with new_fleet(tmp_path, hosts=2, disk_bytes=128 * MIB) as fleet:
-        members = [member.name for member in fleet.cluster.members]
+def test_pins_outlast_a_kill_of_the_whole_cluster(tmp_path):
+    kept, unpinned, deleted, plain = (prompt_of(20, 1, number) for number in range(4))
+    with new_fleet(tmp_path, hosts=2) as fleet:
+        nodes = [*(member.name for member in fleet.cluster.members), "host-0", "host-1"]
         with fleet.engines(0) as (engine,):
-            for prompt in (kept, unpinned, deleted):
+            for prompt in (kept, unpinned, deleted, plain):
                 store(engine, prompt)
-                assert engine.pin(prompt.tokens) == 20
-        assert (pinned_blocks(fleet, 0), pinned_blocks(fleet, 1)) == (60, 0)
-
-        fleet.cluster.kill("host-0")
-        eventually(lambda: pinned_blocks(fleet, 1) == 60)
-        fleet.cluster.shut_down(["host-1"])
-        with fleet.engines(1, namespace=engine.namespace) as (engine,):
-            eventually(lambda: engine.unpin(unpinned.tokens))
-            assert engine.delete(deleted.tokens) == 20
-        fleet.cluster.shut_down(members)
+            assert [engine.pin(prompt.tokens) for prompt in (unpinned, deleted)] == [20, 20]
+            assert engine.unpin(unpinned.tokens) == engine.delete(deleted.tokens) == 20
+            pinned = engine.pin(kept.tokens)
+            for name in nodes:
+                fleet.cluster.kill(name)
+        assert (pinned, pinned.single_copy) == (20, 0)
 
         with ThreadPoolExecutor() as pool:
-            list(pool.map(fleet.cluster.restart, [*members, "host-1"]))
+            list(pool.map(fleet.cluster.restart, nodes))
         eventually(lambda: pinned_copies(fleet) == 2 * 20)
         with fleet.engines(1, namespace=engine.namespace) as (engine,):
             eventually(partial(is_restored, engine, kept))
-            assert not any(stat.pinned for stat in engine.stat(unpinned.tokens))
-            assert all(stat.reason for stat in engine.stat(deleted.tokens))
-        eventually(lambda: pinned_blocks(fleet, 1) == 20)
+            for prompt in (unpinned, deleted, plain):
+                eventually(partial(is_absent, engine, prompt))
+        assert sum(fleet.member_counters("cold_records")) == 2 * 20
+
+
+def is_absent(client, prompt):
+    return all(stat.reason for stat in client.stat(prompt.tokens))
+
+
+def test_a_member_writes_only_pins_and_moves_them_to_its_first_drive(tmp_path):
+    kept, ended, plain = (prompt_of(20, 6, number) for number in range(3))
+    with (
+        new_fleet(tmp_path, hosts=0, zones=1) as fleet,
+        fleet.client(namespace="spread", fingerprint=MODEL) as client,
+    ):
+        for prompt in (kept, ended, plain):
+            store(client, prompt)
+        assert [client.pin(prompt.tokens) for prompt in (kept, ended)] == [20, 20]
+        assert fleet.member_counters("cold_records") == [40]
+        client.unpin(ended.tokens)
+        eventually(lambda: fleet.member_counters("cold_records") == [20])
+        (directory,) = tmp_path.rglob("pinned_blocks")
+
+        fleet.cluster.kill("kvorum-a-0")
+        process = fleet.cluster.process("kvorum-a-0")
+        process._command += [f"--cold-dir={tmp_path}/drive", "--cold-max=256MiB"]
+        process.start()
+        eventually(partial(is_restored, client, kept))
+        assert all(stat.pinned for stat in client.stat(kept.tokens))
+        assert is_absent(client, ended)
+        assert not directory.exists()
+
+
+def test_a_pin_that_does_not_fit_on_the_disk_is_refused_and_displaces_none(tmp_path):
+    kept, too_long = prompt_of(20, 7), prompt_of(200, 8)
+    flags = [f"--cold-dir={tmp_path}/drive", "--cold-max=8MiB"]
+    with (
+        new_fleet(tmp_path, flags, hosts=0, zones=1) as fleet,
+        fleet.client(namespace="spread", fingerprint=MODEL) as client,
+    ):
+        store(client, kept)
+        assert client.pin(kept.tokens) == 20
+        store(client, too_long)
+        with pytest.raises(OverloadedError, match="no room"):
+            client.pin(too_long.tokens)
+        assert not any(stat.pinned for stat in client.stat(too_long.tokens))
+        fleet.cluster.kill("kvorum-a-0")
+        fleet.cluster.restart("kvorum-a-0")
+        eventually(partial(is_restored, client, kept))
 
 
 def test_a_host_can_pin_more_than_it_keeps_if_the_members_have_room(tmp_path):
@@ -62,25 +104,34 @@ def test_a_host_can_pin_more_than_it_keeps_if_the_members_have_room(tmp_path):
             store(engine, prompt)
             assert engine.pin(prompt.tokens) == 48
             eventually(lambda: not fleet.counter(0, "single_pins"))
-        assert (pinned_copies(fleet), pinned_blocks(fleet, 0)) == (240, 128)
+        assert (pinned_copies(fleet), pinned_blocks(fleet, 0)) == (240, 0)
 
 
-@pytest.mark.parametrize("has_drives", [False, True])
-def test_a_leaving_host_passes_on_the_pins_that_the_members_have_no_room_for(tmp_path, has_drives):
+def test_pins_that_the_members_have_no_room_for_have_two_hosts_while_hosts_leave(tmp_path):
+    """Each of the three members has room for 16 blocks."""
     prompt = prompt_of(320, 4)
-    flags = ["--pinned-max=1MiB"]
-    if has_drives:
-        flags += [f"--cold-dir={tmp_path}/drive-{{name}}", "--cold-max=256MiB"]
-    with new_fleet(tmp_path, flags, memory_bytes=128 * MIB) as fleet:
+    with new_fleet(tmp_path, ["--pinned-max=1MiB"], memory_bytes=128 * MIB) as fleet:
+
+        def holders(*numbers):
+            return [number for number in numbers if pinned_blocks(fleet, number) >= 272]
+
+        def reasons_not_to_stop(number):
+            (health,) = fleet.admin(lambda admin: admin.health(f"host-{number}"))
+            return health.not_safe_to_stop
+
         with fleet.engines(0) as (engine,):
             store(engine, prompt)
-            assert engine.pin(prompt.tokens).single_copy >= 290
-        eventually(lambda: fleet.admin(lambda admin: admin.drain("host-0")) == 0)
+            assert engine.pin(prompt.tokens).single_copy >= 272
+        eventually(lambda: not reasons_not_to_stop(0))
+        assert len(holders(0, 1, 2)) == 2
         fleet.cluster.kill("host-0")
-        for number in (1, 2):
-            with fleet.engines(number, namespace=engine.namespace) as (engine,):
-                eventually(partial(is_restored, engine, prompt))
-        eventually(lambda: sum(fleet.counter(number, "single_pins") for number in (1, 2)) >= 290)
+        eventually(lambda: holders(1, 2) == [1, 2])
+        eventually(lambda: fleet.admin(lambda admin: admin.drain("host-1")) == 0)
+        fleet.cluster.kill("host-1")
+        with fleet.engines(2, namespace=engine.namespace) as (engine,):
+            eventually(partial(is_restored, engine, prompt))
+        (reason,) = eventually(partial(reasons_not_to_stop, 2))
+        assert "pinned blocks have one copy" in reason
 
 
 def test_a_hosts_first_copy_from_a_restarted_member_succeeds(tmp_path):

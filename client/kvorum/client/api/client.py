@@ -367,8 +367,8 @@ class AsyncClient:
         A pin that is refused leaves every block as it was.
 
         Returns:
-            The number of blocks pinned on at least one replica. With host nodes, its `single_copy`
-            counts those that the members have not taken.
+            The number of blocks that a replica has pinned and written to disk. With host nodes,
+            its `single_copy` counts those that no member has on disk yet.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.

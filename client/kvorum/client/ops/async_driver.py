@@ -81,6 +81,8 @@ _FAILURES: Final = frozenset(
     {MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED, MissReason.CHECKSUM}
 )
 """Miss reasons with which a call counts as failed in the metrics."""
+_PIN_ELEMENTS_PER_S: Final = 25e6
+"""A slow volume's 50 MB/s, for elements of two bytes."""
 
 
 class AsyncDriver:
@@ -506,6 +508,7 @@ class AsyncDriver:
             deadline += self._extra_s(len(blocks))
             earlier: dict[BlockId, float] = {}
             if pinned:
+                deadline += self._write_s(meta, len(blocks))
                 earlier = await self.with_redirects(
                     meta, deadline, lambda meta: self._block_ops.prepare_pin(meta, blocks, deadline)
                 )
@@ -608,6 +611,15 @@ class AsyncDriver:
         """
         errors = (NamespaceNotFoundError,) if self._target.create else ()
         return contextlib.suppress(*errors)
+
+    def _write_s(self, meta: ClusterMetadata, blocks: int) -> float:
+        """Return what a pin adds to the default deadline for members to write its blocks."""
+        is_default = self._settings.call_deadline_s == DEFAULT_SETTINGS.call_deadline_s
+        if meta.home or not is_default:  # a host node responds in time, with `single_copy`
+            return 0.0
+        model = meta.fingerprint
+        elements = 2 * model.layers * model.kv_heads * model.head_size * model.block_tokens
+        return blocks * elements / _PIN_ELEMENTS_PER_S
 
     def _extra_s(self, blocks: int) -> float:
         """Return what a call for many blocks adds to the default deadline, which is for a batch."""

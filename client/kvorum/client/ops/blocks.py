@@ -327,10 +327,9 @@ class BlockOps:
         Raises:
             KvorumError: a block has no reachable replica, or the pin cannot fit on the host node.
         """
-        members_of = meta.holders_of if meta.local else meta.replicas_of
-        nodes = {member for slot in {block.slot for block in blocks} for member in members_of(slot)}
-        if meta.strong or (len(nodes) <= 1 and len(blocks) <= limits.BATCH_ITEMS_MAX):
-            return {}  # a node applies a request wholly or not at all
+        # A host applies a request wholly or not at all. A member may then fail to write it.
+        if meta.strong or (meta.home and len(blocks) <= limits.BATCH_ITEMS_MAX):
+            return {}
         pin_bytes = room_bytes = 0
 
         def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:

@@ -109,7 +109,7 @@ class PinnedPrefixes:
 
         Returns:
             The number of tokens pinned. After a failure it is 0, and the former prefix stays.
-            With host nodes, its `single_copy` counts the tokens that the members have not taken.
+            With host nodes, its `single_copy` counts the tokens that no member has on disk.
         """
         entry = _entry_name(check_name(name, "name"), owner)
         lifetime_s = math.inf if ttl_s is None else check_duration(ttl_s, "ttl_s")

@@ -324,7 +324,7 @@ class BlockStat:
         zones: zones that hold it, nearest first.
         version: its version on the strong tier; 0 on the eventual tier.
         staleness_s: upper bound on staleness in seconds; 0.0 unless the consistency is "replica".
-        single_copy: whether it is pinned on a host node, and the members have not taken the pin.
+        single_copy: whether it is pinned on a host node, and no member has the pin on disk.
         pin_s: seconds until its own pin ends; infinite without a TTL, and 0 without such a pin.
     """
 
@@ -526,8 +526,8 @@ class Pinned(int):
     """The result of a pin. As an integer, it is the number of blocks or tokens pinned.
 
     Attributes:
-        single_copy: how many of those are lost with their host node, because the members are full
-            or down, or still copy them. The host keeps offering them.
+        single_copy: how many of those are only on host nodes, because the members are full or
+            down, or still copy or write them. The host keeps offering them.
     """
 
     single_copy: int

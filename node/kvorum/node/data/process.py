@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import logging
 import socket
@@ -55,6 +56,8 @@ from kvorum.node.engine.events.cluster import (
     DropSuspects,
     FindSavedPins,
     GetDigest,
+    GetPinCost,
+    GetPinRoom,
     Invalidate,
     ListVersions,
     NamespaceDigest,
@@ -105,6 +108,8 @@ from kvorum.node.runtime.driver import Driver, ReplyT, start_offloader, with_off
 from kvorum.node.runtime.request_counts import DataTimings
 from kvorum.node.runtime.storage.payload_paths import PAYLOAD_DIRECTORY
 from kvorum.node.runtime.storage.state_errors import unusable_state
+from kvorum.node.tiers.cold import pin_directory
+from kvorum.node.tiers.cold.demotion import Demoter
 from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.cold.ownership import Claim
 from kvorum.node.tiers.cold.promotion import Promoter
@@ -125,6 +130,8 @@ _REPLICATION_S: Final = 0.5
 
 SYNC_TIMEOUT_S: Final = 2.0
 """Timeout for making a delete durable."""
+_PIN_WRITE_S: Final = 300.0
+"""Timeout for writing the blocks of a pin. The caller's deadline usually comes first."""
 _TOMBSTONES: Final = (ReplicateTombstone, PersistTombstone)
 _LOCAL_EFFECTS: Final = (DropCold, PersistTombstone, ReadAhead)
 
@@ -159,15 +166,9 @@ class DataProcess:
         self._has_peers = settings.has_peers
         self._sessions = Sessions(clock.now_ms)
         self._warm_tier = self._build_warm_tier()
-        self._tiers = build_tiers(
-            self._driver,
-            TierHooks(recoding=self._warm_tier.lossless, on_restored=self._restore_pins),
-            cold_dirs=settings.cold_dirs,
-            cold_bytes_max=settings.cold_bytes_max,
-            cold_store=settings.cold_store,
-            state_dir=Path(settings.state_dir),
-            settings=TieringSettings(daily_bytes_max=settings.cold_daily_bytes),
-        )
+        self._tiers = self._build_tiers()
+        # Only on drives does a block outlast its eviction from the arena.
+        self._disk_cache = self._tiers if settings.cold_dirs else None
         self._promoter = (
             Promoter(self._driver, None, TieringSettings())
             if self._tiers is None
@@ -279,7 +280,7 @@ class DataProcess:
             GetTimings: lambda _: DataTimings(
                 time.process_time(),
                 {} if self._bulk is None else self._bulk.durations(),
-                is_disk_behind=self._tiers is not None and self._tiers.is_behind,
+                is_disk_behind=self._disk_cache is not None and self._disk_cache.is_behind,
             ),
             GetOneSided: lambda _: None if self._bulk is None else self._bulk.one_sided,
             PromoteCold: self._fetch_cold,
@@ -292,6 +293,7 @@ class DataProcess:
             WritePayloads: self._write_payloads,
             Delete: self._delete,
             Pin: self._pin,
+            GetPinRoom: self._pin_room,
             FindSavedPins: self._find_saved_pins,
             OpenSession: lambda request: sessions.open(
                 request.digest, request.tenant, request.expires_ms, request.zone
@@ -356,8 +358,8 @@ class DataProcess:
         self._driver.apply(request.for_engine(self._driver.clock.now_ms()))
 
     def _demote(self, request: ServedAtEdge) -> None:
-        if self._tiers is not None:
-            self._tiers.demote_soon(request.namespace, request.keys)
+        if self._disk_cache is not None:
+            self._disk_cache.demote_soon(request.namespace, request.keys)
 
     def _set_slots(self, request: SetSlots) -> None:
         before, shard = self._role.shards, self._role.shard
@@ -376,8 +378,8 @@ class DataProcess:
         self._tuning = tuning = request.tuning
         self._driver.apply(SetEviction(tuning.eviction))
         self._warm_tier.compacts = tuning.compact
-        if self._tiers is not None:
-            self._tiers.tune(tuning)
+        if self._disk_cache is not None:
+            self._disk_cache.tune(tuning)
 
     def _set_tenants(self, request: SetTenants) -> None:
         if self._bulk is not None:
@@ -397,15 +399,15 @@ class DataProcess:
             self._relay.respond(output)
 
     def _digest(self, request: GetDigest) -> NamespaceDigest:
-        room_bytes = 0 if self._tiers is None else self._tiers.repair_room_bytes
+        room_bytes = 0 if self._disk_cache is None else self._disk_cache.repair_room_bytes
         digest = self._driver.apply(GetDigest(request.namespace, room_bytes))
         # A restart frees the arena, but repair would fill it with what the disk has evicted.
-        if self._tiers is not None and self._tiers.is_full:
+        if self._disk_cache is not None and self._disk_cache.is_full:
             return digest._replace(has_room=False, room_bytes=0)
         return digest
 
     def _versions(self, request: ListVersions) -> tuple[NamespaceVersion, ...]:
-        tiers = self._tiers
+        tiers = self._disk_cache
         disk_state = () if tiers is None else (tiers.is_full, tiers.repair_room_bytes > 0)
         return self._driver.apply(replace(request, disk_state=disk_state))
 
@@ -506,6 +508,25 @@ class DataProcess:
             return gone
         return _after(self._sync_deletes(), gone)
 
+    def _build_tiers(self) -> Tiers | None:
+        settings, state_dir = self._settings, Path(self._settings.state_dir)
+        directories, bytes_max = settings.cold_dirs, settings.cold_bytes_max
+        if settings.copies_only_pins:
+            directories = (str(state_dir / pin_directory.NAME),)
+            pinned_bytes_max = self._driver.engine.settings.pinned_bytes_max
+            bytes_max = pin_directory.size_bytes(state_dir, pinned_bytes_max)
+        return build_tiers(
+            self._driver,
+            TierHooks(recoding=self._warm_tier.lossless, on_restored=self._restore_pins),
+            cold_dirs=directories,
+            cold_bytes_max=bytes_max,
+            cold_store=settings.cold_store,
+            state_dir=state_dir,
+            settings=TieringSettings(
+                daily_bytes_max=settings.cold_daily_bytes, only_pins=settings.copies_only_pins
+            ),
+        )
+
     def _build_warm_tier(self) -> WarmTier:
         warm_tier = WarmTier(self._driver, on_round=self._wake_demoter)
         warm_tier.compacts_raw = self._settings.compact_raw
@@ -514,8 +535,8 @@ class DataProcess:
         return warm_tier
 
     def _wake_demoter(self) -> None:
-        if self._tiers is not None:
-            self._tiers.demoter.wake()
+        if self._disk_cache is not None:
+            self._disk_cache.demoter.wake()
 
     def _build_host_progress(self) -> HostProgress:
         pin_log = self._pin_log
@@ -535,19 +556,40 @@ class DataProcess:
 
     def _pin(self, request: Pin) -> object:
         """Pin or unpin immediately; with a cold tier or hosts, reply once that is durable."""
+        writer = self._pin_writer if request.pinned else None
+        if writer is not None and self._driver.engine.namespace(request.namespace) is not None:
+            needed_bytes, _ = self._driver.apply(GetPinCost(request.namespace, request.keys))
+            if needed_bytes > writer.pin_room_bytes:
+                return writer.pin_error()
         reply = self._driver.apply(request)
         if isinstance(reply, KvorumError):
             return reply
         syncs = [self._migration_feed.sync()] if self._migration_feed.record_unpin(request) else []
         if self._pin_log is not None:
             syncs.append(self._pin_log.sync(SYNC_TIMEOUT_S))
+        if writer is not None:
+            syncs.append(writer.write_pins(request.namespace, request.keys, _PIN_WRITE_S))
         return _after(asyncio.gather(*syncs), reply) if syncs else reply
 
-    def _find_saved_pins(self, request: FindSavedPins) -> object:
+    @property
+    def _pin_writer(self) -> Demoter | None:
+        """What a member's pins wait for. A host's wait for the members instead."""
+        return None if self._tiers is None or self._settings.is_host else self._tiers.demoter
+
+    def _pin_room(self, request: GetPinRoom) -> int:
+        room_bytes, writer = self._driver.apply(request), self._pin_writer
+        return room_bytes if writer is None else min(room_bytes, writer.pin_room_bytes)
+
+    async def _find_saved_pins(self, request: FindSavedPins) -> list[int]:
         """The engine knows only the blocks' copies. The pin log must be synced too."""
-        if self._pin_log is None or not (saved := self._driver.apply(request)):
+        if self._tiers is None or self._pin_log is None:
             return []
-        return _after(self._pin_log.sync(SYNC_TIMEOUT_S), saved)
+        keys = [mark.key for mark in request.marks]
+        with contextlib.suppress(KvorumError):  # the reply has those that were written
+            await self._tiers.demoter.write_pins(request.namespace, keys, request.wait_s)
+        if saved := self._driver.apply(request):
+            await self._pin_log.sync(SYNC_TIMEOUT_S)
+        return saved
 
     def _apply_effect(self, effect: Effect) -> None:
         if type(effect) is ReadAhead and self._tiers is None:
@@ -604,7 +646,7 @@ class DataProcess:
             _LOG.warning("kernel cannot seal the arena; shared memory is disabled")
         bulk = bulk_settings(self._settings, unix=is_sealed)
         services = BulkServices(
-            cold_tier=self._tiers,
+            cold_tier=self._disk_cache,
             promoter=self._promoter,
             on_element_type=self._warm_tier.set_element_type,
             forwarder=self._forwarder,
@@ -637,6 +679,7 @@ def _build_engine(settings: DataSettings) -> Engine:
             read_buffer_bytes=settings.read_buffer_bytes + settings.decode_buffer_bytes,
             index_bytes_max=settings.index_bytes_max,
             pinned_bytes_max=settings.pinned_bytes_max,
+            copies_only_pins=settings.copies_only_pins,
             eviction=settings.eviction,
             reuse_bytes_max=reuse_bytes_max,
         )

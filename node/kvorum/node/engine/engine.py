@@ -12,7 +12,7 @@ has the same outcome.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -107,6 +107,7 @@ from kvorum.node.engine.events.tiers import (
     DemoteBlocks,
     ForgetCold,
     ListInUse,
+    ListUnpinnedCopies,
     MarkInUse,
     RestoreColdBatch,
     SetCold,
@@ -133,6 +134,7 @@ from kvorum.node.engine.handlers.tuning import EvictionSwitcher, WarmingHandler
 from kvorum.node.engine.handlers.writes import WriteHandler
 from kvorum.node.engine.index import tombstones
 from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.parts import DISK_PAGE_BYTES
 from kvorum.node.engine.index.pins import RestorePins, TakePinChanges
 from kvorum.node.engine.index.table import RECODED
 from kvorum.node.engine.memory.allocator import ArenaCopy, GenerationTable
@@ -203,9 +205,28 @@ class Engine:
 
     @property
     def unwritten_blocks(self) -> int:
-        """Number of blocks without a cold copy."""
+        """Number of blocks that lack a cold copy.
+
+        With `copies_only_pins`, it is too low until `ListUnpinnedCopies` has been handled.
+        """
         self.catch_up()
-        return self._state.store.blocks - len(self._state.store.copies)
+        state = self._state
+        if self.settings.copies_only_pins:
+            return max(state.retention.pinned_blocks - len(state.store.copies), 0)
+        return state.store.blocks - len(state.store.copies)
+
+    @property
+    def pinned_disk_bytes(self) -> int:
+        """About what the copies of the pinned blocks take, with a page for each one's header."""
+        retention = self._state.retention
+        return retention.pinned_bytes + retention.pinned_blocks * DISK_PAGE_BYTES
+
+    def has_unwritten_pin(self, name: NamespaceId, keys: Iterable[bytes]) -> bool:
+        """Return whether one of the blocks is pinned, and it or an ancestor has no cold copy."""
+        table, namespace = self._state.rows, self._state.namespaces.find(name)
+        rows = () if namespace is None else map(namespace.rows.get, keys)
+        pinned = (row for row in rows if row is not None and table.pins[row])
+        return not all(map(table.is_written, pinned))
 
     @property
     def is_purging(self) -> bool:
@@ -287,7 +308,7 @@ class Engine:
 
     def watch_pins(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever `TakePinChanges` has a new change to return."""
-        self._state.pins.on_change = listener
+        self._state.pins.listeners.append(listener)
 
     def catch_up(self) -> None:
         """Apply the policy updates that the last event deferred; see `AccessBuffer`."""
@@ -460,6 +481,7 @@ class Engine:
             ForgetCold: self._cold_tier.forget,
             SetColdCapacity: self._state.reservations.quotas.set_cold_capacity,
             ListInUse: self._cold_tier.list_in_use,
+            ListUnpinnedCopies: self._cold_tier.list_unpinned,
             MarkInUse: self._cold_tier.mark_in_use,
             BeginRecode: self._recode.begin,
             StageRecode: self._recode.stage,

@@ -44,6 +44,7 @@ class EngineSettings:
         staged_bytes_max: memory for writes that are not visible yet; 0 for half of the arena.
         staged_ttl_ms: how long a committed part waits for the other parts of its block.
         pinned_bytes_max: memory that pins may hold; 0 for half of the arena.
+        copies_only_pins: whether the cold tier is only there to keep the pinned blocks.
         unpins_max: unpins kept in memory; beyond it, peers' older pins in the affected slots are
             ignored.
         index_bytes_max: memory for block metadata; 0 for 1/16 of the arena, but at least 48 MiB.
@@ -64,6 +65,7 @@ class EngineSettings:
     staged_bytes_max: int = setting(0, INTEGER, 0)
     staged_ttl_ms: int = setting(30_000, INTEGER, 1)
     pinned_bytes_max: int = setting(0, INTEGER, 0)
+    copies_only_pins: bool = False
     unpins_max: int = setting(32_768, INTEGER, 0)
     index_bytes_max: int = setting(0, INTEGER, 0)
     open_reads_max: int = setting(131_072, INTEGER, 1)

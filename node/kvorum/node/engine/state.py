@@ -115,7 +115,7 @@ class State:
             settings.tombstones_max, settings.tombstone_ttl_ms, clock, self.effects
         )
         policy = POLICIES[settings.eviction]()
-        self.retention = Retention(context, policy, settings.pinned_bytes_max)
+        self.retention = Retention(context, policy, settings)
         self.pins = PinTable(context, self.retention, self.tombstones, settings.unpins_max)
         self.store = BlockStore(context, self.retention, self.history, self.effects)
         self.corruption = CorruptionHandler(context, self.store, self.effects)

@@ -1,13 +1,12 @@
-"""Offers a host's pins to the members, and keeps them until the members have them on drives.
+"""Offers a host's pins to the members, and keeps them until the members have them on disk.
 
-Members without drives lose their pins when they restart together. So the host keeps its own, and
-offers them again. Each of its pins is in one of three states:
+Each of its pins is in one of four states:
 
-    single: the members have not taken it, because they are down or full, or still copy it.
-    held: the members have it in memory. The host may release it to make room for a new pin.
-    saved: all its replicas have it on their drives. The host releases it at once.
+    single: no other node has it, because the members are down or full, or still copy it.
+    shared: the members are full, and have given it to a second host.
+    held: one replica has it on disk. The host may release it to make room for a new pin.
+    saved: all its replicas have it on disk. The host releases it at once.
 
-While the host leaves, members forward its single pins to other hosts, and report them as held.
 Unpins do not travel here, but in the members' logs.
 """
 
@@ -47,9 +46,15 @@ class _Pins:
     """A namespace's pins as of their last offer, and when they are offered again."""
 
     single: set[bytes] = field(default_factory=set)
+    shared: set[bytes] = field(default_factory=set)
     held: dict[bytes, PinMark] = field(default_factory=dict)
     repeat_s: float = math.inf
     pause_s: float = _PAUSE_S_MIN
+
+    def discard(self, key: bytes) -> None:
+        self.single.discard(key)
+        self.shared.discard(key)
+        self.held.pop(key, None)
 
     def repeat_within(self, delay_s: float) -> None:
         self.pause_s = _PAUSE_S_MIN
@@ -81,6 +86,7 @@ class PinHandoff:
         self._pin_changes = PinChanges(node.driver)
         self._pins: dict[NamespaceId, _Pins] = {}  # only of namespaces that have some
         self._incarnations: dict[str, int] = {}
+        self._other_hosts: dict[str, int] = {}  # as each member counts them
         self._restarted_s = 0.0  # when it last found that a member has restarted
         self._is_due = asyncio.Event()
         self._next_pass = asyncio.Event()
@@ -88,7 +94,7 @@ class PinHandoff:
 
     @property
     def single_pins(self) -> int:
-        """The pinned blocks that the members have not taken."""
+        """The pinned blocks that no other node has."""
         return sum(len(pins.single) for pins in self._pins.values())
 
     @property
@@ -96,10 +102,16 @@ class PinHandoff:
         """The size of the pins that `make_room` may release."""
         return sum(pin.size_bytes for pins in self._pins.values() for pin in pins.held.values())
 
-    def is_single(self, name: NamespaceId, key: bytes, offered: asyncio.Event) -> bool:
-        """Return whether the members may lack a new pin. `offered` is from `send_new`."""
-        pins = self._pins.get(name, _Pins())
-        return key in pins.single if offered.is_set() else key not in pins.held
+    def is_unwritten(self, name: NamespaceId, key: bytes) -> bool:
+        """Return whether this host has offered a pin, and no member has it on disk."""
+        pins = self._pins.get(name)
+        return pins is not None and (key in pins.single or key in pins.shared)
+
+    def is_new_unwritten(self, name: NamespaceId, key: bytes, offered: asyncio.Event) -> bool:
+        """Return whether the members' disks may lack a new pin. `offered` is from `send_new`."""
+        if offered.is_set():
+            return self.is_unwritten(name, key)
+        return key not in self._pins.get(name, _Pins()).held
 
     def send_new(self) -> asyncio.Event:
         """Return an event that is set once the pins made so far have been offered."""
@@ -113,7 +125,12 @@ class PinHandoff:
         await flushed.wait()
 
     def on_response(self, member: Member, response: host_pb2.SyncResponse) -> None:
-        """Have all pins offered again if a member has restarted."""
+        """Have pins offered again if a member has restarted, or hosts have come or gone."""
+        if self._other_hosts.get(member.name) != response.other_hosts:
+            self._other_hosts[member.name] = response.other_hosts
+            for pins in self._pins.values():
+                if pins.single or pins.shared:
+                    pins.repeat_within(_PAUSE_S_MIN)
         if self._incarnations.get(member.name) != response.answerer.incarnation:
             self._incarnations[member.name] = response.answerer.incarnation
             self._restarted_s = time.monotonic()
@@ -166,7 +183,7 @@ class PinHandoff:
             if flushed is not None:
                 flushed.set()
             if not before and self.single_pins:
-                message = "pins have one copy, as the members are unreachable or full: blocks=%d"
+                message = "pins have one copy, as other nodes are unreachable or full: blocks=%d"
                 _LOG.warning(message, self.single_pins)
 
     async def _offer_new(self) -> None:
@@ -185,7 +202,7 @@ class PinHandoff:
                 self._pins[name].repeat_within(_PAUSE_S_MIN)
         if has_unpins:  # they make room
             for pins in self._pins.values():
-                if pins.single:
+                if pins.single or pins.shared:
                     pins.repeat_within(_PAUSE_S_MIN)
         done.set()
 
@@ -194,7 +211,7 @@ class PinHandoff:
         for name, pins in [item for item in self._pins.items() if item[1].repeat_s <= started_s]:
             if self._is_due.is_set():
                 await self._offer_new()
-            # A restarted member has forgotten its unpins and deletes, and would accept their pins.
+            # A member with a new disk knows no unpins or deletes, and would accept their pins.
             if self._changes.confirmed_s < self._restarted_s:
                 break
             pins.repeat_s = started_s + pins.pause_s
@@ -217,7 +234,7 @@ class PinHandoff:
         """Offer the pins after a serial, or all for 0; return whether any unpin was among them."""
         record = self._driver.namespace(name)
         pins = self._pins.setdefault(name, _Pins())
-        unlisted = set() if after else pins.single | pins.held.keys()
+        unlisted = set() if after else pins.single | pins.shared | pins.held.keys()
         has_unpins, more = False, True
         while more:
             marks, after, more = await self._driver.apply(ListPins(name, None, after))
@@ -225,9 +242,8 @@ class PinHandoff:
             has_unpins |= not all(mark.pinned for mark in marks)
             await self._offer_page(record, pins, marks)
         for key in unlisted:  # its block was dropped
-            pins.single.discard(key)
-            pins.held.pop(key, None)
-        if not pins.single and not pins.held:
+            pins.discard(key)
+        if not (pins.single or pins.shared or pins.held):
             del self._pins[name]
         return has_unpins
 
@@ -236,24 +252,24 @@ class PinHandoff:
     ) -> None:
         for mark in marks:
             if not mark.pinned:
-                pins.single.discard(mark.key)
-                pins.held.pop(mark.key, None)
+                pins.discard(mark.key)
         if not (marks := [mark for mark in marks if mark.pinned]):
             return
         lag_s = time.monotonic() - self._changes.confirmed_s
         lag_ms = max(math.ceil(1000 * lag_s), 0) if math.isfinite(lag_s) else None
         request = await pins_request(self._driver, self._own, record, marks, lag_ms)
         request.context.CopyFrom(self._context)
-        held, saved, ended = await offer_pins(
+        taken, written, saved, ended = await offer_pins(
             request, record, self._control.map, self._channels, self._members.is_reachable
         )
         for mark in marks:
-            pins.single.discard(mark.key)
-            pins.held.pop(mark.key, None)
+            pins.discard(mark.key)
             if mark.key in saved or mark.key in ended:
                 continue
-            if mark.key in held:
+            if mark.key in written:
                 pins.held[mark.key] = mark
+            elif mark.key in taken:
+                pins.shared.add(mark.key)
             else:
                 pins.single.add(mark.key)
         if saved:

@@ -85,7 +85,9 @@ class HostNode(NonVotingNode):
         self._fills = FillSource(node, self._remote.may_send)
         self._drain = HostDrain(node, self._changes, self._pins, self._config.drain_s)
         self._workers += [self._drain.run, self._drain_and_stop]
-        self._status = HostStatus(sources, host, self._changes, self._counters)
+        self._status = HostStatus(
+            sources, host, self._changes, self._counters, self._config.pinned_bytes_max
+        )
         self._map_changed = asyncio.Event()
         tuning = HostTuning(self._driver, self._status.load)
         control.view.watch_policy(TUNING_POLICY, tuning.on_policy)

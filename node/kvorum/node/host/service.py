@@ -95,7 +95,8 @@ class HostBlocks(EventualBlocks):
         for run in await _in_time(search, context):
             response.stats[absent[run.first]].CopyFrom(run.stats[0])
         for block, stat in zip(request.blocks, response.stats, strict=True):
-            stat.single_copy = stat.pinned and block.key not in held
+            is_unwritten = block.key not in held or self._pins.is_unwritten(record.id, block.key)
+            stat.single_copy = stat.pinned and is_unwritten
         if request.before_pin:
             keys = tuple(block.key for block in request.blocks)
             own_bytes, free_bytes = await self._driver.apply(GetPinCost(record.id, keys))
@@ -126,7 +127,7 @@ class HostBlocks(EventualBlocks):
         await wait_for_event(offered, COPY_SHARE * remaining_s())
         response = cache_pb2.PinResponse(answerer=self._node.lifecycle.answerer(), misses=misses)
         for at, (block, miss) in enumerate(zip(request.blocks, misses, strict=True)):
-            if not miss and self._pins.is_single(record.id, block.key, offered):
+            if not miss and self._pins.is_new_unwritten(record.id, block.key, offered):
                 response.single_copy.append(at)
         return response
 
@@ -163,7 +164,7 @@ class HostBlocks(EventualBlocks):
     async def HoldPins(
         self, request: host_pb2.HoldPinsRequest, context: Context
     ) -> host_pb2.HoldPinsResponse:
-        """Keep the pins of a member without drives like this host's."""
+        """Keep the pins that a member forwards from another host like this host's."""
         record = self._peer_record(request, context)
         self._node.lifecycle.require_serving()
         return await hold_pins(request, record, self._driver, self._remote)

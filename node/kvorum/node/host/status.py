@@ -6,7 +6,7 @@ import asyncio
 import copy
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import chain
 from typing import Final
@@ -16,6 +16,7 @@ from kvorum.core.status.disk_status import is_disk_counter
 from kvorum.core.status.host_status import (
     COUNTS,
     LEAVING,
+    PIN_ROOM,
     SIZES,
     USAGE,
     slow_holder_counters,
@@ -64,7 +65,7 @@ HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (
     _metric("copies_total", "Copies from other hosts, including failed ones.", "copies"),
     _metric("failed_copies_total", "Copies that failed or did not fit.", "failed_copies"),
     _metric("stale_locations_total", "Requests to a holder that found nothing.", "stale_locations"),
-    _metric("single_pins", "Pinned blocks that the members have not taken.", "single_pins"),
+    _metric("single_pins", "Pinned blocks that no other node has.", "single_pins"),
     Metric(
         "kvorum_host_slow_holder",
         "gauge",
@@ -88,8 +89,10 @@ class HostStatus(BaseStatus):
         host: host_pb2.Host,
         changes: ChangeFollower,
         counters: Callable[[], Mapping[str, int]],
+        pinned_bytes_max: int,
     ) -> None:
         super().__init__(sources)
+        self._pinned_bytes_max = pinned_bytes_max
         self._changes = changes
         self._other_counters = counters
         self._report = host_pb2.HostReport(
@@ -120,6 +123,7 @@ class HostStatus(BaseStatus):
         counters = self._report.counters
         counters.clear()
         counters.update({name: getattr(status, name) for name in SIZES})
+        counters[PIN_ROOM] = max(self._pinned_bytes_max - status.pinned_bytes, 0)
         counters.update(slow_holder_counters(slow_holders(counts)))
         for name, count in counts.items():
             if name in _REPORTED or is_disk_counter(name):
@@ -188,9 +192,9 @@ class HostStatus(BaseStatus):
             "the host is registering": not self._changes.is_announced,
         }
 
-    def _stop_costs(self) -> Sequence[str]:
+    def _not_safe_to_stop(self) -> tuple[str, ...]:
         if count := self._other_counters()["single_pins"]:
-            return (f"{count} pinned blocks have one copy, as the members are unreachable or full",)
+            return (f"{count} pinned blocks have one copy, as other nodes are unreachable or full",)
         return ()
 
     def _counters(self, status: cluster_pb2.GetNodeStatusResponse) -> Mapping[str, int]:

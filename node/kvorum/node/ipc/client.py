@@ -26,11 +26,13 @@ from kvorum.node.engine.events.blocks import (
     BeginReplica,
     BeginWriteBatch,
     EndRead,
+    Pin,
     ReadBatch,
     ReplicaGrant,
     Snapshot,
     WriteBatch,
 )
+from kvorum.node.engine.events.cluster import FindSavedPins
 from kvorum.node.engine.status import EngineStatus
 from kvorum.node.ipc.calls import AREA_NUMBER, CallInput
 from kvorum.node.ipc.change_messages import BeginCatchUp
@@ -73,7 +75,11 @@ TICK_S: Final = 1.0
 CALL_TICKS: Final = 10
 """Ticks after which an unanswered request fails."""
 
-_UNTIMED: Final = (*LONG_POLLS, BeginCatchUp, FlushCold, PromoteCold, WritePayloads)
+_UNTIMED: Final = (
+    *LONG_POLLS,
+    *(BeginCatchUp, FlushCold, PromoteCold, WritePayloads),
+    *(FindSavedPins, Pin),
+)
 """Requests that take as long as a disk or a sender needs. Only their callers limit that."""
 
 SILENT_TICKS: Final = 20

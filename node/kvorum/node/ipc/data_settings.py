@@ -93,6 +93,11 @@ class DataSettings:
     decode_buffer_bytes: int = 0
     one_sided_transport: str = ""
 
+    @property
+    def copies_only_pins(self) -> bool:
+        """Whether this is a member without drives, which writes pinned blocks to `state_dir`."""
+        return not (self.cold_dirs or self.is_edge or self.is_host)
+
 
 @dataclass(frozen=True, slots=True)
 class Endpoints:

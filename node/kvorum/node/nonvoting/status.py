@@ -70,8 +70,8 @@ class BaseStatus(abc.ABC):
         """Return whether each reason applies for which it serves, but is not ready yet."""
         return {}
 
-    def _stop_costs(self) -> Sequence[str]:
-        """Return a sentence for each thing that a stop may lose."""
+    def _not_safe_to_stop(self) -> tuple[str, ...]:
+        """Return a sentence for each thing that a stop would lose."""
         return ()
 
     @abc.abstractmethod
@@ -96,9 +96,10 @@ class BaseStatus(abc.ABC):
         return self._not_live() or (*filter(failed.get, failed), *self._resources.not_ready())
 
     def checks(self) -> Checks:
-        """Return the health checks. The node has no vote, so it is always safe to stop."""
+        """Return the health checks."""
         steps = self._startup_steps()
-        return Checks(self._not_live(), self.not_serving() or (*filter(steps.get, steps),), ())
+        not_ready = self.not_serving() or (*filter(steps.get, steps),)
+        return Checks(self._not_live(), not_ready, self._not_safe_to_stop())
 
     async def fresh_checks(self) -> Checks:
         """Return `checks`, which is never cached."""
@@ -126,7 +127,6 @@ class BaseStatus(abc.ABC):
             not_live=checks.not_live,
             not_ready=checks.not_ready,
             not_safe_to_stop=checks.not_safe_to_stop,
-            stop_costs=self._stop_costs(),
         )
 
     async def GetNodeStatus(

@@ -104,6 +104,7 @@ class TieringSettings:
     Attributes:
         demote_bytes_max: payload per demotion round of one drive. A slow drive takes less.
         daily_bytes_max: bytes written to all drives in any 24 hours; 0 for no limit.
+        only_pins: whether only pinned blocks have a copy, which is then never evicted.
         period_s: shortest interval between checks for unwritten blocks.
         reads_max: reads per drive beyond which none is started ahead of its reader.
         read_bytes_max: the same in bytes.
@@ -114,6 +115,7 @@ class TieringSettings:
 
     demote_bytes_max: int = setting(256 * _MIB, SIZE, 1)
     daily_bytes_max: int = 0
+    only_pins: bool = False
     period_s: float = setting(0.02, DURATION, above=0, high=60)
     reads_max: int = setting(8, INTEGER, 1)
     read_bytes_max: int = setting(48 * _MIB, SIZE, 1)

@@ -65,6 +65,11 @@ _CHECK_S: Final = 1.0
 _BACKLOG_SHARE_MAX: Final = 0.5
 """With more of the arena unwritten, peers slow their repair, which would be evicted unwritten."""
 _REQUESTED_BYTES: Final = 16 << 20
+_PIN_COUNTERS: Final = (
+    *("restoring", "erase_lag_s", "unwritten_blocks"),
+    *("failed_drives", "records", "file_bytes"),
+)
+"""The status with `only_pins`. It has no capacity, because the node has no drives for a cache."""
 
 
 class ReadThroughDriver(Driver):
@@ -262,7 +267,7 @@ class Tiers:
 
     def status(self) -> dict[str, int]:
         """Return the tiers' gauges and counters by name."""
-        return {
+        status = {
             **self._drives.status(),
             "restoring": int(self._drives.is_restoring),
             "erase_lag_s": math.ceil(self._update_erase_lag()),
@@ -273,6 +278,9 @@ class Tiers:
             **counts_by_name(self.demoter.counters, "demotion_"),
             **({} if self._remote is None else counts_by_name(self._remote.counters, "remote_")),
         }
+        if self._settings.only_pins:
+            return {name: status.get(name, 0) for name in _PIN_COUNTERS}
+        return status
 
     async def finish_writes(self) -> Unwritten:
         """Demote the remaining blocks for up to `drain_s`, and then no more; return the rest."""
@@ -321,7 +329,8 @@ class Tiers:
 
     async def _run(self) -> None:
         while not self._closing.is_set():
-            self._driver.apply(SetColdCapacity(self._drives.capacity_bytes))
+            if not self._settings.only_pins:  # a quota never displaces a pin
+                self._driver.apply(SetColdCapacity(self._drives.capacity_bytes))
             self._update_erase_lag()
             await self._restore_known()
             try:

@@ -20,19 +20,19 @@ from tests.unit.node.engine.steps import put
 from tests.unit.node.member.replication.test_pins import DIGEST, Node
 
 MEMBER = Member("a0", "a", 0, "127.0.0.1:1")
-MAP = ClusterMap("test", 1, (MEMBER,), SlotMap.even(1))
+ABSENT = Member("b0", "b", 0, "127.0.0.1:2")
 WORDS = {key_of(word): word for word in ("a", "ab", "abc", "x", "xy", "p", "pq")}
-ON_HOSTS = Policy(replicas=1, on_hosts=True)
+ON_HOSTS = Policy(replicas=2, on_hosts=True)
 RECORD = record("chat", policy=ON_HOSTS, revision=2)
 SPACE = RECORD.id
 
 
 class Holder(Node):
-    """It is its own driver and `RemoteBlocks`. With `has_drives`, it saves each pin at once."""
+    """It is its own driver and `RemoteBlocks`. If its disk works, it saves a pin at once."""
 
-    def __init__(self, *, has_drives=False, **limit):
+    def __init__(self, *, disk_works=True, **limit):
         super().__init__(**limit)
-        self.has_drives, self.copied = has_drives, []
+        self.disk_works, self.copied = disk_works, []
         self.requests = Counter()
         self.handle(ApplyNamespace(RECORD))
 
@@ -48,7 +48,7 @@ class Holder(Node):
 
     async def apply(self, event):
         self.requests[type(event)] += 1
-        if self.has_drives and isinstance(event, FindSavedPins):
+        if self.disk_works and isinstance(event, FindSavedPins):
             known = self.namespace(event.namespace)
             stats = await self.describe_own(known, [mark.key for mark in event.marks], 0)
             return [at for at, stat in enumerate(stats) if stat.pinned]
@@ -69,25 +69,28 @@ class Holder(Node):
         with mock.patch.object(pins, "remaining_s", return_value=8.0):
             name = NamespaceId(request.blocks.tenant, request.blocks.namespace)
             self.handle(ApplyNamespace(record(name.name, policy=ON_HOSTS)))
-            return await pins.hold_pins(request, self.namespace(name), self, self)
+            response = await pins.hold_pins(request, self.namespace(name), self, self)
+            await pins.save_pins(request, self.namespace(name), self, response)
+            return response
 
     def stub(self):
         return SimpleNamespace(call=self.hold, host=SimpleNamespace(HoldPins=None))
 
 
 class Site:
-    """A host and its one member."""
+    """A host and a member. The host keeps its pins while a second member is down."""
 
-    def __init__(self, host, member):
+    def __init__(self, host, member, *, is_degraded=True):
+        members = (MEMBER, ABSENT) if is_degraded else (MEMBER,)
         self.host, self.member, self.incarnation = host, member, 0
         self.changes = SimpleNamespace(confirmed_s=0.0)
         identity = SimpleNamespace(map_digest=b"")
         self.handoff = PinHandoff(
             host_pb2.Host(name="gpu", incarnation=1),
             SimpleNamespace(driver=host, lifecycle=SimpleNamespace(identity=identity)),
-            SimpleNamespace(map=MAP),
+            SimpleNamespace(map=ClusterMap("test", 1, members, SlotMap.even(1))),
             SimpleNamespace(peer=lambda _: self.member.stub()),
-            SimpleNamespace(is_reachable=lambda _: self.member is not None),
+            SimpleNamespace(is_reachable=lambda one: one is MEMBER and self.member is not None),
             self.changes,
         )
 

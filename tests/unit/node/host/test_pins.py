@@ -12,14 +12,14 @@ from tests.unit.node.host.pin_holders import DIGEST, ON_HOSTS, SPACE, Holder, Si
 
 
 @timed
-async def test_a_host_keeps_a_pin_until_the_member_has_it_on_a_drive():
-    site = Site(Holder(), Holder())
+async def test_a_host_keeps_a_pin_until_the_member_has_it_on_disk():
+    site = Site(Holder(), Holder(disk_works=False), is_degraded=False)
     async with running(site.handoff):
         await site.pin("abc")
         await asyncio.sleep(3 * OFFER_S_MAX)
         assert (site.host.shows("abc"), site.member.shows("abc")) == ("PPP", "PPP")
-        assert (site.handoff.single_pins, site.member.copied) == (0, ["a", "ab", "abc"])
-        site.member.has_drives = True
+        assert (site.handoff.single_pins, site.member.copied) == (3, ["a", "ab", "abc"])
+        site.member.disk_works = True
         await asyncio.sleep(OFFER_S_MAX + 2)
         assert (site.host.shows("abc"), site.member.shows("abc")) == ("bbb", "PPP")
 
@@ -130,7 +130,7 @@ def offers_to(site, delay_s=0.0):
 
 @timed
 async def test_only_changed_namespaces_are_listed():
-    site = Site(Holder(), Holder(has_drives=True))
+    site = Site(Holder(), Holder(), is_degraded=False)
     for number in range(4):
         site.host.handle(ApplyNamespace(record(f"empty-{number}", policy=ON_HOSTS)))
         site.host.pin_in(f"saved-{number}")

@@ -51,6 +51,7 @@ class FakeShard:
         self.refill = Refill(
             config, self.map_store, self.driver, self, self.lifecycle, self.membership
         )
+        self.lifecycle.restoring = False
         self.barrier = StallBarrier(PEERS, self.driver, self.membership, self._delivery_status)
         self.rules = Eligibility(self, self.membership, self.absences, self.refill, self.barrier)
 

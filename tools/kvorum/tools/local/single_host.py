@@ -224,7 +224,7 @@ class SingleHost:
         if url:
             lines.append(f"status page: {url}")
         if not host.cold_dirs:
-            lines.append("KV and pins do not survive a restart: add --drive or --disk")
+            lines.append("only pinned KV survives a restart: add --drive or --disk")
         if port != LOCAL_PORT:
             lines += ["engines and commands need:", f"  export KVORUM_ENDPOINTS={member.address}"]
         lines += [

@@ -12,12 +12,12 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 from kvorum.core import limits
-from kvorum.core.errors import DrainingError, KvorumError, UnavailableError
+from kvorum.core.errors import KvorumError
 from kvorum.core.validation import check_count
 from kvorum.node.control.blocks.eventual import COPY_SHARE
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.copies.fills import FILL_S_MAX
-from kvorum.node.control.holders.peers import blocks_message, is_host
+from kvorum.node.control.holders.peers import blocks_message
 from kvorum.node.control.holders.remote_blocks import RemoteBlocks
 from kvorum.node.control.rpc.interceptor import remaining_s
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, host_leases_ms
@@ -29,7 +29,6 @@ from kvorum.node.engine.events.cluster import (
     ListPrefixes,
     MergePins,
     PinMark,
-    PinResults,
 )
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.placement.topology import ClusterMap, Member
@@ -46,12 +45,14 @@ class Offered(NamedTuple):
     """What the members did with some pins, by key.
 
     Attributes:
-        held: all replicas that serve hold them, and at least one does.
-        saved: all replicas have them on their drives.
+        taken: a member has not refused them: it has them itself, or has given them to a host.
+        written: a replica has them on disk.
+        saved: all replicas have them on disk.
         ended: a replica knows of their end, at this HLC timestamp.
     """
 
-    held: set[bytes]
+    taken: set[bytes]
+    written: set[bytes]
     saved: set[bytes]
     ended: dict[bytes, int]
 
@@ -129,7 +130,7 @@ async def offer_pins(
     for slot in {mark.slot for mark in request.marks}:
         for member in filter(is_reachable, replicas_of(cluster_map, record, slot)):
             slots[member].add(slot)
-    offered, refused = set[bytes](), set[bytes]()
+    taken = set[bytes]()
     drives, ended = Counter[bytes](), dict[bytes, int]()
 
     async def offer(member: Member) -> None:
@@ -138,11 +139,9 @@ async def offer_pins(
             response = await peer.call(peer.host.HoldPins, part, FILL_S_MAX)
         except KvorumError as error:
             _LOG.debug("cannot pass pins on: node=%s: %s", member.name, error)
-            if not isinstance(error, UnavailableError | DrainingError):
-                refused.update(mark.key for mark in part.marks)
             return
-        offered.update(mark.key for mark in part.marks)
-        refused.update(part.marks[at].key for at in response.refused)
+        refused = set(response.refused)
+        taken.update(mark.key for at, mark in enumerate(part.marks) if at not in refused)
         drives.update(part.marks[at].key for at in response.saved)
         ended.update({part.marks[at].key: clock for at, clock in response.ended.items()})
 
@@ -159,7 +158,7 @@ async def offer_pins(
         for mark in request.marks
         if drives[mark.key] == len(replicas_of(cluster_map, record, mark.slot))
     }
-    return Offered(offered - refused - ended.keys(), saved, ended)
+    return Offered(taken, set(drives), saved, ended)
 
 
 def _part_of(request: host_pb2.HoldPinsRequest, slots: Collection[int]) -> host_pb2.HoldPinsRequest:
@@ -192,14 +191,8 @@ async def hold_pins(
     """Take another node's pins. They go first, so that each copy is pinned as it arrives."""
     check_count(request.marks, PINS_MAX, "marks")
     check_count(request.blocks.blocks, limits.LOOKUP_BLOCKS_MAX, "blocks", low=0)
-    # A mark with the size 0 would request no copy.
-    marks = tuple(
-        PinMark(one.key, one.slot, one.clock, True, max(one.size_bytes, 1), one.ttl_ms)
-        for one in request.marks
-    )
+    marks = _marks_of(request)
     found = await driver.apply(MergePins(record.id, record.created, marks, _lag_ms(request)))
-    if not is_host(request.host):
-        found = await _undo_handoffs(driver, record, marks, found)
     if found.lacking:
         room_bytes = await driver.apply(GetPinRoom(record.id))
         slots = _blocks_to_copy(request.blocks, [marks[at] for at in found.lacking], room_bytes)
@@ -208,28 +201,29 @@ async def hold_pins(
                 await remote.copy(record, slots, request.host)
     stats = await remote.describe_own(record, [mark.key for mark in marks], 0)
     refused = [at for at, stat in enumerate(stats) if not stat.pinned and at not in found.unpinned]
-    response = host_pb2.HoldPinsResponse(refused=refused, ended=found.unpinned)
-    with contextlib.suppress(KvorumError):  # with a failing disk, they are held in memory
-        response.saved.extend(await driver.apply(FindSavedPins(record.id, marks)))
-    return response
+    return host_pb2.HoldPinsResponse(refused=refused, ended=found.unpinned)
 
 
-async def _undo_handoffs(
-    driver: EngineClient, record: NamespaceRecord, marks: tuple[PinMark, ...], found: PinResults
-) -> PinResults:
-    """Take back the pins that this host has passed to the members while it ran 0.6.0.
+async def save_pins(
+    request: host_pb2.HoldPinsRequest,
+    record: NamespaceRecord,
+    driver: EngineClient,
+    response: host_pb2.HoldPinsResponse,
+) -> None:
+    """Wait until a member has written the pins of `hold_pins`, and refuse those that it has not."""
+    event = FindSavedPins(record.id, _marks_of(request), COPY_SHARE * remaining_s())
+    with contextlib.suppress(KvorumError):  # with a failing disk, none is saved
+        response.saved.extend(await driver.apply(event))
+    settled = {*response.saved, *response.ended}
+    response.refused[:] = [at for at in range(len(request.marks)) if at not in settled]
 
-    It has recorded an unpin with each pin's own timestamp. A client's unpin has a later one, so it
-    still wins over a pin that is one tick later.
-    """
-    passed = {at for at, clock in found.unpinned.items() if clock == marks[at].clock}
-    if not passed:
-        return found
-    renewed = tuple(
-        mark._replace(clock=mark.clock + 1) if at in passed else mark
-        for at, mark in enumerate(marks)
+
+def _marks_of(request: host_pb2.HoldPinsRequest) -> tuple[PinMark, ...]:
+    # A mark with the size 0 would request no copy.
+    return tuple(
+        PinMark(one.key, one.slot, one.clock, True, max(one.size_bytes, 1), one.ttl_ms)
+        for one in request.marks
     )
-    return await driver.apply(MergePins(record.id, record.created, renewed))
 
 
 def _blocks_to_copy(

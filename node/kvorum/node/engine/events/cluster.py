@@ -249,10 +249,14 @@ class MergePins(Event[PinResults]):
 
 @dataclass(frozen=True, slots=True)
 class FindSavedPins(Event["list[int]"]):
-    """Return the positions of those pins that the cold tier would restore after a restart."""
+    """Return the positions of those pins that the cold tier would restore after a restart.
+
+    The data process first waits up to `wait_s` for the blocks that are not written yet.
+    """
 
     namespace: NamespaceId
     marks: tuple[PinMark, ...]
+    wait_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,6 +63,7 @@ class BeginDemote(Event[DemotionBatch]):
         block_bytes_max: larger blocks are skipped; 0 for no limit.
         is_final: whether the node is stopping, so that recently used blocks come first.
         recoding: namespaces whose new blocks are skipped until they are recoded, for a while.
+        only_pinned: whether to take only pinned blocks and their ancestors.
     """
 
     bytes_max: int
@@ -71,6 +72,7 @@ class BeginDemote(Event[DemotionBatch]):
     block_bytes_max: int = 0
     is_final: bool = False
     recoding: Collection[NamespaceId] = ()
+    only_pinned: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,6 +271,13 @@ class ListInUse(Event[list[int]]):
     since_ms: int | None
     handles: Sequence[int] | None = None
     blocks_max: int = 262_144
+
+
+@dataclass(frozen=True, slots=True)
+class ListUnpinnedCopies(Event[list[int]]):
+    """List the copies of blocks that are neither pinned nor ancestors of a pinned one."""
+
+    blocks_max: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,12 +38,13 @@ _IGNORED: Final = CANDIDATE | OVERWRITE | LOCATED | LINKED | DISPLACED | NO_RECO
 class Evictor:
     """Chooses the blocks; `BlockStore` removes them."""
 
-    def __init__(self, context: EngineContext, store: BlockStore) -> None:
+    def __init__(self, context: EngineContext, store: BlockStore, *, may_spill: bool) -> None:
         self._rows = context.rows
         self._parts = context.parts
         self._counters = context.counters
         self._clock = context.clock
         self._store = store
+        self._may_spill = may_spill
         self._scan_at_ms = 0
 
     def recycle(self, victim: int, size: int, count_max: int) -> list[int]:
@@ -108,7 +109,7 @@ class Evictor:
         whether there was such a block.
         """
         table = self._rows
-        if len(self._store.copies) == self._store.copies.cold_blocks:
+        if not self._may_spill or len(self._store.copies) == self._store.copies.cold_blocks:
             return False
         rows = np.flatnonzero(table.all_flags & (COLD | HAS_COPY) == HAS_COPY)
         rows = rows[(table.all_readers[rows] == 0) & (table.all_pins[rows] == 0)]

@@ -38,6 +38,7 @@ from kvorum.node.engine.index.table import (
     TRACKED,
     BlockTable,
 )
+from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.timers import RowTimerHeap
 
 _END: Final = 1 << 32
@@ -138,13 +139,16 @@ class Retention:
 
     Attributes:
         pinned_bytes: arena bytes of pinned blocks and their ancestors.
+        pinned_blocks: their number, with those that are only on disk.
         pin_index_bytes: index memory of the pins.
+        copies_only_pins: see `EngineSettings`. A copy then never stands in for a leased block,
+            because clients map those.
         on_unpin: called with each row that loses its pin, for whatever reason.
         orphans: number of candidates that no lookup can reach.
     """
 
     def __init__(
-        self, context: EngineContext, policy: EvictionPolicy, pinned_bytes_max: int
+        self, context: EngineContext, policy: EvictionPolicy, settings: EngineSettings
     ) -> None:
         self._rows = context.rows
         self._parts = context.parts
@@ -153,13 +157,15 @@ class Retention:
         self._adaptive_ttl = context.adaptive_ttl
         self._counters = context.counters
         self.policy = policy
-        self._pinned_bytes_max = pinned_bytes_max
+        self._pinned_bytes_max = settings.pinned_bytes_max
+        self.copies_only_pins = settings.copies_only_pins
         self.leases = Leases(context.rows, context.clock)
         self.links = SegmentLinks(context.rows, policy, self.hold, self.release)
         self._parked = RowTimerHeap()
         self._with_orphans: dict[int, Namespace] = {}
         self.orphans = 0
         self.pinned_bytes = 0
+        self.pinned_blocks = 0
         self.pin_index_bytes = 0
         self.on_unpin: Callable[[int], None] = lambda _: None
 
@@ -417,7 +423,9 @@ class Retention:
     def _is_unused(self, row: int) -> bool:
         if self._rows.readers[row]:
             return False
-        return self.leases.is_over(row) or bool(self._rows.flags[row] & HAS_COPY)
+        if self.leases.is_over(row):
+            return True
+        return bool(self._rows.flags[row] & HAS_COPY) and not self.copies_only_pins
 
     def _orphan_victims(self, namespace: Namespace | None) -> Iterator[int]:
         for one in tuple(self._with_orphans.values()) if namespace is None else (namespace,):
@@ -563,4 +571,5 @@ class Retention:
             if was_pinned != (rows.pins[one] > 0):
                 arena_bytes = self._parts.arena_bytes(rows.run[one])
                 self.pinned_bytes += arena_bytes if rows.pins[one] else -arena_bytes
+                self.pinned_blocks += 1 if rows.pins[one] else -1
                 self.refresh(one)

@@ -28,7 +28,7 @@ from kvorum.node.engine.events.load import GetPinnedBytes
 from kvorum.node.engine.handlers.validation import check_keys
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.pins import RestorePins
-from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE
+from kvorum.node.engine.index.table import COLD, LIVE
 from kvorum.node.engine.memory.quotas import Quota
 from kvorum.node.engine.state import State
 
@@ -112,7 +112,7 @@ class PinHandler:
             at
             for at, mark in enumerate(event.marks)
             if self._pins.held_at(namespace, mark.key) >= mark.clock > 0
-            and all(table.flags[row] & HAS_COPY for row in table.ancestry(namespace.rows[mark.key]))
+            and table.is_written(namespace.rows[mark.key])
         ]
 
     def release(self, event: ReleasePins) -> None:

@@ -16,6 +16,7 @@ from kvorum.node.engine.events.tiers import (
     DemotionBatch,
     ForgetCold,
     ListInUse,
+    ListUnpinnedCopies,
     MarkInUse,
     SetCold,
 )
@@ -120,6 +121,15 @@ class ColdTierHandler:
         used_ms = self._retention.last_use_ms(rows)
         order = np.lexsort((table.all_index[rows], -used_ms))[: event.blocks_max]
         return list(map(self._copies.handle, rows[order].tolist()))
+
+    def list_unpinned(self, event: ListUnpinnedCopies) -> list[int]:
+        """Return handles of blocks that no pin protects."""
+        if not len(self._copies):
+            return []
+        table = self._rows
+        has_copy = table.all_flags & (LIVE | HAS_COPY) == LIVE | HAS_COPY
+        rows = np.flatnonzero(has_copy & (table.all_pins == 0))
+        return list(map(self._copies.handle, rows[: event.blocks_max].tolist()))
 
     def mark_in_use(self, event: MarkInUse) -> list[tuple[NamespaceId, bytes, int]]:
         """Count a hit for each known copy."""

@@ -124,7 +124,7 @@ class PinTable:
         self._expiries_max = _SLACK
         self._serials = itertools.count(1)
         self._changes: defaultdict[int, dict[bytes, SavedMark]] | None = None
-        self.on_change: Callable[[], None] = lambda: None
+        self.listeners: list[Callable[[], None]] = []
         retention.on_unpin = lambda row: self._remove(self._rows.ns_id[row], self._rows.key[row])
 
     def end_of(self, ttl_ms: int) -> int:
@@ -245,7 +245,8 @@ class PinTable:
             state = MarkState.PINNED if known.pinned else MarkState.UNPINNED
         saved = SavedMark(mark.key, mark.slot, mark.clock, state, mark.ends_ms)
         self._changes[number][mark.key] = saved
-        self.on_change()
+        for listener in self.listeners:
+            listener()
 
     def arrived(self, namespace: Namespace, row: int) -> None:
         """Apply the pins that wait for a new copy, or for the orphans that it made reachable."""

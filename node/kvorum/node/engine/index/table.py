@@ -269,6 +269,10 @@ class BlockTable(ColumnTable):
                 child = self.next[child]
         return found
 
+    def is_written(self, row: int) -> bool:
+        """Return whether a block and its ancestors have cold copies."""
+        return all(self.flags[one] & HAS_COPY for one in self.ancestry(row))
+
     def ancestry(self, row: int) -> Iterator[int]:
         """Yield a block and its visible ancestors in the segment."""
         while row != NO_ROW:

@@ -99,7 +99,7 @@ class Reservations:
         self._store = store
         self._sweeper = sweeper
         self._compactor = Compactor(context, retention)
-        self._evictor = Evictor(context, store)
+        self._evictor = Evictor(context, store, may_spill=not retention.copies_only_pins)
         self._stamp = 0
         self._evicted = 0
         self.quotas = Quotas(context.namespaces, settings.capacity_bytes)

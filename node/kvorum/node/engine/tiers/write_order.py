@@ -48,13 +48,18 @@ class WriteOrder:
     def rows(self, event: BeginDemote) -> Iterator[int]:
         """Yield the blocks to write, each after its parent."""
         table = self._rows
-        backlog = self._unwritten(self._scan(is_forced=event.is_final))
+        if event.only_pinned:
+            backlog = self._unwritten(np.flatnonzero(table.all_pins))
+        else:
+            backlog = self._unwritten(self._scan(is_forced=event.is_final))
         for first in self._frontier(backlog, event):
             if self._namespaces.numbered(table.ns_id[first]).deleted:
                 continue
             stack = [first]
             while stack:
                 row = stack.pop()
+                if event.only_pinned and not table.pins[row]:
+                    continue
                 if event.recoding and self._are_waiting(np.array([row]), event)[0]:
                     continue
                 if self._is_wanted(row, event.block_bytes_max):

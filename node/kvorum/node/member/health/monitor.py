@@ -96,7 +96,6 @@ class HealthMonitor:
             channels,
             node.lifecycle,
             node.membership,
-            has_disk=bool(config.cold_dir),
         )
         node.lifecycle.current_ms = self._missed_changes.current_ms
         self.barrier = StallBarrier(

@@ -38,7 +38,7 @@ def _block_costs(
             yield f"the disk will not keep {blocks} blocks, because cold_daily_max is used up"
         return
     if not has_peers:
-        if total := sum(used.values()):
+        if total := max(sum(used.values()) - status.pinned_bytes, 0):
             yield f"{_size(total)} will be lost; {_HINT}"
         return
     if local:

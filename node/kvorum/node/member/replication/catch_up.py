@@ -2,7 +2,7 @@
 
 The drives are restored only after that. From then on, the replication streams deliver the changes,
 and a poll only advances each peer's cursor. The peer's logs are read again if it has restarted or
-dropped entries from its queue. A member without a disk reads only deletes, from its start on.
+dropped entries from its queue.
 """
 
 from __future__ import annotations
@@ -67,10 +67,7 @@ class CatchUp:
         channels: PeerChannels,
         lifecycle: Lifecycle,
         membership: Membership,
-        *,
-        has_disk: bool,
     ) -> None:
-        self._has_disk = has_disk
         self._peers = peers
         self._driver = driver
         self._channels = channels
@@ -78,9 +75,9 @@ class CatchUp:
         self._membership = membership
         self._cursors: dict[str, int] = {}
         self._sources = {peer.name: _Source() for peer in peers}
-        self._current_ms = 0 if has_disk else lifecycle.started_ms
+        self._current_ms = 0
         self._progress_ms = 0
-        self._is_starting = has_disk
+        self._is_starting = True
 
     def current_ms(self) -> int:
         """Return the time up to which this node has applied all deletes; 0 if that is unknown."""
@@ -93,8 +90,6 @@ class CatchUp:
         async with asyncio.TaskGroup() as group:
             for peer in self._peers:
                 group.create_task(self._follow(peer), name=f"changes of {peer.name}")
-            if not self._has_disk:
-                return
             while not self._may_restore():  # noqa: ASYNC110  # it also depends on the time
                 await asyncio.sleep(_RETRY_S)
             self._is_starting = False
@@ -159,7 +154,7 @@ class CatchUp:
         status = await self.delivery_status(peer, CALL_S)
         time_ms = status.delivered_ms
         if source.read_at is None or _version(source.read_at) != _version(status):
-            await self._read_logs(peer, source, status, sent_ms)
+            await self._read_logs(peer, source, status)
             source.read_at, time_ms = status, status.now_ms
         source.connected = status.connected
         if time_ms > _MARGIN_MS:
@@ -168,22 +163,17 @@ class CatchUp:
             source.applied_ms = sent_ms - (status.now_ms - cursor_ms)
 
     async def _read_logs(
-        self,
-        peer: Member,
-        source: _Source,
-        status: node_health_pb2.ListChangesResponse,
-        sent_ms: int,
+        self, peer: Member, source: _Source, status: node_health_pb2.ListChangesResponse
     ) -> None:
         started_ms = self._lifecycle.started_ms
-        first_ms = 0 if self._has_disk else status.now_ms - (sent_ms - started_ms) - _MARGIN_MS
-        since_ms = self._cursors.get(peer.name, max(first_ms, 0))
+        since_ms = self._cursors.get(peer.name, 0)
         if since_ms > status.now_ms:  # its clock was set back
             since_ms = 0
         has_missed = self._has_missed(source, status)
         current_ms = max(self._current_ms, source.applied_ms)
         if has_missed:  # the restore filter has covered the time before the start
             current_ms = max(current_ms, started_ms)
-        for kind in ChangeKind if self._has_disk else (ChangeKind.DELETE,):
+        for kind in ChangeKind:
             async for records in self._pages(peer, kind, since_ms):
                 lag_ms = self._driver.clock.now_ms() - current_ms if current_ms else None
                 await self._driver.apply(ApplyChanges(kind, records, lag_ms, has_missed))

@@ -345,7 +345,7 @@ class Refill:
         self._lifecycle = lifecycle
         self._membership = membership
         self._progress_ms: dict[str, int] = {}
-        lifecycle.restoring = bool(config.cold_dir)
+        lifecycle.restoring = True
 
     async def watch_disk(self) -> None:
         """Clear `Lifecycle.restoring` once the disk's blocks are in the index."""

@@ -39,7 +39,7 @@ class ZoneCopies:
         self._driver = driver
         self._replicator = replicator
         self._prices = prices
-        self._budget = CopyBudget(config.pinned_max or config.capacity_bytes // 2)
+        self._budget = CopyBudget(config.pinned_bytes_max)
         self._copied_bytes = 0
         self._refused_pins = 0
         # At the last complete offer to a peer: its incarnation, and the lookup hits here.

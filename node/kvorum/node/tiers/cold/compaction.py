@@ -105,12 +105,12 @@ class Compactor:
         self._retention.remove_if_empty(segment.number)
         return copied
 
-    async def reclaim(self, in_use: InUse, now_ms: int) -> None:
+    async def reclaim(self, in_use: InUse | None, now_ms: int) -> None:
         """Evict the oldest files until the next writes fit, but keep the blocks that are in use.
 
         These are the blocks that were used in the newer half of the time that the drive covers.
         A file in which they take more than half is spared, and otherwise they are copied. So a
-        block is written at most twice on average.
+        block is written at most twice on average. Without `in_use`, it evicts nothing.
         """
         if not self.is_full:
             return
@@ -118,7 +118,8 @@ class Compactor:
         try:
             async with self._moving:
                 await self._compact_until_room()
-                await self._evict_until_room(in_use, now_ms)
+                if in_use is not None:
+                    await self._evict_until_room(in_use, now_ms)
         finally:
             self._is_urgent = False
 

@@ -5,12 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
+from kvorum.core import error_fields
 from kvorum.core.config.codec_policy import CodecPolicy
-from kvorum.core.errors import ChecksumError, KvorumError
+from kvorum.core.errors import (
+    ChecksumError,
+    DeadlineError,
+    KvorumError,
+    OverloadedError,
+    UnavailableError,
+)
 from kvorum.core.status.disk_status import FLUSH_PROGRESS, Unwritten
 from kvorum.node.engine.events.base import Extent, NamespaceId, ReplicaBlock
 from kvorum.node.engine.events.blocks import CorruptPart, EndRead
@@ -19,7 +26,9 @@ from kvorum.node.engine.events.tiers import (
     DemoteBlocks,
     Demotion,
     DemotionBatch,
+    ForgetCold,
     ListInUse,
+    ListUnpinnedCopies,
     SetCold,
 )
 from kvorum.node.runtime.driver import Driver
@@ -45,6 +54,8 @@ _PROGRESS_S: Final = 2.0
 _TICK_S: Final = 0.001
 """Resolution of the event loop's clock."""
 _ROUND_BLOCKS: Final = 256
+_DROP_BLOCKS: Final = 4_096
+"""Copies of unpinned blocks that are dropped at once."""
 _ROUND_BYTES: Final = 64 << 20
 _ROUND_S: Final = 0.5
 """A round exceeds `_ROUND_BYTES` only if it ends within this time, as stores may wait for it."""
@@ -118,6 +129,8 @@ class Demoter:
         self._poller: asyncio.Task[None] | None = None
         self._round_ended: asyncio.Future[bool] | None = None
         self._is_final = False
+        self._pin_waiters = 0
+        self._may_have_unpinned = settings.only_pins
         self._closing = asyncio.Event()
         self._changed = asyncio.Event()
 
@@ -134,7 +147,10 @@ class Demoter:
     def start(self) -> None:
         """Start to look for unwritten blocks."""
         self._poller = asyncio.get_running_loop().create_task(self._poll(), name="cold-demotion")
-        self._driver.engine.watch_keys(lambda *_: self.wake())
+        if self._settings.only_pins:
+            self._driver.engine.watch_pins(self._on_pin_change)
+        else:
+            self._driver.engine.watch_keys(lambda *_: self.wake())
 
     def wake(self) -> None:
         """Look for unwritten blocks soon, because a block has arrived or has lost its copy."""
@@ -151,6 +167,66 @@ class Demoter:
         if self._round_ended is None:
             self._round_ended = asyncio.get_running_loop().create_future()
         return self._round_ended
+
+    async def write_pins(self, name: NamespaceId, keys: Sequence[bytes], timeout_s: float) -> None:
+        """Wait until those of some blocks that are pinned have a copy, as their ancestors do.
+
+        Raises:
+            DeadlineError: the drives are too slow.
+            OverloadedError: they have no room.
+            UnavailableError: none works.
+        """
+        is_unwritten = partial(self._driver.engine.has_unwritten_pin, name, keys)
+        self._pin_waiters += 1
+        try:
+            async with asyncio.timeout(timeout_s):
+                # A round that has begun before the pin may find nothing, and be the last.
+                for _ in range(2):
+                    while is_unwritten() and (ended := self.next_round()) is not None:
+                        if not await asyncio.shield(ended):
+                            break
+        except TimeoutError:
+            raise DeadlineError("timed out writing pinned blocks", field=self._field) from None
+        finally:
+            self._pin_waiters -= 1
+        if is_unwritten():
+            raise self.pin_error()
+
+    @property
+    def pin_room_bytes(self) -> int:
+        """What can still be pinned without displacing the copy of another pin."""
+        return max(self._drives.pin_capacity_bytes - self._driver.engine.pinned_disk_bytes, 0)
+
+    def pin_error(self) -> KvorumError:
+        """Return the error for a pin that cannot be written."""
+        if all(drive.health.fault is not None for drive in self._drives.all):
+            return UnavailableError("cannot write pinned blocks: disk failure", field=self._field)
+        return OverloadedError(
+            "the disk has no room for more pinned blocks",
+            field=error_fields.PINNED_MAX,
+            limit=f"{self._drives.pin_capacity_bytes} bytes",
+            hint=f"unpin blocks, or give the members' `{self._field}` more space",
+        )
+
+    @property
+    def _field(self) -> str:
+        return "state_dir" if self._settings.only_pins else "cold_dir"
+
+    def _on_pin_change(self) -> None:
+        self._may_have_unpinned = True
+        self.wake()
+
+    def _drop_unpinned(self) -> None:
+        """Drop the copies that no pin needs. Before the restore has ended, that is unknown."""
+        if not self._may_have_unpinned or not self.knows_use:
+            return
+        handles = self._driver.apply(ListUnpinnedCopies(_DROP_BLOCKS))
+        for handle in handles:
+            self._drives.drop(handle)
+        self._driver.apply(ForgetCold(handles))
+        self._may_have_unpinned = len(handles) == _DROP_BLOCKS
+        if self._may_have_unpinned:
+            self.wake()
 
     async def flush(self, timeout_s: float) -> Unwritten:
         """Write the remaining blocks for up to `timeout_s`, those in use first.
@@ -227,7 +303,8 @@ class Demoter:
         if self._closing.is_set():
             return
         loop = asyncio.get_running_loop()
-        has_backlog = self._driver.engine.unwritten_blocks > 0
+        self._drop_unpinned()
+        has_backlog = self._driver.engine.unwritten_blocks > 0 or self._may_have_unpinned
         writable = self._drives.writable(loop.time()) if has_backlog else []
         for drive in self._drives.working:
             if drive not in self._writers and (drive in writable or self._must_evict(drive)):
@@ -255,20 +332,9 @@ class Demoter:
     async def _round(self, drive: Drive) -> bool:
         """Copy the next blocks of a drive's slots; return whether there were any."""
         if self._must_evict(drive):
-            await drive.store.reclaim(partial(self._in_use, drive))
-        budget_bytes = self._budget_bytes()
-        slots = self._drives.slots_of(drive, asyncio.get_running_loop().time())
-        if budget_bytes <= 0 or slots is None:
-            return False
-        if drive.store.is_full and not (self.knows_use or self._is_final):
-            return False
-        share = self._driver.engine.settings.capacity_bytes // _ARENA_SHARES // self._drives.usable
-        timely_bytes = max(drive.written_bytes_s * _ROUND_S, _ROUND_BYTES)
-        size = int(min(self._settings.demote_bytes_max, timely_bytes, share, budget_bytes))
-        size = min(size, drive.store.space.segment_bytes)  # which `reclaim` keeps free
-        largest = drive.store.block_bytes_max
-        event = BeginDemote(size, _ROUND_BLOCKS, slots, largest, self._is_final, self._awaited())
-        batch = self._driver.apply(event)
+            in_use = None if self._settings.only_pins else partial(self._in_use, drive)
+            await drive.store.reclaim(in_use)
+        batch = self._begin(drive)
         if not batch.grant_id:
             return False
         loop, counters = asyncio.get_running_loop(), drive.store.counters
@@ -278,6 +344,32 @@ class Demoter:
         drive.written_bytes_s = (counters.device_bytes - before_bytes) / elapsed_s
         self._end_round(has_copied=True)
         return True
+
+    def _begin(self, drive: Drive) -> DemotionBatch:
+        """Open a read of the next blocks of a drive's slots."""
+        store, only_pins = drive.store, self._settings.only_pins
+        batch = DemotionBatch(0, ())
+        slots = self._drives.slots_of(drive, asyncio.get_running_loop().time())
+        may_evict = not only_pins and (self.knows_use or self._is_final)
+        if slots is None or (store.is_full and not may_evict):
+            return batch
+        share = self._driver.engine.settings.capacity_bytes // _ARENA_SHARES // self._drives.usable
+        timely_bytes = max(drive.written_bytes_s * _ROUND_S, _ROUND_BYTES)
+        size = int(min(self._settings.demote_bytes_max, timely_bytes, share))
+        size = min(size, store.space.segment_bytes)  # which `reclaim` keeps free
+        largest = store.block_bytes_max
+        if only_pins:  # the store would evict a file for a block that exceeds its limit
+            free_bytes = store.space.limit_bytes - store.catalog.file_bytes
+            largest = min(largest, free_bytes * 3 // 4)
+        event = BeginDemote(size, _ROUND_BLOCKS, slots, largest, self._is_final)
+        # A pin that a caller waits for may overdraw the budget, which later writes then repay.
+        if only_pins or self._pin_waiters:
+            batch = self._driver.apply(replace(event, only_pinned=True))
+        budget_bytes = self._budget_bytes()
+        if batch.grant_id or only_pins or budget_bytes <= 0:
+            return batch
+        size = int(min(size, budget_bytes))
+        return self._driver.apply(replace(event, bytes_max=size, recoding=self._awaited()))
 
     def _awaited(self) -> Collection[NamespaceId]:
         """Return the namespaces whose compression the writers wait for, if they have time."""

@@ -16,6 +16,7 @@ from kvorum.node.engine.events.tiers import ForgetCold
 from kvorum.node.tiers.cold.drive_list import create_id, read_id
 from kvorum.node.tiers.cold.health import DriveHealth, condition_of
 from kvorum.node.tiers.cold.ownership import Owner, read_owner, save_owner
+from kvorum.node.tiers.cold.pin_directory import copy_segments
 from kvorum.node.tiers.cold.recovery import DirectoryLock, has_segments, remove_segments
 from kvorum.node.tiers.cold.retention import LossListener
 from kvorum.node.tiers.cold.space import FileSystem, file_system
@@ -43,6 +44,7 @@ class Drive:
         id: see `read_id`.
         owner: its label before this start, if any.
         had_segments: whether it had any then.
+        inherits: a directory whose blocks `open` copies to it after emptying it.
         system: its file system; None if the drive is absent or could not be inspected.
         holds_state: whether `state_dir` is on that file system.
         error: the error that failed it, if any did.
@@ -64,6 +66,7 @@ class Drive:
         self.id: bytes | None = None
         self.owner: Owner | None = None
         self.had_segments = False
+        self.inherits: Path | None = None
         self.system: FileSystem | None = None
         self.holds_state = False
         self.error: OSError | None = None
@@ -142,6 +145,8 @@ class Drive:
             self._lock = await self.threads.run(DirectoryLock, self.directory)
             if not is_current:
                 await self._empty()
+            if self.inherits is not None:
+                await self.threads.run(copy_segments, self.inherits, self.directory)
             self.id = self.id or await self.threads.run(create_id, self.directory)
             owner = Owner(cluster, str(state_dir), self.id)
             if owner != self.owner:

@@ -100,6 +100,12 @@ class Drives:
         return sum(drive.store.space.limit_bytes for drive in self.working)
 
     @property
+    def pin_capacity_bytes(self) -> int:
+        """What they hold without evicting a pinned block. Each keeps a few files' space free."""
+        spaces = [drive.store.space for drive in self.working]
+        return sum(max(x.limit_bytes - 3 * x.segment_bytes, x.limit_bytes // 2) for x in spaces)
+
+    @property
     def usable(self) -> int:
         """Number of drives that have not failed."""
         return len(self.working)

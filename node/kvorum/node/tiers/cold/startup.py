@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -11,11 +12,13 @@ from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.status.disk_status import DriveCondition
+from kvorum.node.tiers.cold import pin_directory
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drive_list import ID_FILE, DriveList, is_below_mount_point
 from kvorum.node.tiers.cold.ownership import Claim, KnownDrives, foreign_drive
 from kvorum.node.tiers.cold.space import divide_quota, file_system
 from kvorum.node.tiers.settings import DRIVE_BYTES_MIN
+from kvorum.system.paths import exists
 
 _MISCONFIGURED: Final = (PermissionError, FileExistsError, NotADirectoryError)
 _DISCARD: Final = "--discard-drives=true"
@@ -33,7 +36,7 @@ async def open_drives(
     """
     record = DriveList(state_dir)
     known = KnownDrives.read(state_dir, claim)
-    mounts = dict(known.mounts)
+    mounts = known.mounts
     # With a new `state_dir`, the drives' blocks may be deleted ones.
     listed = known.ids if claim.has_history else []
     state_device = file_system(state_dir).device
@@ -53,14 +56,27 @@ async def open_drives(
     for drive in drives:
         drive.holds_state = drive.system is not None and drive.system.device == state_device
     current = [one for one in drives if one not in foreign and (listed is None or one.id in listed)]
+    pinned = state_dir / pin_directory.NAME
+    ends_pin_directory = exists(pinned) and all(drive.directory != pinned for drive in drives)
+    if ends_pin_directory and pin_directory.has_blocks(pinned, listed):
+        # No drive is current, because the list has only that directory.
+        min(drives, key=lambda drive: drive.health.has_failed).inherits = pinned
     opening = (
         drive.open(claim.cluster, state_dir, is_current=drive in current) for drive in drives
     )
     for error in await asyncio.gather(*opening, return_exceptions=True):
         if error is not None:
             raise error
-    if not listed and not mounts:
+    if ends_pin_directory or (not listed and not mounts):
         _check_first_use(drives)
+    _check_inherited(drives)
+    _record(drives, record, known)
+    if ends_pin_directory:
+        await asyncio.to_thread(shutil.rmtree, pinned)
+
+
+def _record(drives: Sequence[Drive], record: DriveList, known: KnownDrives) -> None:
+    mounts = dict(known.mounts)
     for drive in drives:
         if drive.system is not None and not drive.health.has_failed:
             mounts[str(drive.directory)] = drive.system.inner_path
@@ -68,6 +84,17 @@ async def open_drives(
     with contextlib.suppress(OSError):  # no delete depends on them, so a full disk may refuse them
         record.save_mounts(mounts)
         record.save_clusters(known.clusters)
+
+
+def _check_inherited(drives: Sequence[Drive]) -> None:
+    """Refuse to give up the pinned blocks in `state_dir` unless a drive has taken them."""
+    for drive in drives:
+        if drive.inherits is not None and drive.health.has_failed:
+            raise InvalidArgumentError(
+                f"cannot move the pinned blocks from {drive.inherits} to {drive.directory}",
+                field="cold_dir",
+                hint="the log says why that drive has failed; repair it, or start without it",
+            )
 
 
 def check_share(share_bytes: int, bytes_max: int) -> None:

@@ -221,7 +221,7 @@ class SegmentStore:
         """Compact the sparsest segment if it is sparse enough; return the bytes copied."""
         return await self._compactor.compact()
 
-    async def reclaim(self, in_use: InUse) -> None:
+    async def reclaim(self, in_use: InUse | None) -> None:
         """Free the space of dead records, and then evict; see `Compactor.reclaim`."""
         # An eviction costs a whole file, maybe of a tenant other than the one that is at its quota.
         if self.is_full and self.retention.unerased_bytes >= self.space.segment_bytes // 8:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.core.errors import DeadlineError, DrainingError, OverloadedError, UnavailableError
+from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
 from kvorum.node.control.holders.pins import offer_pins
 from kvorum.placement.slots import SlotMap
 from kvorum.placement.topology import ClusterMap, Member
@@ -45,8 +45,8 @@ async def offered(**responses):
     return await offer_pins(request, RECORD, MAP, channels, lambda member: member not in down)
 
 
-async def held(**responses):
-    return (await offered(**responses)).held
+async def taken(**responses):
+    return (await offered(**responses)).taken
 
 
 @timed
@@ -57,19 +57,18 @@ async def test_a_pin_is_saved_only_if_every_replica_has_it_on_a_drive():
 
 
 @timed
-async def test_a_pin_that_one_replica_refuses_is_not_held():
-    assert await held() == set(SLOTS)
-    assert await held(b0=[1]) == {b"first", b"other shard"}, "an index is into that member's part"
+async def test_a_pin_is_written_if_one_replica_has_it_on_disk():
+    refused = {"refused": [0, 1]}
+    found = await offered(a0=refused, b0={"saved": [1], "refused": [0]}, c0=refused)
+    assert found.written == {b"second"}, "an index is into that member's part"
+    assert found.taken == {b"second", b"other shard"}
 
 
-@pytest.mark.parametrize("error", [DeadlineError("late"), OverloadedError("busy")])
+@pytest.mark.parametrize(
+    "failure",
+    [DeadlineError("late"), OverloadedError("busy"), UnavailableError("down"), SILENT],
+)
 @timed
-async def test_a_replica_that_serves_but_fails_refuses_its_whole_part(error):
-    assert await held(b0=error) == {b"other shard"}
-
-
-@pytest.mark.parametrize("absence", [UnavailableError("down"), DrainingError("leaving"), SILENT])
-@timed
-async def test_a_pin_needs_only_the_replicas_that_serve_but_at_least_one(absence):
-    assert await held(a0=absence, b0=absence) == set(SLOTS)
-    assert await held(a0=absence, b0=absence, c0=absence) == {b"other shard"}
+async def test_a_pin_needs_one_replica_that_responds(failure):
+    assert await taken(a0=failure, b0=failure) == set(SLOTS)
+    assert await taken(a0=failure, b0=failure, c0=failure) == {b"other shard"}

@@ -73,7 +73,6 @@ async def shard(monkeypatch, lifecycle):
         SimpleNamespace(peer=lambda peer: peer, heartbeats=lambda peer: peer),
         lifecycle,
         SimpleNamespace(silent_ms=lambda _: 60_000),
-        has_disk=True,
     )
     lifecycle.current_ms = node.current_ms
     task = asyncio.create_task(node.run())
