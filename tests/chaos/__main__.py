@@ -54,6 +54,7 @@ def described(outcome: Outcome) -> str:
     lines.append(f"operations: {found['operations']}, {found['keys']} keys, {found['took_s']} s")
     lines += [f"{name}: {found[name]}" for name in ("acked_lost", "nonlinearizable_keys")]
     lines += [f"{name}: {found[name]}" for name in ("gave_up", "wrong_bytes")]
+    lines.append(f"pins_lost: {found['pins_lost']} of {found['pins_checked']}")
     if times := found["recovery_ms"]:
         median = statistics.median(times)
         lines.append(f"recovery: median {median:.0f} ms, longest {max(times):.0f} ms")

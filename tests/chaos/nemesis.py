@@ -31,6 +31,7 @@ class Nemesis:
         faults: how often each kind was injected.
         recovery_ms: after each kill of a leader's zone, the time until the next acknowledgement.
         silent: failures to recover.
+        after_cluster_kill: awaited once all members have been killed and have started again.
 
     Args:
         cluster: the cluster under test.
@@ -51,6 +52,7 @@ class Nemesis:
         self.faults: Counter[str] = Counter()
         self.recovery_ms: list[float] = []
         self.silent: list[str] = []
+        self.after_cluster_kill: Callable[[], Awaitable[None]] | None = None
         self._cluster = cluster
         self._network = network
         self._probes = probes
@@ -120,6 +122,8 @@ class Nemesis:
         for host in hosts:
             host.process.kill()
         await asyncio.to_thread(restart, hosts)
+        if self.after_cluster_kill is not None:
+            await self.after_cluster_kill()
 
     async def _pause(self) -> None:
         hosts = self._cluster.of_zone(self._draw.choice(ZONES))

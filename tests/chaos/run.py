@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from kvorum.tools.chaos.workloads.strong import NAMESPACE, StrongCounters, Stron
 from tests.chaos.hosts import HostLoad, HostNemesis
 from tests.chaos.nemesis import SERVES_AGAIN_S, Nemesis
 from tests.chaos.network import Network
+from tests.chaos.pins import PinLoad
 from tests.chaos.probes import Probes
 from tests.chaos.zones import ZONES, ChaosCluster
 
@@ -34,6 +36,7 @@ class Outcome:
         histories: the history files.
         took_s: seconds that the load ran.
         hosts: the load on the host nodes, if there were any.
+        pins: the pins on the members, which have no drives.
     """
 
     nemesis: Nemesis
@@ -43,12 +46,14 @@ class Outcome:
     histories: list[Path]
     took_s: float
     hosts: HostLoad | None
+    pins: PinLoad
 
     @property
     def ok(self) -> bool:
         """Whether all checks passed and the cluster always recovered."""
         held = self.report.ok and self.lost.ok and (self.hosts is None or self.hosts.ok)
-        return held and not (self.wrong_bytes or self.nemesis.silent or self.tally.defects)
+        is_damaged = self.wrong_bytes or self.pins.lost
+        return held and not (is_damaged or self.nemesis.silent or self.tally.defects)
 
     @property
     def wrong_bytes(self) -> int:
@@ -64,6 +69,8 @@ class Outcome:
             "operations": self.report.operations,
             "keys": self.report.keys,
             "acked_lost": self.lost.violated,
+            "pins_checked": self.pins.checked,
+            "pins_lost": len(self.pins.lost),
             "nonlinearizable_keys": self.report.violated,
             "gave_up": len(self.report.gave_up),
             "wrong_bytes": self.wrong_bytes,
@@ -110,24 +117,29 @@ async def run(
         await watcher.connect(SERVES_AGAIN_S)
         await load.start(SERVES_AGAIN_S)
         await probes.start(SERVES_AGAIN_S)
+        pins = PinLoad(reach)
+        await pins.start(SERVES_AGAIN_S)
         on_hosts = HostLoad(cluster, reach, seed) if hosts else None
         if on_hosts:
             nemesis = HostNemesis(cluster, network, probes, watcher, seed, load=on_hosts)
         else:
             nemesis = Nemesis(cluster, network, probes, watcher, seed)
+        nemesis.after_cluster_kill = partial(pins.audit, SERVES_AGAIN_S)
         over, begun = asyncio.Event(), time.monotonic()
-        working = asyncio.create_task(load.run(over))
+        working = asyncio.gather(load.run(over), pins.run(over))
         try:
             async with on_hosts.running(duration_s) if on_hosts else nullcontext():
                 await nemesis.run(begun + duration_s, kinds or tuple(nemesis.kinds))
                 over.set()  # leaves the CPU to the hosts' final reads
+            await pins.audit(SERVES_AGAIN_S)
         finally:
             over.set()
             await working
             took_s = time.monotonic() - begun
             await load.close()
+            await pins.close()
             await probes.close()
             await watcher.close()
     histories = [*load.histories, *probes.histories]
     report, lost = check_histories(histories, load.auditor.history)
-    return Outcome(nemesis, load.tally, report, lost, histories, took_s, on_hosts)
+    return Outcome(nemesis, load.tally, report, lost, histories, took_s, on_hosts, pins)

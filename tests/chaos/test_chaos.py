@@ -48,6 +48,15 @@ async def test_no_acknowledged_write_is_lost_under_any_fault(tmp_path: Path) -> 
 @needs_root
 @pytest.mark.slow
 @pytest.mark.alone
+async def test_a_kill_of_all_members_without_drives_loses_no_pin(tmp_path: Path) -> None:
+    outcome = await run(tmp_path, duration_s=15.0, seed=20_261_201, kinds=["cluster_kill"])
+    assert outcome.ok, json.dumps(outcome.as_json())
+    assert outcome.pins.checked
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(1_200)
 @pytest.mark.release
 async def test_no_host_serves_a_removed_block_under_any_fault(tmp_path: Path) -> None:

@@ -1,0 +1,96 @@
+"""Pins prompts on members without drives, and checks that no acknowledged pin is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import itertools
+import time
+from collections import deque
+from typing import Final
+
+from kvorum.client import Locality, NamespacePolicy
+from kvorum.core.errors import KvorumError
+from kvorum.tools.chaos.workloads.clients import FETCH_S, LOOKUP_S, RETRY_S, ClientFactory
+from kvorum.tools.files.block_format import BLOCK_TOKENS
+
+_BLOCKS: Final = 2
+_BLOCK_BYTES: Final = 8 << 10
+_PROMPTS_MAX: Final = 100
+_REST_S: Final = 0.1
+_CALL_S: Final = 10.0
+
+
+def _tokens(number: int) -> list[int]:
+    return [number] + [7] * (BLOCK_TOKENS * _BLOCKS - 1)
+
+
+def _payloads(number: int) -> list[bytes]:
+    seeds = (b"%d/%d" % (number, index) for index in range(_BLOCKS))
+    return [hashlib.shake_128(seed).digest(_BLOCK_BYTES) for seed in seeds]
+
+
+class PinLoad:
+    """Keeps the latest prompts pinned, so that a kill finds pins that were just acknowledged.
+
+    Attributes:
+        checked: how many acknowledged pins the audits have read.
+        lost: the numbers of the prompts that missed or were no longer pinned.
+    """
+
+    def __init__(self, factory: ClientFactory) -> None:
+        policy = NamespacePolicy(locality=Locality.SPREAD)
+        self.checked = 0
+        self.lost: list[int] = []
+        self._client = factory.client("pins", policy, "", None, _CALL_S)
+        self._pinned: deque[int] = deque()
+        self._auditing = asyncio.Lock()
+
+    async def start(self, timeout_s: float) -> None:
+        """Connect."""
+        await self._client.connect(timeout_s)
+
+    async def close(self) -> None:
+        """Disconnect."""
+        await self._client.close()
+
+    async def run(self, over: asyncio.Event) -> None:
+        """Pin new prompts and unpin the oldest until `over` is set."""
+        for number in itertools.count():
+            if over.is_set():
+                return
+            async with self._auditing:
+                with contextlib.suppress(KvorumError):
+                    await self._step(number)
+            await asyncio.sleep(_REST_S)
+
+    async def _step(self, number: int) -> None:
+        await self._client.store(_tokens(number), _payloads(number), deadline_s=_CALL_S)
+        if await self._client.pin(_tokens(number)) == _BLOCKS:
+            self._pinned.append(number)
+        if len(self._pinned) > _PROMPTS_MAX:
+            await self._client.unpin(_tokens(self._pinned.popleft()))
+
+    async def audit(self, timeout_s: float) -> None:
+        """Read every pinned prompt, retrying for `timeout_s` in all."""
+        async with self._auditing:
+            deadline_s = time.monotonic() + timeout_s
+            for number in list(self._pinned):
+                while not await self._is_whole(number):
+                    if time.monotonic() > deadline_s:
+                        self.lost.append(number)
+                        self._pinned.remove(number)
+                        break
+                    await asyncio.sleep(RETRY_S)
+                self.checked += 1
+
+    async def _is_whole(self, number: int) -> bool:
+        try:
+            hit = await self._client.lookup(_tokens(number), budget_s=LOOKUP_S)
+            fetched = await self._client.fetch(hit, deadline_s=FETCH_S) if hit else None
+            if fetched is None or list(fetched.blocks) != _payloads(number):
+                return False
+            return all(stat.pinned for stat in await self._client.stat(_tokens(number)))
+        except KvorumError:
+            return False
