@@ -220,6 +220,7 @@ class CodeWalk(ExactEncoder):
                 for name, member in vars(kind).items()
                 if callable(member) or not name.startswith(("__", "_abc_"))
             }
+            members.pop("__annotate_func__", None)  # Python 3.14's; it holds the class's whole body
             # That of a dataclass may be generated, and show the addresses of its defaults.
             docstring = None if dataclasses.is_dataclass(kind) else kind.__doc__
             parts = [type(kind), kind.__bases__, members, docstring]
