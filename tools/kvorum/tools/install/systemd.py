@@ -18,12 +18,13 @@ from kvorum.core.errors import shown
 from kvorum.node.config import NodeConfig
 from kvorum.tools.errors import CommandError, FileError
 from kvorum.tools.install.node_settings import HOST, MEMBER
+from kvorum.tools.local.watchdog import exit_time_s
 
 USER: Final = "kvorum"
 UNITS: Final = Path("/etc/systemd/system")
 _HOMES: Final = (Path("/home"), Path("/root"), Path("/run/user"))
-_EXIT_S: Final = 60
-"""Time for a node to exit, in addition to its drain."""
+_SLACK_S: Final = 30
+"""Added to the time in which a node exits, because all services stop at once in a shutdown."""
 _UNQUOTABLE: Final = re.compile(r"""[\x00-\x1f\x7f"'\\:$]""")
 _MARK: Final = "# Written by `kvorum install`."
 _UNIT: Final = """\
@@ -99,7 +100,7 @@ def render_unit(role: str, config: NodeConfig, arguments: Sequence[str]) -> str:
         user=USER,
         role=role,
         command=" ".join(map(_quoted, command)),
-        stop_s=int(config.drain_s) + _EXIT_S,
+        stop_s=int(exit_time_s(config)) + _SLACK_S,
         binds="".join(binds),
     )
 
