@@ -240,6 +240,13 @@ def test_a_pin_expires_unless_it_is_renewed(pins, client):
     assert (pinned(client, first), pinned(client, second)) == (20, 22)
 
 
+def test_the_expiry_of_a_prefix_does_not_end_a_later_pin_of_the_client(pins, client):
+    pins.pin("a", compute(client, SYSTEM), ttl_s=0.001)
+    client.pin(SYSTEM)
+    assert eventually(pins.release_expired, "the expiry") == 1
+    assert (pinned(client, SYSTEM), pins.names()) == (20, {})
+
+
 @pytest.mark.slow
 def test_expired_pins_of_a_namespace_without_workers_are_released(site, pins, client, store):
     pins.pin("a", compute(client, SYSTEM), ttl_s=0.001)

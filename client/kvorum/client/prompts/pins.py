@@ -42,6 +42,7 @@ QUOTA_BYTES: Final = 16 << 20
 """Size of the registries of all namespaces."""
 REQUEST_PREFIX: Final = "request/"
 """How the names of the pins that requests to an engine made start."""
+_STAGED_PREFIX: Final = "staged/"
 _STORED_WAIT_S: Final = 10.0
 _STAGED_S: Final = 600.0
 _POLL_S: Final = 0.02
@@ -201,12 +202,10 @@ class PinnedPrefixes:
         self.reconcile(context.keys, pins, first_block=self._first_own_block(context))
 
     def _first_own_block(self, pin: Pin) -> int:
-        """Return how many leading blocks a context must leave alone, as their pin is permanent.
+        """Return how many leading blocks an expiring entry must leave, as their pin is permanent.
 
-        `Client.pin` may have pinned them after the context, which the registry does not show.
+        `Client.pin` may have pinned them after the entry, which the registry does not show.
         """
-        if pin.used_at is None:
-            return 0
         stats = self.chains.stat(pin.keys)
         return next((stat.index for stat in stats if stat.pin_s < math.inf), len(stats))
 
@@ -232,7 +231,7 @@ class PinnedPrefixes:
             return pins
         # Pin under a temporary name, swap the two entries, and release the temporary name.
         pin = Pin(keys, self.external_blocks(keys)).until(expires_at)
-        staged = f"staged/{secrets.token_hex(8)}"
+        staged = f"{_STAGED_PREFIX}{secrets.token_hex(8)}"
 
         def stage(entry: Pin) -> Pins:
             return {staged: entry.until(time.time() + _STAGED_S)}
@@ -297,7 +296,10 @@ class PinnedPrefixes:
         if pin is None or not condition(pin):
             return False
         # Unpinning comes first, so that a crash leaves no pinned block without an entry.
-        first_block = self._first_own_block(pin)
+        # A temporary name expires too, but stands for a prefix that may be permanent.
+        is_expiring = pin.expires_at < math.inf and not name.startswith(_STAGED_PREFIX)
+        is_context = pin.used_at is not None
+        first_block = self._first_own_block(pin) if is_expiring or is_context else 0
         released = msgspec.structs.replace(pin, external=max(pin.external, first_block))
         self._unpin_except(released, _needed(pin.keys, pins.values()))
         pins = self.update(lambda old: {n: p for n, p in old.items() if (n, p) != (name, pin)})
@@ -376,7 +378,7 @@ def contexts_of(pins: Pins) -> Pins:
 
 def is_automatic(name: str, pin: Pin) -> bool:
     """Return whether requests caused an entry, so that it may hold a user's data."""
-    return pin.used_at is not None or name.startswith((REQUEST_PREFIX, "staged/"))
+    return pin.used_at is not None or name.startswith((REQUEST_PREFIX, _STAGED_PREFIX))
 
 
 def _entry_name(name: str, owner: Id | None) -> str:
