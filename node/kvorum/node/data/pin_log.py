@@ -90,7 +90,7 @@ class PinLog:
 
     async def restore(self, records: Iterable[NamespaceRecord]) -> None:
         """Apply the saved marks. Call it with all namespaces, once the cold blocks are restored."""
-        prefixes = []
+        prefixes, lost = [], 0
         for record in records:
             marks = self._unrestored.get(namespace_digest(record), {})
             keys = list(marks)
@@ -99,11 +99,20 @@ class PinLog:
                 page = [marks.pop(key) for key in keys[start : start + PINS_MAX] if key in marks]
                 pinned = self._driver.apply(RestorePins(record.id, record.created, page))
                 prefixes.append(ListPrefixes(record.id, pinned))
+                lost += len(set(self._lasting_pins(page)).difference(pinned))
                 await asyncio.sleep(0)
+        if lost:
+            message = "pins are not restored, as their blocks were deleted or lost: blocks=%d"
+            _LOG.warning(message, lost)
         self._unrestored.clear()
         self._is_restored = True
         if self._tasks:  # otherwise it was closed meanwhile
             self._tasks.append(asyncio.create_task(self._load(prefixes), name="pinned-blocks"))
+
+    def _lasting_pins(self, marks: Iterable[SavedMark]) -> list[bytes]:
+        now_ms = self._driver.clock.now_ms()
+        pins = (mark for mark in marks if mark.state == MarkState.PINNED)
+        return [pin.key for pin in pins if not 0 < pin.ends_ms <= now_ms]
 
     async def sync(self, timeout_s: float) -> None:
         """Wait until all changes so far are durable.

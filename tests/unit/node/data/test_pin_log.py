@@ -38,7 +38,7 @@ async def start(tmp_path):
         if previous is not None:
             await previous.log.sync(TIMEOUT_S)
             shutil.copy(previous.path, node.path)
-        driver = SimpleNamespace(apply=node.handle, engine=node.engine)
+        driver = SimpleNamespace(apply=node.handle, engine=node.engine, clock=node)
         node.log = pin_log.PinLog(directory, driver, promote)
         logs.append(node.log)
         await node.log.start()
@@ -91,8 +91,9 @@ async def test_only_a_later_change_during_the_start_ends_a_pin(start, change, sh
     assert (await start(node)).shows("abc") == shown
 
 
-async def test_a_pin_ends_with_its_block(start):
+async def test_a_pin_ends_with_its_block(start, caplog):
     node = await start((await start()).pin("a", "abc"), prompt="a")
+    assert "deleted or lost: blocks=1" in caplog.text
     node = await start(node)
     assert node.shows("abc") == "Pbb"
     node.handle(DropSlots((slot("a"),)))

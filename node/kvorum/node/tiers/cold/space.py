@@ -150,6 +150,8 @@ class SpaceLimit:
             peak_bytes = max(used for _, used in self._recent_use)
             fitting = max(used_bytes + room_bytes, min(self.limit_bytes, peak_bytes + room_bytes))
             limit_bytes = min(limit_bytes, fitting)
+            if room_bytes <= 0:  # this explains a failed write, and will show when there is room
+                self._ceiling_until_s = 0.0
         if now_s < self._ceiling_until_s:
             limit_bytes = min(limit_bytes, self._ceiling_bytes)
         self.limit_bytes = limit_bytes if limit_bytes >= DRIVE_BYTES_MIN else 0

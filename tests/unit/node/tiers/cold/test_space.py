@@ -93,6 +93,14 @@ def test_limit_that_the_measurements_do_not_show_holds_for_a_while():
     assert not space.is_reduced
 
 
+def test_a_file_system_that_was_full_is_used_as_soon_as_it_has_room():
+    space = SpaceLimit(SegmentSettings(directory=Path(), bytes_max=900 * GIB))
+    space.refuse_growth(GIB, 0.0)
+    space.update(1_000 * GIB, 0, GIB, 1.0)
+    space.update(1_000 * GIB, 999 * GIB, GIB, 2.0)
+    assert not space.is_reduced
+
+
 def test_quota_is_divided_by_the_sizes_of_the_file_systems():
     shapes = ((1, 200, "/a"), (1, 200, "/b"), (2, 400, "/"))
     systems = [FileSystem(*shape, is_memory=False, lacks_mount=False) for shape in shapes]
