@@ -211,7 +211,8 @@ def check_compatible(
             f"this cluster has another key_secret than the backup of {saved.cluster}, so no client "
             "could find the restored blocks",
             field="key_secret",
-            hint="create the new cluster with `kvorum init --recover-from` or `--key-secret-from`",
+            hint="create the new cluster with `kvorum init --recover-from` or `--key-secret-from`; "
+            "for a single host, copy the old cluster.toml into a new state directory",
         )
     if saved.protocol_level > current.protocol_level:
         raise ConflictError(
