@@ -167,7 +167,7 @@ def test_a_pin_reaches_the_members_follows_an_overwrite_and_ends_from_any_host(f
         store(writer, prompt)
         pinned = writer.pin(prompt.tokens)
         assert (pinned, pinned.single_copy) == (40, 0)
-        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (80, 40 * BLOCK_BYTES)
+        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (80, 0)
         assert all(stat.pinned for one in (writer, other) for stat in one.stat(prompt.tokens))
         store(writer, newer, overwrite=True)
 
@@ -193,20 +193,27 @@ def test_a_pin_outlasts_an_overwrite_of_its_start_on_another_host(fleet):
         eventually(lambda: pinned_copies(fleet) == 16)
 
 
-def test_what_does_not_fit_on_the_members_stays_pinned_on_its_host(fleet):
+def test_what_does_not_fit_on_the_members_stays_pinned_on_two_hosts(fleet):
     prompt = prompt_of(400, 6)
     with fleet.engines(0, 1) as (engine, other):
         store(engine, prompt)
         pinned = engine.pin(prompt.tokens)
-        assert (pinned, fleet.status(0).pinned_bytes) == (400, 400 * BLOCK_BYTES)
+        assert pinned == 400
         assert pinned.single_copy >= 144, "each of two shards has room for 128"
-        eventually(lambda: fleet.counter(0, "single_pins") == 144)
+        eventually(partial(pinned_on_hosts, fleet), holds=([144, 144]).__eq__)
+        eventually(lambda: not fleet.counter(0, "single_pins"))
         assert total(fleet, "blocks") == pinned_copies(fleet) == 2 * 256
         for client in (engine, other):
             eventually(partial(single_copies, client, prompt), holds=(144).__eq__)
         assert is_restored(engine, prompt)
         assert other.unpin(prompt.tokens) == 400
-        eventually(lambda: not fleet.counter(0, "single_pins"))
+        eventually(lambda: not pinned_on_hosts(fleet))
+
+
+def pinned_on_hosts(fleet):
+    """Return the pinned blocks of each host that has any."""
+    sizes = [fleet.status(number).pinned_bytes for number in range(len(fleet.cluster.hosts))]
+    return [size // BLOCK_BYTES for size in sizes if size]
 
 
 def single_copies(client, prompt):
@@ -224,7 +231,7 @@ def test_concurrent_pins_that_exceed_the_members_room_all_succeed_and_report_tha
         results = list(pool.map(pin, prompts))
         assert results == [16] * 30
         assert sum(one.single_copy for one in results) >= 480 - 256
-        assert fleet.status(0).pinned_bytes == 480 * BLOCK_BYTES
+        eventually(lambda: all(stat.pinned for x in prompts for stat in engine.stat(x.tokens)))
 
 
 def test_an_edge_serves_hosts_in_place_of_the_members(fleet):
@@ -295,13 +302,13 @@ def test_pins_stay_on_their_host_until_the_member_is_back_and_has_room(tmp_path)
         fleet.cluster.restart("kvorum-a-0")
         eventually(lambda: fleet.counter(0, "single_pins") == 16)
         assert [engine.pin(prompt.tokens) for prompt in prompts] == [16, 16]
-        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, 2 * MIB)
+        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, MIB)
         (health,) = fleet.admin(lambda admin: admin.health("host-0"))
         assert health.not_safe_to_stop[0].startswith("16 pinned blocks have one copy")
         assert fleet.admin(lambda admin: admin.drain("host-0")) == 16
         eventually(lambda: engine.unpin(prompts[0].tokens))
         eventually(lambda: not fleet.counter(0, "single_pins"))
-        assert (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, MIB)
+        eventually(lambda: (pinned_copies(fleet), fleet.status(0).pinned_bytes) == (16, 0))
 
 
 def test_a_pinned_prefix_returns_from_the_members_drive_and_remote_store(tmp_path):

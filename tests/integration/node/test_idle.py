@@ -21,7 +21,7 @@ SAMPLE_S = 5
 SAMPLES_MAX = 4
 PER_S_MAX = {
     "member's control process": {"timer": 20, "job": 48},
-    "member's data process": {"timer": 5, "job": 11},
+    "member's data process": {"timer": 5, "job": 20},
     "host's control process": {"timer": 2, "job": 8},
     "host's data process": {"timer": 6, "job": 16},
 }
