@@ -119,6 +119,10 @@ async def test_hot_copy_recovers_from_a_missed_overwrite_and_delete(
         async def is_hot() -> bool:
             return slot in hot.slots
 
+        async def has_read_logs() -> bool:
+            return nodes[other]._lifecycle.current_ms() > 0
+
+        await eventually_async(has_read_logs)  # a later first read would drop the old copy
         nodes[home]._membership.hot.measure([(slot, 1 << 30)], 1, 1)
         await eventually_async(is_hot)
         await callers[home].put([one])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -20,8 +21,12 @@ _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def http_get(url: str) -> bytes:
-    with _DIRECT.open(url, timeout=TIMEOUT_S) as response:
-        return response.read()
+    try:
+        with _DIRECT.open(url, timeout=TIMEOUT_S) as response:
+            return response.read()
+    except urllib.error.HTTPError as error:
+        error.close()  # it is also the response
+        raise
 
 
 @dataclass(frozen=True)

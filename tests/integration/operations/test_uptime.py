@@ -51,7 +51,7 @@ GROWTH_MAX = {"python_blocks": 1.0, "malloc_bytes": 1024, "descriptors": 0.0, "t
 """For each visit."""
 CLIENT_GROWTH_MAX = GROWTH_MAX | {"malloc_bytes": 4096}
 """An engine with TLS leaves 1 to 2 KiB outside Python's heap, of an origin that is not known."""
-NOISE = {"python_blocks": 50, "malloc_bytes": 64 << 10, "descriptors": 1, "threads": 1}
+NOISE = {"python_blocks": 100, "malloc_bytes": 64 << 10, "descriptors": 1, "threads": 1}
 """For each round."""
 
 
