@@ -214,7 +214,7 @@ class LocationTable:
         ranks = firsts[inverse]
         best = np.full(len(ids), len(cells))
         np.minimum.at(best, positions[usable], ranks[usable])
-        holders: list[int] = np.append(listings, 0)[best].tolist()
+        holders: list[int] = np.concatenate((listings, [0]))[best].tolist()
         return holders
 
     def _address(self, ids: Sequence[int]) -> tuple[_Ints, _Ints]:
