@@ -42,7 +42,6 @@ def test_every_function_accepts_and_rejects_what_python_does():
 
 
 @pytest.mark.slow
-@pytest.mark.smoke
 @pytest.mark.release
 def test_the_sanitizers_find_nothing():
     assert sanitized.run(["-m", "tests.fuzz", "--frames", "100000", "--seed", "2"]) == 0

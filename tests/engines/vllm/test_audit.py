@@ -165,7 +165,7 @@ def test_an_unknown_mode_is_refused(cluster, tmp_path):
         ("llama", {}, {"tensor_parallel_size": 2}),
         ("llama", {"route": "tier"}, {"block_size": 32}),
         ("llama", {"canonical_layout": True}, {}),
-        pytest.param("gemma3_text", {}, {"block_size": 32}, marks=pytest.mark.smoke),
+        ("gemma3_text", {}, {"block_size": 32}),
         ("gemma3_text", {}, {"tensor_parallel_size": 2}),
         ("granitemoehybrid", {}, {}),
         ("qwen3_next", {}, {}),

@@ -20,7 +20,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.alone]
 CHECKED = {"faults", "prompts_read", "operations_checked", "keys_audited"}
 
 
-@pytest.mark.smoke
 @pytest.mark.timeout(400)
 def test_a_zone_is_cut_off_and_nothing_is_lost(here: Kvorum, tmp_path: Path) -> None:
     report, plot, logs = tmp_path / "out.json", tmp_path / "out.svg", tmp_path / "logs"

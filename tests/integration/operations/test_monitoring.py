@@ -92,7 +92,6 @@ def browse(url, profile):
     return done.stdout
 
 
-@pytest.mark.smoke
 def test_promtool_accepts_the_metrics_and_the_rules(observed, worker):
     tool = program("promtool")
     for url in (observed.urls()[0], f"http://{worker}"):
