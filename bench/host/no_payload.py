@@ -86,7 +86,8 @@ def _patch_machine_size() -> None:
 
 
 def _patch_drives() -> None:
-    from kvorum.node.tiers.cold import io  # noqa: PLC0415  # a client does not import the node
+    # A client does not import the node.
+    from kvorum.node.tiers.cold.segments import io  # noqa: PLC0415
 
     drives, copy = _Drives(io.GRANULE_BYTES), io.copy
 

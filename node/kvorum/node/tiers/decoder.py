@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.engine.events.tiers import AbortPromote, CommitPromote, PromoteGrant
 from kvorum.node.runtime.driver import Driver
-from kvorum.node.tiers.cold.io import decode
+from kvorum.node.tiers.cold.segments.io import decode
 from kvorum.node.tiers.parts import check_part
 from kvorum.node.tiers.settings import decoding_threads
 from kvorum.system import cgroups

@@ -43,9 +43,9 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import ignore_exception
 from kvorum.node.tiers.cold.demotion import Demoter
 from kvorum.node.tiers.cold.drives import Drives
-from kvorum.node.tiers.cold.erasure import ErasureLag
 from kvorum.node.tiers.cold.ownership import Claim
 from kvorum.node.tiers.cold.promotion import Promoter
+from kvorum.node.tiers.cold.segments.erasure import ErasureLag
 from kvorum.node.tiers.cold.warming import Warmer
 from kvorum.node.tiers.cold.working_set import WorkingSet
 from kvorum.node.tiers.counts import counts_by_name

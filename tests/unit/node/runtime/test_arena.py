@@ -13,7 +13,7 @@ import pytest
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.runtime import arena as arena_module
 from kvorum.node.runtime.arena import Arena
-from kvorum.node.tiers.cold.io import is_aligned
+from kvorum.node.tiers.cold.segments.io import is_aligned
 from kvorum.wire.connections import shared_memory
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 from tests.integration.support.settling import eventually

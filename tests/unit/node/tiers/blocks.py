@@ -14,10 +14,10 @@ from kvorum.core.checksum import frame_checksums
 from kvorum.core.errors import KvorumError
 from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
 from kvorum.node.engine.events.tiers import ColdRows
-from kvorum.node.tiers.cold.io import LOCK_FILE
-from kvorum.node.tiers.cold.retention import LossListener
-from kvorum.node.tiers.cold.store import SegmentStore
-from kvorum.node.tiers.cold.threads import IoThreads
+from kvorum.node.tiers.cold.segments.io import LOCK_FILE
+from kvorum.node.tiers.cold.segments.retention import LossListener
+from kvorum.node.tiers.cold.segments.store import SegmentStore
+from kvorum.node.tiers.cold.segments.threads import IoThreads
 from kvorum.node.tiers.settings import SegmentSettings
 
 MIB = 1 << 20

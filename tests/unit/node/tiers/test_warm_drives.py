@@ -8,7 +8,7 @@ from kvorum.core.config.codec_policy import CodecPolicy
 from kvorum.node.engine.events.base import Miss, Policy
 from kvorum.node.engine.events.blocks import EndRead
 from kvorum.node.engine.events.tiers import BeginDemote
-from kvorum.node.tiers.cold import format as segment_format
+from kvorum.node.tiers.cold.segments import format as segment_format
 from kvorum.node.tiers.warm import WarmSettings, WarmTier
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.core.config.setting_scopes import locality_warnings, role_warnings
-from kvorum.node.tiers.cold import space
+from kvorum.node.tiers.cold.segments import space
 from kvorum.system.free_memory import FreeMemory
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.install import node_settings, systemd

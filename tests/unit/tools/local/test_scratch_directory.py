@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.tiers.cold.io import LOCK_FILE
+from kvorum.node.tiers.cold.segments.io import LOCK_FILE
 from kvorum.tools.local.scratch_directory import ScratchDirectory, sweep
 
 MAKE_AND_WAIT = """

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.node.control.memory_budget import chart_cold_max
-from kvorum.node.tiers.cold.space import file_system
+from kvorum.node.tiers.cold.segments.space import file_system
 from kvorum.tools.errors import FileError
 
 _DIRECTORY: Final = "kvorum"

@@ -31,7 +31,7 @@ from kvorum.node.http.listener import PORT_OFFSET
 from kvorum.node.runtime.storage.state_errors import unusable_state
 from kvorum.node.tiers.cold.drive_list import DriveList, read_id
 from kvorum.node.tiers.cold.ownership import Claim, KnownDrives, foreign_drive, read_owner
-from kvorum.node.tiers.cold.recovery import has_segments
+from kvorum.node.tiers.cold.segments.recovery import has_segments
 from kvorum.placement.credentials import initial_host_token
 from kvorum.system import memfd
 from kvorum.system.files import atomic_write, reserve

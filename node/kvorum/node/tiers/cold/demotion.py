@@ -35,8 +35,8 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drives import Drives
-from kvorum.node.tiers.cold.io import DecodingSource
-from kvorum.node.tiers.cold.store import WriteItem
+from kvorum.node.tiers.cold.segments.io import DecodingSource
+from kvorum.node.tiers.cold.segments.store import WriteItem
 from kvorum.node.tiers.parts import check_part
 from kvorum.node.tiers.settings import TieringSettings
 from kvorum.system import periodic
@@ -340,6 +340,8 @@ class Demoter:
         loop, counters = asyncio.get_running_loop(), drive.store.counters
         started_s, before_bytes = loop.time(), counters.device_bytes
         await self._copy(batch)
+        if self._settings.only_pins:  # a block may have been unpinned during its write
+            self._on_pin_change()
         elapsed_s = max(loop.time() - started_s, _TICK_S)
         drive.written_bytes_s = (counters.device_bytes - before_bytes) / elapsed_s
         self._end_round(has_copied=True)

@@ -17,11 +17,11 @@ from kvorum.node.tiers.cold.drive_list import create_id, read_id
 from kvorum.node.tiers.cold.health import DriveHealth, condition_of
 from kvorum.node.tiers.cold.ownership import Owner, read_owner, save_owner
 from kvorum.node.tiers.cold.pin_directory import copy_segments
-from kvorum.node.tiers.cold.recovery import DirectoryLock, has_segments, remove_segments
-from kvorum.node.tiers.cold.retention import LossListener
-from kvorum.node.tiers.cold.space import FileSystem, file_system
-from kvorum.node.tiers.cold.store import SegmentStore
-from kvorum.node.tiers.cold.threads import IoThreads
+from kvorum.node.tiers.cold.segments.recovery import DirectoryLock, has_segments, remove_segments
+from kvorum.node.tiers.cold.segments.retention import LossListener
+from kvorum.node.tiers.cold.segments.space import FileSystem, file_system
+from kvorum.node.tiers.cold.segments.store import SegmentStore
+from kvorum.node.tiers.cold.segments.threads import IoThreads
 from kvorum.node.tiers.settings import DRIVE_THREADS, SegmentSettings
 from kvorum.system.files import errno_name
 

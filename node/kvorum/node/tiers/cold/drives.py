@@ -27,8 +27,8 @@ from kvorum.node.tiers.cold import health
 from kvorum.node.tiers.cold.drive import SEQUENCE_BITS, SEQUENCE_MASK, Drive
 from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.cold.ownership import Claim
+from kvorum.node.tiers.cold.segments.store import Offer, WriteItem
 from kvorum.node.tiers.cold.startup import check_share, open_drives
-from kvorum.node.tiers.cold.store import Offer, WriteItem
 from kvorum.node.tiers.counts import counts_by_name
 from kvorum.node.tiers.errors import AbandonedError, ColdDiskError, DriveUnavailableError
 from kvorum.node.tiers.settings import SegmentSettings

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.node.tiers.cold.drive_list import read_id
-from kvorum.node.tiers.cold.recovery import has_segments
-from kvorum.node.tiers.cold.space import file_system
-from kvorum.node.tiers.cold.threads import report_progress
+from kvorum.node.tiers.cold.segments.recovery import has_segments
+from kvorum.node.tiers.cold.segments.space import file_system
+from kvorum.node.tiers.cold.segments.threads import report_progress
 from kvorum.node.tiers.settings import DRIVE_BYTES_MIN
 from kvorum.system.files import sync_path
 

@@ -16,7 +16,7 @@ from kvorum.node.tiers.cold import pin_directory
 from kvorum.node.tiers.cold.drive import Drive
 from kvorum.node.tiers.cold.drive_list import ID_FILE, DriveList, is_below_mount_point
 from kvorum.node.tiers.cold.ownership import Claim, KnownDrives, foreign_drive
-from kvorum.node.tiers.cold.space import divide_quota, file_system
+from kvorum.node.tiers.cold.segments.space import divide_quota, file_system
 from kvorum.node.tiers.settings import DRIVE_BYTES_MIN
 from kvorum.system.paths import exists
 

@@ -21,7 +21,7 @@ from kvorum.core.errors import ChecksumError, DeadlineError, InvalidArgumentErro
 from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.pacing.circuit_breaker import CircuitBreaker
 from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
-from kvorum.node.tiers.cold.format import pack_record
+from kvorum.node.tiers.cold.segments.format import pack_record
 from kvorum.node.tiers.errors import ColdStoreError
 from kvorum.node.tiers.parts import check_part
 from kvorum.node.tiers.remote.base import ColdName, ColdValue, Lifetime

@@ -7,8 +7,9 @@ import os
 import threading
 from pathlib import Path
 
-from kvorum.node.tiers.cold import drives, erasure, health
-from kvorum.node.tiers.cold import io as cold_io
+from kvorum.node.tiers.cold import drives, health
+from kvorum.node.tiers.cold.segments import erasure
+from kvorum.node.tiers.cold.segments import io as cold_io
 
 _OS_CALLS = (
     "open close stat lstat fstat statvfs mkdir unlink replace write pwritev preadv fsync fdatasync "

@@ -13,9 +13,9 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import slot_of
 from kvorum.node.engine.events.base import Condition, Miss
 from kvorum.node.engine.events.blocks import Delete
-from kvorum.node.tiers.cold import space
 from kvorum.node.tiers.cold.drive_list import DriveList
 from kvorum.node.tiers.cold.ownership import FILE, Claim
+from kvorum.node.tiers.cold.segments import space
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
@@ -172,7 +172,7 @@ async def test_first_start_does_not_use_an_unmounted_entry_of_fstab(tmp_path, mo
 
 async def test_tmpfs_and_the_page_cache_are_reported(tmp_path, mount, monkeypatch, caplog):
     mount("/", "tmpfs")
-    monkeypatch.setattr("kvorum.node.tiers.cold.io._DIRECT", 0)
+    monkeypatch.setattr("kvorum.node.tiers.cold.segments.io._DIRECT", 0)
     tiered = await start(tmp_path, ["a", "my drive"])
     assert tiered.count(f"drive:page_cache:{tmp_path / 'a'}") == 1
     assert tiered.count(f"drive:tmpfs:{tmp_path / 'my drive'}") == 1

@@ -10,7 +10,7 @@ from kvorum.node.engine.events.base import Condition, Miss
 from kvorum.node.engine.events.tiers import Cold, Purpose
 from kvorum.node.tiers.cold import health
 from kvorum.node.tiers.cold.drive_list import DriveList
-from kvorum.node.tiers.cold.threads import IoThreads, transfer
+from kvorum.node.tiers.cold.segments.threads import IoThreads, transfer
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.fake_node import MIB, SPACE

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 
 from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
 from kvorum.node.runtime.storage.group_commit import GroupCommit
-from kvorum.node.tiers.cold.format import Record
-from kvorum.node.tiers.cold.io import (
+from kvorum.node.tiers.cold.segments.format import Record
+from kvorum.node.tiers.cold.segments.io import (
     SCRATCH_BYTES,
     AlignedWriter,
     FileSource,
@@ -25,9 +25,9 @@ from kvorum.node.tiers.cold.io import (
     RecordLocation,
     SegmentDirectory,
 )
-from kvorum.node.tiers.cold.recovery import write_footer
-from kvorum.node.tiers.cold.retention import SegmentRetention
-from kvorum.node.tiers.cold.threads import IoThreads, report_progress
+from kvorum.node.tiers.cold.segments.recovery import write_footer
+from kvorum.node.tiers.cold.segments.retention import SegmentRetention
+from kvorum.node.tiers.cold.segments.threads import IoThreads, report_progress
 from kvorum.node.tiers.errors import ColdSpaceError, ColdStoreError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES, WRITE_BYTES, SegmentSettings
 

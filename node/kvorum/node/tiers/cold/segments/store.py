@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from kvorum.core.errors import ChecksumError, KvorumError, TooLargeError
 from kvorum.node.engine.events.base import ReplicaBlock
 from kvorum.node.engine.events.tiers import ColdRows
-from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters
-from kvorum.node.tiers.cold.compaction import Compactor, InUse
-from kvorum.node.tiers.cold.erasure import Eraser
-from kvorum.node.tiers.cold.format import IndexRows, pack_record
-from kvorum.node.tiers.cold.io import (
+from kvorum.node.tiers.cold.segments.catalog import Catalog, Segment, SegmentCounters
+from kvorum.node.tiers.cold.segments.compaction import Compactor, InUse
+from kvorum.node.tiers.cold.segments.erasure import Eraser
+from kvorum.node.tiers.cold.segments.format import IndexRows, pack_record
+from kvorum.node.tiers.cold.segments.io import (
     DecodingSource,
     MemorySource,
     ReadRequest,
@@ -27,16 +27,16 @@ from kvorum.node.tiers.cold.io import (
     read_records,
     supports_direct_io,
 )
-from kvorum.node.tiers.cold.recovery import (
+from kvorum.node.tiers.cold.segments.recovery import (
     ExistingSegment,
     RecoveredSegment,
     existing_segments,
     read_segment,
 )
-from kvorum.node.tiers.cold.retention import LossListener, SegmentRetention
-from kvorum.node.tiers.cold.space import SpaceLimit
-from kvorum.node.tiers.cold.threads import IoThreads
-from kvorum.node.tiers.cold.writer import SegmentLog, WriteJob, WriteQueue
+from kvorum.node.tiers.cold.segments.retention import LossListener, SegmentRetention
+from kvorum.node.tiers.cold.segments.space import SpaceLimit
+from kvorum.node.tiers.cold.segments.threads import IoThreads
+from kvorum.node.tiers.cold.segments.writer import SegmentLog, WriteJob, WriteQueue
 from kvorum.node.tiers.errors import ColdDiskError, DriveUnavailableError, disk_error
 from kvorum.node.tiers.settings import SegmentSettings
 

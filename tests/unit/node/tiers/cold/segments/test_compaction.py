@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from kvorum.node.tiers.cold import compaction
-from kvorum.node.tiers.cold.compaction import SparePolicy
+from kvorum.node.tiers.cold.segments import compaction
+from kvorum.node.tiers.cold.segments.compaction import SparePolicy
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.tiers.blocks import MIB, open_cold_store
 

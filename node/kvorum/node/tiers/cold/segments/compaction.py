@@ -15,13 +15,13 @@ from typing import Final, TypeAlias
 from kvorum.core.errors import ChecksumError
 from kvorum.core.pacing.rate_limiter import RateLimiter
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.node.tiers.cold.catalog import Segment
-from kvorum.node.tiers.cold.format import pack_record
-from kvorum.node.tiers.cold.io import FileSource, RecordLocation, SegmentDirectory
-from kvorum.node.tiers.cold.recovery import read_segment
-from kvorum.node.tiers.cold.retention import SegmentRetention
-from kvorum.node.tiers.cold.threads import IoThreads
-from kvorum.node.tiers.cold.writer import WriteJob, WriteQueue
+from kvorum.node.tiers.cold.segments.catalog import Segment
+from kvorum.node.tiers.cold.segments.format import pack_record
+from kvorum.node.tiers.cold.segments.io import FileSource, RecordLocation, SegmentDirectory
+from kvorum.node.tiers.cold.segments.recovery import read_segment
+from kvorum.node.tiers.cold.segments.retention import SegmentRetention
+from kvorum.node.tiers.cold.segments.threads import IoThreads
+from kvorum.node.tiers.cold.segments.writer import WriteJob, WriteQueue
 from kvorum.node.tiers.errors import AbandonedError
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 

@@ -15,8 +15,8 @@ from typing import Final
 
 from kvorum.core.errors import ChecksumError
 from kvorum.node.runtime.storage.record_log import CRC_BYTES, RecordLog, read_log
-from kvorum.node.tiers.cold.io import SegmentDirectory
-from kvorum.node.tiers.cold.threads import IoThreads, report_progress
+from kvorum.node.tiers.cold.segments.io import SegmentDirectory
+from kvorum.node.tiers.cold.segments.threads import IoThreads, report_progress
 from kvorum.system.files import sync_path
 
 _TOMBSTONE: Final = struct.Struct("<QI")  # sequence number, low 32 bits of the segment number

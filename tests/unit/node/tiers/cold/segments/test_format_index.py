@@ -10,7 +10,13 @@ import pytest
 from kvorum.core.checksum import crc32c
 from kvorum.core.errors import ChecksumError
 from kvorum.node.engine.events.base import NamespaceId, ReplicaBlock
-from kvorum.node.tiers.cold.format import ROWS_MAX, IndexRows, pack_index, pack_record, read_rows
+from kvorum.node.tiers.cold.segments.format import (
+    ROWS_MAX,
+    IndexRows,
+    pack_index,
+    pack_record,
+    read_rows,
+)
 from tests.unit.node.tiers.blocks import block
 
 COUNT = 2 * ROWS_MAX + 7

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.core.errors import ChecksumError
-from kvorum.node.tiers.cold.format import (
+from kvorum.node.tiers.cold.segments.format import (
     IndexRows,
     Record,
     header_length,
@@ -32,7 +32,7 @@ from kvorum.node.tiers.cold.format import (
     read_trailer,
     rows_of,
 )
-from kvorum.node.tiers.cold.io import (
+from kvorum.node.tiers.cold.segments.io import (
     LOCK_FILE,
     ReadRequest,
     RecordLocation,
@@ -44,8 +44,8 @@ from kvorum.node.tiers.cold.io import (
     scratch_buffer,
     write_exactly,
 )
-from kvorum.node.tiers.cold.removals import ERASED, TOMBSTONE_BYTES, read_tombstones
-from kvorum.node.tiers.cold.threads import report_progress
+from kvorum.node.tiers.cold.segments.removals import ERASED, TOMBSTONE_BYTES, read_tombstones
+from kvorum.node.tiers.cold.segments.threads import report_progress
 from kvorum.node.tiers.errors import ColdDiskError, DirectoryInUseError
 from kvorum.node.tiers.settings import GRANULE_BYTES
 from kvorum.system.files import sync_path

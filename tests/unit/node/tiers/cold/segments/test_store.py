@@ -18,8 +18,8 @@ from kvorum.core.errors import (
     OverloadedError,
     TooLargeError,
 )
-from kvorum.node.tiers.cold import io, writer
-from kvorum.node.tiers.cold.removals import read_tombstones
+from kvorum.node.tiers.cold.segments import io, writer
+from kvorum.node.tiers.cold.segments.removals import read_tombstones
 from kvorum.node.tiers.errors import ColdDiskError, ColdSpaceError
 from tests.unit.node.tiers.blocks import (
     MIB,

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.tiers.cold.catalog import Catalog, Segment, SegmentCounters
-from kvorum.node.tiers.cold.io import RecordLocation, SegmentDirectory
-from kvorum.node.tiers.cold.removals import ERASED, TOMBSTONE_BYTES, Removals
-from kvorum.node.tiers.cold.space import SpaceLimit
-from kvorum.node.tiers.cold.threads import IoThreads
+from kvorum.node.tiers.cold.segments.catalog import Catalog, Segment, SegmentCounters
+from kvorum.node.tiers.cold.segments.io import RecordLocation, SegmentDirectory
+from kvorum.node.tiers.cold.segments.removals import ERASED, TOMBSTONE_BYTES, Removals
+from kvorum.node.tiers.cold.segments.space import SpaceLimit
+from kvorum.node.tiers.cold.segments.threads import IoThreads
 from kvorum.node.tiers.errors import ColdSpaceError, DriveUnavailableError, disk_error
 from kvorum.node.tiers.settings import GRANULE_BYTES, SegmentSettings
 

@@ -11,9 +11,9 @@ import time
 from typing import Final
 
 from kvorum.node.runtime.process import wait_for_event
-from kvorum.node.tiers.cold.io import erase_records
-from kvorum.node.tiers.cold.retention import SegmentRetention
-from kvorum.node.tiers.cold.threads import IoThreads
+from kvorum.node.tiers.cold.segments.io import erase_records
+from kvorum.node.tiers.cold.segments.retention import SegmentRetention
+from kvorum.node.tiers.cold.segments.threads import IoThreads
 from kvorum.node.tiers.errors import disk_error
 
 PERIOD_S: Final = 1.0

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.node.tiers.cold.io import RecordLocation
+from kvorum.node.tiers.cold.segments.io import RecordLocation
 from kvorum.node.tiers.settings import GRANULE_BYTES
 
 _BITS: Final = 32

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.node.engine.events.base import NamespaceRecord, Policy
 from kvorum.node.engine.events.blocks import ApplyNamespace, Tick
-from kvorum.node.tiers.cold import erasure
+from kvorum.node.tiers.cold.segments import erasure
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import OPAQUE, SPACE
 from tests.unit.node.tiers.blocks import MIB, block, crash, open_cold_store, payload
@@ -24,7 +24,7 @@ async def test_erased_file_without_an_index_keeps_its_other_records(
     tmp_path, monkeypatch, size, has_holes
 ):
     if not has_holes:
-        monkeypatch.setattr("kvorum.node.tiers.cold.io.punch_hole", lambda *_: False)
+        monkeypatch.setattr("kvorum.node.tiers.cold.segments.io.punch_hole", lambda *_: False)
     opened = await open_cold_store(tmp_path)
     handles = await opened.write(*range(6), size=size)
     for handle in handles[::2]:

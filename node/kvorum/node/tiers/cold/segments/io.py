@@ -22,8 +22,8 @@ import numpy as np
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError, KvorumError
 from kvorum.node.engine.events.base import ReplicaBlock
-from kvorum.node.tiers.cold.format import Record, header_length, padded, read_header
-from kvorum.node.tiers.cold.threads import report_progress, transfer
+from kvorum.node.tiers.cold.segments.format import Record, header_length, padded, read_header
+from kvorum.node.tiers.cold.segments.threads import report_progress, transfer
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.parts import check_part, copy, verify_sums
 from kvorum.node.tiers.settings import GRANULE_BYTES

@@ -8,8 +8,8 @@ import pytest
 
 from kvorum.core.errors import ChecksumError, TooLargeError
 from kvorum.node.engine.events.base import NamespaceId
-from kvorum.node.tiers.cold.format import HEADER_BYTES_MAX, pack_record, read_header
-from kvorum.node.tiers.cold.io import SCRATCH_BYTES
+from kvorum.node.tiers.cold.segments.format import HEADER_BYTES_MAX, pack_record, read_header
+from kvorum.node.tiers.cold.segments.io import SCRATCH_BYTES
 from kvorum.node.tiers.settings import GRANULE_BYTES
 from tests.unit.node.tiers.blocks import block
 

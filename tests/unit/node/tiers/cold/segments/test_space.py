@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.tiers.cold import health
-from kvorum.node.tiers.cold.io import SegmentDirectory
-from kvorum.node.tiers.cold.space import FileSystem, SpaceLimit, divide_quota
+from kvorum.node.tiers.cold.segments.io import SegmentDirectory
+from kvorum.node.tiers.cold.segments.space import FileSystem, SpaceLimit, divide_quota
 from kvorum.node.tiers.settings import SegmentSettings
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import MIB
@@ -24,7 +24,7 @@ class Volume:
         self.room_bytes = 100 * MIB
         self._directory = directory
         monkeypatch.setattr(health, "CHECK_S", 0.01)
-        monkeypatch.setattr("kvorum.node.tiers.cold.space._RELEASE_S", 0.0)
+        monkeypatch.setattr("kvorum.node.tiers.cold.segments.space._RELEASE_S", 0.0)
         monkeypatch.setattr(
             SegmentDirectory, "measure", lambda _: (GIB, 128 * MIB + self.room_bytes - self.used())
         )
