@@ -163,7 +163,12 @@ async def open_tiered(
     buffers = default_read_buffer_bytes(memory)
     arena = Arena(memory + buffers)
     engine = Engine(
-        EngineSettings(capacity_bytes=memory, read_buffer_bytes=buffers, eviction="radix-lru")
+        EngineSettings(
+            capacity_bytes=memory,
+            read_buffer_bytes=buffers,
+            eviction="radix-lru",
+            copies_only_pins=settings.only_pins,
+        )
     )
     driver = ReadThroughDriver(engine, arena, Clock(time))
     driver.offloader = offloader
