@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import socket
+from collections.abc import Callable
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Final
@@ -19,8 +20,9 @@ from kvorum.core.errors import UnauthenticatedError, UnavailableError
 from kvorum.core.limits import CALL_S_MAX
 from kvorum.core.parsing.values import parse_token, split_address
 from kvorum.core.validation import check_name
+from kvorum.system.local_peers import Users
 from kvorum.tools.connection import ConnectionOptions
-from kvorum.tools.errors import UsageError
+from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_cluster_file, read_file
 
 __all__ = [
@@ -172,9 +174,9 @@ def observer_options(function: FunctionT) -> FunctionT:
     return _token_options(function, required=False)
 
 
-def fallback_admin_options(function: FunctionT) -> FunctionT:
-    """Like `observer_options`, but use the admin token only if the tenant's is not accepted."""
-    return _token_options(function, required=False, tenant_first=True)
+def status_options(function: FunctionT) -> FunctionT:
+    """Like `observer_options`, but fall back to the tenant's token if the admin token fails."""
+    return _token_options(function, required=False, falls_back=True)
 
 
 def tenant_options(function: FunctionT) -> FunctionT:
@@ -205,7 +207,7 @@ def acting_options(function: FunctionT) -> FunctionT:
     return tenant_options(wrapped)  # type: ignore[return-value]  # as above
 
 
-def _token_options(function: FunctionT, *, required: bool, tenant_first: bool = False) -> FunctionT:
+def _token_options(function: FunctionT, *, required: bool, falls_back: bool = False) -> FunctionT:
     @click.option(
         "--admin-token",
         envvar="KVORUM_ADMIN_TOKEN",
@@ -230,17 +232,16 @@ def _token_options(function: FunctionT, *, required: bool, tenant_first: bool = 
         given = {x for x in ("token", "admin_token", "cluster") if source(x) is _COMMAND_LINE}
         if cluster and _is_default("admin_token"):
             admin_token = None  # the cluster file takes precedence over a bundle
-        if given == {"token"} and not required and not tenant_first:
+        if given == {"token"} and not required:
             admin_token = cluster = None  # a flag takes precedence over the environment
-        if tenant_first:
-            try:
-                return function(connection=connection, **flags)
-            except UnauthenticatedError:
-                if not (admin_token or cluster):
-                    raise
-        token = admin_token or (_token_of(cluster) if required or cluster else connection.token)
-        result: object = function(connection=replace(connection, token=token), **flags)
-        return result
+        try:
+            token = admin_token or (_token_of(cluster) if required or cluster else connection.token)
+            return function(connection=replace(connection, token=token), **flags)
+        except (UnauthenticatedError, FileError):
+            # The environment may name another cluster's file, or one that only root can read.
+            if not (falls_back and (admin_token or cluster)) or given - {"token"}:
+                raise
+        return function(connection=connection, **flags)
 
     return wrapped  # type: ignore[return-value]  # click calls it with the flags' names
 
@@ -260,6 +261,23 @@ def _token_of(cluster: Path | None) -> str:
 dry_run_option: Final = click.option(
     "--dry-run", is_flag=True, help="Print the changes, and make none."
 )
+
+
+def _check_users(_context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+    if text is not None:
+        Users(text, "--allow-users").check_names()
+    return text
+
+
+def allow_users_option(default_text: str) -> Callable[[FunctionT], FunctionT]:
+    """Return the flag that sets `allow_users` on all nodes of this machine."""
+    return click.option(
+        "--allow-users",
+        metavar="USERS",
+        callback=_check_users,
+        help="Other users of this machine who may read and write the cache, separated by commas: "
+        f"names, ids, @GROUP, or * for all. {default_text}",
+    )
 
 
 drives_option: Final = click.option(

@@ -9,13 +9,14 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
 
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError
+from kvorum.core.status.tenants import CLOSE_DEFAULT_HINT
 from kvorum.core.validation import check_name
 from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
 
@@ -56,6 +57,15 @@ class Credential(msgspec.Struct, frozen=True):
     def is_tenant(self) -> bool:
         """Whether the principal is a tenant."""
         return self.principal not in (ADMIN, PEER, HOST)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it lists callers without a token, expired or not."""
+        return any(token.sha256 == ANONYMOUS for token in self.tokens)
+
+    def valid_at(self, now_ms: int) -> Credential:
+        """Return a copy without the tokens that have expired."""
+        return Credential(self.principal, tuple(one for one in self.tokens if one.is_valid(now_ms)))
 
     def rotated(self, sha256: str, overlap_ms: int, now_ms: int) -> Credential:
         """Return a copy with a new current token. All others expire within `overlap_ms`."""
@@ -99,6 +109,31 @@ class Credential(msgspec.Struct, frozen=True):
             if token.sha256 in taken:
                 raise InvalidArgumentError("the token is already in use", field="tokens")
             taken.add(token.sha256)
+
+
+def is_exposed(credentials: Iterable[Credential], now_ms: int) -> bool:
+    """Return whether one tenant can act as another, `default`, by leaving out its token."""
+    tenants = [one.valid_at(now_ms) for one in credentials if one.is_tenant and one.tokens]
+    return len(tenants) > 1 and any(one.is_open for one in tenants)
+
+
+def check_isolation(wanted: Credential, current: Mapping[str, Credential], now_ms: int) -> None:
+    """Refuse a change that lets a further tenant act as `default`. Rotations are always allowed.
+
+    Raises:
+        InvalidArgumentError: it adds a tenant beside an open `default`, or opens that.
+    """
+    if not (wanted.is_tenant and wanted.tokens):
+        return
+    is_new = wanted.principal not in current
+    after = {**current, wanted.principal: wanted}.values()
+    if is_exposed(after, now_ms) and (is_new or not is_exposed(current.values(), now_ms)):
+        raise InvalidArgumentError(
+            f"callers without a token would act as the tenant {DEFAULT_TENANT}, so any other "
+            "tenant could read its data",
+            field="tenant",
+            hint=CLOSE_DEFAULT_HINT,
+        )
 
 
 class RedactedFile(msgspec.Struct, frozen=True):

@@ -454,6 +454,26 @@ class GetNodeStatusResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class TenantQuotasEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ANSWERER_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     UPTIME_S_FIELD_NUMBER: _builtins.int
@@ -481,6 +501,7 @@ class GetNodeStatusResponse(_message.Message):
     AUDITS_FIELD_NUMBER: _builtins.int
     PROTOCOL_LEVEL_FIELD_NUMBER: _builtins.int
     PROTOCOL_LEVEL_MAX_FIELD_NUMBER: _builtins.int
+    TENANT_QUOTAS_FIELD_NUMBER: _builtins.int
     state: Global___MemberState.ValueType
     """Its state."""
     uptime_s: _builtins.float
@@ -561,6 +582,10 @@ class GetNodeStatusResponse(_message.Message):
         unless the node has a replica of the control group.
         """
 
+    @_builtins.property
+    def tenant_quotas(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For an operator, every tenant with its quota in bytes per node; 0 for no limit."""
+
     def __init__(
         self,
         *,
@@ -591,10 +616,11 @@ class GetNodeStatusResponse(_message.Message):
         audits: _abc.Iterable[_audit_pb2.AuditStatus] | None = ...,
         protocol_level: _builtins.int = ...,
         protocol_level_max: _builtins.int = ...,
+        tenant_quotas: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "prices", b"prices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "audits", b"audits", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "prices", b"prices", "protocol_level", b"protocol_level", "protocol_level_max", b"protocol_level_max", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "audits", b"audits", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "prices", b"prices", "protocol_level", b"protocol_level", "protocol_level_max", b"protocol_level_max", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "tenant_quotas", b"tenant_quotas", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -889,6 +915,7 @@ class NamespaceStatus(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     PREDATES_RESTART_FIELD_NUMBER: _builtins.int
     HOSTS_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the namespace."""
     blocks: _builtins.int
@@ -907,6 +934,8 @@ class NamespaceStatus(_message.Message):
     """One more than the number of its invalidations; 0 if unknown."""
     predates_restart: _builtins.bool
     """Whether an earlier run of the node knew it. That run's blocks in memory were lost."""
+    disk_bytes: _builtins.int
+    """Bytes that its blocks occupy on the node's drives."""
     @_builtins.property
     def hosts(self) -> Global___HostUsage:
         """The sum over all host nodes, which every member reports."""
@@ -923,10 +952,11 @@ class NamespaceStatus(_message.Message):
         generation: _builtins.int = ...,
         predates_restart: _builtins.bool = ...,
         hosts: Global___HostUsage | None = ...,
+        disk_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hosts", b"hosts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cross_zone_bytes", b"cross_zone_bytes", "generation", b"generation", "hosts", b"hosts", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "name", b"name", "predates_restart", b"predates_restart", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cross_zone_bytes", b"cross_zone_bytes", "disk_bytes", b"disk_bytes", "generation", b"generation", "hosts", b"hosts", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "name", b"name", "predates_restart", b"predates_restart", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -942,6 +972,7 @@ class HostUsage(_message.Message):
     USED_BYTES_FIELD_NUMBER: _builtins.int
     LOOKUP_HITS_FIELD_NUMBER: _builtins.int
     LOOKUP_MISSES_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
     blocks: _builtins.int
     """Blocks that are visible."""
     used_bytes: _builtins.int
@@ -950,6 +981,8 @@ class HostUsage(_message.Message):
     """Looked-up blocks that were found."""
     lookup_misses: _builtins.int
     """Looked-up blocks that were absent."""
+    disk_bytes: _builtins.int
+    """Bytes that its blocks occupy on the drives."""
     def __init__(
         self,
         *,
@@ -957,10 +990,11 @@ class HostUsage(_message.Message):
         used_bytes: _builtins.int = ...,
         lookup_hits: _builtins.int = ...,
         lookup_misses: _builtins.int = ...,
+        disk_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "disk_bytes", b"disk_bytes", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

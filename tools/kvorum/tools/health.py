@@ -24,11 +24,15 @@ from kvorum.core.errors import (
 )
 from kvorum.core.status.conditions import active_conditions
 from kvorum.core.status.disk_status import drive_faults
+from kvorum.core.status.tenants import CLOSE_DEFAULT_HINT, DEFAULT_EXPOSED
 
 if TYPE_CHECKING:
     pass
 
 _POLL_S: Final = 0.25
+_EXPOSED: Final = (
+    f"every tenant can read the data of default by leaving out its token; {CLOSE_DEFAULT_HINT}"
+)
 
 
 def reasons(node: NodeHealth) -> dict[str, tuple[str, ...]]:
@@ -104,6 +108,12 @@ def problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tup
         yield Health.DOWN, f"shard {shard} has no node that is up"
     for group in consensus_groups(needed):
         yield from _group_problems(group)
+    if any(node.counters.get(DEFAULT_EXPOSED) for node in needed):
+        yield Health.DEGRADED, _EXPOSED
+    yield from _node_problems(needed)
+
+
+def _node_problems(needed: Sequence[NodeStatus]) -> Iterator[tuple[Health, str]]:
     incomplete = {node.info.shard for node in needed if state_of(node) != "up"}
     for node in needed:
         name = node.info.name

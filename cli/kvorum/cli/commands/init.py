@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import secrets
 import shlex
@@ -29,14 +28,14 @@ from kvorum.core import limits
 from kvorum.core.config.bundle import Bundle
 from kvorum.core.errors import shown
 from kvorum.core.keys import SECRET_BYTES
-from kvorum.core.parsing.values import is_loopback_host, split_address, split_list
-from kvorum.placement.cluster_file import ClusterFile
-from kvorum.placement.credentials import initial_host_token
+from kvorum.core.parsing.values import is_loopback_host, parse_token, split_address, split_list
+from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
+from kvorum.placement.credentials import initial_host_token, token_digest
 from kvorum.placement.slots import SlotMap
 from kvorum.placement.tenancy import Tenant
 from kvorum.placement.topology import ClusterMap, Member
 from kvorum.tools.errors import FileError, UsageError
-from kvorum.tools.inputs import read_cluster_file
+from kvorum.tools.inputs import read_cluster_file, read_file
 from kvorum.tools.install.inventory import FILE as INVENTORY_FILE
 from kvorum.tools.install.inventory import (
     Inventory,
@@ -150,7 +149,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     """Write a new cluster's files to a new or empty DIRECTORY, with a bundle for each machine.
 
     Without --address or --member, the members run on the first GPU hosts, one on each.
-    Without --tenant, every client that has a certificate is the tenant "default".
+    Without --tenant, the first tenant is "default". A client needs its tenant's token.
     """
     _check_exclusions(grid)
     old = old_directory and read_cluster_file(old_directory / "cluster.toml")
@@ -163,21 +162,21 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         members = old.map.members
     elif machines and not listed and not _is_given("address"):
         members = _on_gpu_hosts(members, machines, grid["port"])
-    names = [tenant for text in tenants for tenant in split_list(text)]
-    tokens = {tenant: _new_token() for tenant in names}
+    tokens = {} if old else _tenant_tokens(tenants)
     cluster = ClusterFile(
         ClusterMap(name, 1, members, SlotMap.even(1 + max(one.shard for one in members))),
         read_cluster_file(old_file).key_secret if old_file else secrets.token_bytes(SECRET_BYTES),
         _new_token(),
         _new_token(),
-        tuple(Tenant(one, hashlib.sha256(tokens[one].encode()).hexdigest()) for one in tokens),
+        tuple(Tenant(one, token_digest(tokens[one])) for one in tokens),
         cross_zone_price=cross_zone_price,
     )
-    if old:  # the new epoch and peer token keep nodes of the old cluster out
+    if old and old_directory:  # the new epoch and peer token keep nodes of the old cluster out
         cluster = replace(
             old,
             map=replace(cluster.map, epoch=old.map.epoch + 1),
             peer_token=cluster.peer_token,
+            tenants=old.tenants or _later_default(old_directory),
             cross_zone_price=cross_zone_price or old.cross_zone_price,
         )
     _create_empty(directory)
@@ -216,6 +215,22 @@ def _is_given(flag: str) -> bool:
 
 def _new_token() -> str:
     return secrets.token_hex(24)  # never starts with "-", which a command line would misread
+
+
+def _tenant_tokens(flags: Sequence[str]) -> dict[str, str]:
+    names = [name for text in flags for name in split_list(text)]
+    if _ADMIN in names:
+        raise UsageError(f"the name {_ADMIN} belongs to the operator's bundle", field="--tenant")
+    return {name: _new_token() for name in names or [DEFAULT_TENANT]}
+
+
+def _later_default(directory: Path) -> tuple[Tenant, ...]:
+    """Return the tenant of a cluster that began without any, if that has got a token since."""
+    path = directory / f"tenants/{DEFAULT_TENANT}.token"
+    if not path.exists():
+        return ()
+    token = parse_token(read_file(path, "--recover-from"), "--recover-from")
+    return (Tenant(DEFAULT_TENANT, token_digest(token)),)
 
 
 def _on_gpu_hosts(

@@ -97,6 +97,7 @@ async def _status(
         audits=tuple(map(describe_audit, response.audits)),
         protocol_level=response.protocol_level,
         protocol_level_max=response.protocol_level_max,
+        tenant_quotas=dict(response.tenant_quotas),
     )
 
 
@@ -177,4 +178,5 @@ def _use(use: cluster_pb2.NamespaceStatus) -> NamespaceUse:
         generation=use.generation,
         predates_restart=use.predates_restart,
         hosts={figure: getattr(use.hosts, figure) for figure in USAGE},
+        disk_bytes=use.disk_bytes,
     )

@@ -153,8 +153,9 @@ class NamespaceUse:
         cross_zone_bytes: eventual-tier payload replicated to other zones since the node started.
         generation: one more than the number of its invalidations; 0 if unknown.
         predates_restart: whether an earlier run of the node knew it.
-        hosts: `blocks`, `used_bytes`, `lookup_hits` and `lookup_misses` on all host nodes together.
-            Every member reports them, so do not add them up.
+        hosts: `blocks`, `used_bytes`, `disk_bytes`, `lookup_hits` and `lookup_misses` on all host
+            nodes together. Every member reports them, so do not add them up.
+        disk_bytes: bytes that its blocks occupy on the node's drives.
     """
 
     name: str
@@ -166,6 +167,7 @@ class NamespaceUse:
     generation: int = 0
     predates_restart: bool = False
     hosts: Mapping[str, int] = field(default_factory=dict, hash=False)
+    disk_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,6 +202,7 @@ class NodeStatus:
             `kvorum status --json`. Only the members of shard 0 have them.
         protocol_level: the cluster's protocol level, as a member knows it.
         protocol_level_max: the highest level that the member's release supports.
+        tenant_quotas: with the admin token, every tenant's quota in bytes per node; 0 for none.
     """
 
     info: NodeInfo
@@ -228,6 +231,7 @@ class NodeStatus:
     audits: tuple[Mapping[str, Any], ...] = ()
     protocol_level: int = 0
     protocol_level_max: int = 0
+    tenant_quotas: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def reachable(self) -> bool:

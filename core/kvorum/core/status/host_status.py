@@ -24,7 +24,7 @@ COUNTS: Final = (
     *SUPPLY_COUNTS,
 )
 """With `SIZES`, the figures in a host's report."""
-USAGE: Final = ("blocks", "used_bytes", "lookup_hits", "lookup_misses")
+USAGE: Final = ("blocks", "used_bytes", "lookup_hits", "lookup_misses", "disk_bytes")
 """The figures that a host reports for each namespace."""
 RECENT_MINUTES: Final = 5
 _SLOW_HOLDER: Final = "slow_holder:"

@@ -18,6 +18,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     shown,
 )
+from kvorum.core.status.tenants import ANONYMOUS_AGE, DEFAULT_EXPOSED
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
@@ -76,6 +77,7 @@ class Authenticator:
         self._cluster = cluster
         self._now_ms = now_ms
         self._callers: Mapping[str, tuple[Caller, Token]] = {}
+        self._anonymous_ms: int | None = None
         self.update(())
 
     def update(self, changed: Iterable[Credential]) -> None:
@@ -87,6 +89,14 @@ class Authenticator:
             for one in found
             for token in one.tokens
         }
+
+    def counters(self) -> dict[str, int]:
+        """Return the status counters about callers without a token."""
+        is_exposed = len(self.tenants) > 1 and self._find(ANONYMOUS) is not None
+        counters = {DEFAULT_EXPOSED: 1} if is_exposed else {}
+        if self._anonymous_ms is not None:
+            counters[ANONYMOUS_AGE] = max(self._now_ms() - self._anonymous_ms, 0)
+        return counters
 
     def expires_ms(self, digest: str, tenant: str, latest_ms: int) -> int:
         """Return when a tenant's or `HOST`'s token expires, at most `latest_ms`; 0 if revoked."""
@@ -136,6 +146,8 @@ class Authenticator:
                 field=_HEADER,
                 hint="send 'Bearer <token>' with a tenant, host, peer or admin token",
             )
+        if token is None:
+            self._anonymous_ms = self._now_ms()
         return found, digest
 
     def current_caller(self, metadata: Metadata) -> Caller:

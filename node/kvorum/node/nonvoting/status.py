@@ -157,6 +157,7 @@ class BaseStatus(abc.ABC):
             misses={miss.name: count for miss, count in engine.misses.items()},
             counters={
                 **self._node.admission.with_traffic(engine.counters),
+                **self._node.authorizer.authenticator.counters(),
                 "live": int(not checks.not_live),
                 "ready": int(not checks.not_ready),
             },

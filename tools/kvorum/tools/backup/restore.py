@@ -116,12 +116,13 @@ class RestoreRun:
         """Apply the rotations and removals that came after the cluster file was written."""
         credentials, current = self._admin.credentials, await self._admin.backups.catalog()
         tenants = {one.principal for one in current.tenants}
-        for tenant in saved.tenants:
+        # New tenants come last, because a cluster refuses them while `default` needs no token.
+        for name in tenants - {one.principal for one in saved.tenants}:
+            await credentials.remove_tenant(name)
+        for tenant in sorted(saved.tenants, key=lambda one: one.principal not in tenants):
             if tokens := _tokens(tenant):
                 await credentials.put(Credential(tenant.principal, tokens))
                 self.counts["tenants"] += tenant.principal not in tenants
-        for name in tenants - {one.principal for one in saved.tenants}:
-            await credentials.remove_tenant(name)
 
     async def _create(self, saved: backup_pb2.Catalog) -> None:
         """Create the missing tenants and namespaces, without quotas until the data is in."""

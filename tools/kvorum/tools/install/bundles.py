@@ -1,16 +1,16 @@
 """Writes the bundles of a directory of `kvorum init`, from its other files.
 
-    bundles/NAME.bundle   a machine: its member, its host node and its engines
-    clients/NAME.bundle   a client; that of `admin` also has the admin token
+    bundles/NAME.bundle   a machine: its member, its host node and the first tenant's engines
+    clients/NAME.bundle   the tenant NAME; that of `admin` has the admin and first tenant's tokens
 
-They are written again after every change of the certificates, and then also take the current
-tokens. Like `kvorum.tools.authority`, this module loads `cryptography`.
+They are written again after every change of the certificates or the tokens.
+Like `kvorum.tools.authority`, this module loads `cryptography`.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -18,11 +18,12 @@ from msgspec.structs import replace
 
 from kvorum.core import limits
 from kvorum.core.config.bundle import Bundle, ClientIdentity, NodeIdentity
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import parse_token
-from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
 from kvorum.placement.credentials import initial_host_token
 from kvorum.tools.authority import CLIENTS, NODES, Authority, expiry_s, write_files
-from kvorum.tools.errors import UsageError
+from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_file
 from kvorum.tools.install import inventory
 from kvorum.tools.install.inventory import Inventory, Node
@@ -30,6 +31,27 @@ from kvorum.tools.install.inventory import Inventory, Node
 ADMIN: Final = "admin"
 MACHINES: Final = "bundles"
 _METRICS_TOKEN: Final = "metrics.token"  # noqa: S105  # a file name
+
+
+def token_file(principal: str) -> str:
+    """Return the file of a tenant's or a role's token, relative to the directory."""
+    is_role = principal.startswith("@")
+    return f"{principal[1:]}.token" if is_role else f"tenants/{principal}.token"
+
+
+def find_directory(files: Iterable[Path], operator_token: str | None) -> Path | None:
+    """Return the directory of `kvorum init` that has one of `files`, if it has the CA's key.
+
+    It must also have the operator's token, because a CA may sign for several clusters.
+    """
+    for directory in (parent for file in files for parent in file.absolute().parents[:2]):
+        try:
+            has_ca = (directory / "ca.key").exists()
+            if has_ca and Bundles(directory).has_token(operator_token):
+                return directory
+        except (OSError, FileError, InvalidArgumentError):
+            continue  # it is only a CA, or another user's
+    return None
 
 
 class Bundles:
@@ -55,6 +77,7 @@ class Bundles:
         else:
             taken = {ADMIN, *(node.name for node in self._nodes())}
             taken |= {tenant.name for tenant in self._cluster.tenants}
+            taken |= {path.stem for path in self._directory.glob("tenants/*.token")}
             name = name or inventory.host_name(machine, taken)
             if name in taken:
                 raise UsageError(f"the name {name} is already in use", field="--node")
@@ -66,8 +89,7 @@ class Bundles:
                 hint="give the machine's full DNS name",
             )
         self._issue(node, lifetime_s)
-        if not (self._directory / CLIENTS / f"{node.name}.pem").exists():
-            Authority(self._directory).issue_client(node.name, lifetime_s)
+        self.add_client(node.name, lifetime_s)
         hosts = tuple(node if host is known else host for host in hosts)
         self._record(replace(self._inventory, hosts=hosts if known else (*hosts, node)))
         return node
@@ -82,6 +104,39 @@ class Bundles:
             raise UsageError(f"unknown zone {node.zone}", field="--member", limit=", ".join(zones))
         self._issue(node, lifetime_s)
         self._record(replace(self._inventory, members=(*self._inventory.members, node)))
+
+    def add_client(self, name: str, lifetime_s: float) -> None:
+        """Issue a client's certificate, unless it has one."""
+        if not (self._directory / CLIENTS / f"{name}.pem").exists():
+            Authority(self._directory).issue_client(name, lifetime_s)
+
+    def is_tenant(self, name: str) -> bool:
+        """Return whether the directory has the token of such a tenant."""
+        return bool(self._token(token_file(name)))
+
+    def has_token(self, token: str | None) -> bool:
+        """Return whether `token` is the directory's admin or peer token."""
+        in_files = map(self._token, ("admin.token", "peer.token"))
+        known = (*in_files, self._cluster.admin_token, self._cluster.peer_token)
+        return bool(token) and token in known
+
+    def check_tenant(self, name: str) -> None:
+        """Refuse a tenant whose bundle would be that of the operator or of a host's engines."""
+        if name in {ADMIN, *(host.name for host in self._inventory.hosts)}:
+            owner = "the operator" if name == ADMIN else "a GPU host"
+            raise UsageError(f"the name {name} belongs to the bundle of {owner}", field="NAME")
+
+    def check_client(self, name: str) -> None:
+        """Refuse a client without a token where that could be, or be taken for, `default`."""
+        if self._first_tenant() == DEFAULT_TENANT and not self.is_tenant(name):
+            raise UsageError(
+                f"{self._directory / token_file(name)} does not exist, so the bundle would have no "
+                "token",
+                field="--client",
+                hint=f"`kvorum tenant add {name}` writes the bundle of a new team. The first team "
+                f"uses {CLIENTS}/{DEFAULT_TENANT}.bundle, which `kvorum tenant rotate "
+                f"{DEFAULT_TENANT}` writes if it is missing",
+            )
 
     def write(self) -> dict[Path, Bundle]:
         """Write and return all bundles whose certificates and keys are in the directory."""
@@ -109,8 +164,8 @@ class Bundles:
             if not self._has_key(NODES, host.name):
                 continue
             bundle = replace(base, host=self._node(host, token=host_token))
-            if self._has_key(CLIENTS, host.name) and len(cluster.tenants) <= 1:
-                bundle = replace(bundle, client=self._client(host.name, self._only_tenant_token()))
+            if self._has_key(CLIENTS, host.name) and self._first_tenant():
+                bundle = replace(bundle, client=self._client(host.name, self._first_token()))
             if member := next((one for one in members if one.machine == host.machine), None):
                 members.remove(member)
                 bundle = replace(bundle, member=self._member(member))
@@ -124,11 +179,11 @@ class Bundles:
             name = path.stem
             if name in engines or not self._has_key(CLIENTS, name):
                 continue
-            client = self._client(name, self._token(f"tenants/{name}.token"))
+            client = self._client(name, self._token(token_file(name)))
             if name == ADMIN:
                 client = replace(
                     client,
-                    token=client.token or self._only_tenant_token(),
+                    token=client.token or self._first_token(),
                     admin_token=self._token("admin.token") or self._cluster.admin_token,
                 )
             yield path.with_suffix(".bundle"), replace(base, client=client)
@@ -154,9 +209,14 @@ class Bundles:
         expires_s = expiry_s(self._directory / CLIENTS / f"{name}.pem")
         return ClientIdentity(cert=cert, key=key, token=token, expires_s=expires_s)
 
-    def _only_tenant_token(self) -> str:
-        tenants = self._cluster.tenants
-        return self._token(f"tenants/{tenants[0].name}.token") if len(tenants) == 1 else ""
+    def _first_tenant(self) -> str:
+        """Return the tenant that the cluster began with; empty if it began with several."""
+        names = [tenant.name for tenant in self._cluster.tenants] or [DEFAULT_TENANT]
+        return names[0] if len(names) == 1 else ""
+
+    def _first_token(self) -> str:
+        name = self._first_tenant()
+        return self._token(token_file(name)) if name else ""
 
     def _issue(self, node: Node, lifetime_s: float) -> None:
         """Issue a node's certificate, unless it has one for its machine."""

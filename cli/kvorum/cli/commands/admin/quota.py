@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from kvorum.cli.commands.status.tenants import tenant_reports, tenant_table
 from kvorum.cli.groups import Group
 from kvorum.cli.options import admin_options, common_options, connection_options
 from kvorum.cli.output import print_result
@@ -22,10 +23,10 @@ def command() -> None:
 @admin_options
 @common_options
 def list_all(*, connection: ConnectionOptions, as_json: bool) -> None:
-    """List the tenants that have a quota."""
+    """List each tenant's quota, and its use of the memory and the drives of members and hosts."""
     quotas = run_admin(connection, lambda admin: admin.quotas())
-    lines = [f"{tenant}: {format_size(size)}" for tenant, size in quotas.items()]
-    print_result(as_json, {"quotas": quotas}, "\n".join(lines) or "no tenant has a quota")
+    tenants = tenant_reports(run_admin(connection, lambda admin: admin.status()), quotas)
+    print_result(as_json, {"quotas": quotas, "tenants": tenants}, tenant_table(tenants).plain())
 
 
 @command.command("set")

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from kvorum.tools.authority import Authority, CertificateInfo
     from kvorum.tools.install.bundles import Bundles
 
+LIFETIME_S_DEFAULT: Final = 365 * 86_400
 _LIFETIME_S_MAX: Final = 3_650 * 86_400
 INSTALL_ADVICE: Final = (
     'Copy each bundle to its machine, and there run `sudo "$(command -v kvorum)" install BUNDLE`:'
@@ -33,7 +34,7 @@ lifetime_option: Final = click.option(
     "--valid-for",
     "lifetime_s",
     type=duration(1, _LIFETIME_S_MAX),
-    default="365d",
+    default=f"{LIFETIME_S_DEFAULT // 86_400}d",
     show_default=True,
     help="Lifetime of the certificates.",
 )
@@ -93,7 +94,8 @@ def list_all(*, directory: Path, as_json: bool) -> None:
 @click.option(
     "--client",
     metavar="NAME",
-    help="Issue clients/NAME.pem and its bundle, which has tenants/NAME.token if that exists.",
+    help="Issue clients/NAME.pem and its bundle, with tenants/NAME.token. For a new team, run "
+    "`kvorum tenant add` instead.",
 )
 @click.option(
     "--node",
@@ -135,7 +137,7 @@ def issue(  # noqa: PLR0913  # click gives each flag as an argument
     if node is not None and client is None and hosts:
         issued = authority.issue_node(check_name(node, "--node"), hosts, lifetime_s)
     elif client is not None and node is None and not hosts:
-        issued = authority.issue_client(check_name(client, "--client"), lifetime_s)
+        issued = _issue_client(directory, check_name(client, "--client"), lifetime_s)
     else:
         raise UsageError(
             "pass --gpu-host HOST, --member, --client NAME, or --node NAME with --host HOST, the "
@@ -144,6 +146,21 @@ def issue(  # noqa: PLR0913  # click gives each flag as an argument
         )
     _update_bundles(directory)
     _print([issued], as_json, f"The key is {issued.path.removesuffix('.pem')}.key.")
+
+
+def _issue_client(directory: Path, name: str, lifetime_s: float) -> CertificateInfo:
+    authority = open_authority(directory)
+    try:
+        bundles = open_bundles(directory)
+    except (FileError, InvalidArgumentError):  # it is used only as a CA
+        return authority.issue_client(name, lifetime_s)
+    bundles.check_client(name)
+    if not bundles.is_tenant(name):
+        click.echo(f"note: {name} is no tenant, so its clients need a tenant's token", err=True)
+        return authority.issue_client(name, lifetime_s)
+    bundles.add_client(name, lifetime_s)  # `kvorum tenant add` may have done so
+    path = directory / "clients" / f"{name}.pem"
+    return next(one for one in authority.certificates() if path.samefile(one.path))
 
 
 def _add_hosts(

@@ -6,24 +6,28 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 
+from kvorum.cli.commands.security.certs import LIFETIME_S_DEFAULT, open_bundles
 from kvorum.cli.groups import Group
 from kvorum.cli.options import admin_options, common_options, connection_options
 from kvorum.cli.output import FunctionT, print_result
 from kvorum.cli.parameters import duration
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.credentials import OVERLAP_S_MAX, TokenChange, new_token
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnauthenticatedError
 from kvorum.core.limits import CLUSTER_FILE_CHARS_MAX
-from kvorum.placement.cluster_file import ClusterFile
-from kvorum.placement.credentials import ADMIN, PEER, token_digest
+from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
+from kvorum.placement.credentials import ADMIN, HOST, PEER, token_digest
 from kvorum.tools.connection import ConnectionOptions, run_admin
-from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.errors import CommandError, FileError, UnconfirmedError, UsageError
 from kvorum.tools.inputs import read_file
 from kvorum.tools.local.cluster import write_private
+from kvorum.tools.removals import confirm_removal, stopped_text
+
+_BUNDLES_SHOWN_MAX: Final = 9
 
 output_option = click.option(
     "--output",
@@ -74,7 +78,8 @@ def command() -> None:
 def rotate(*, role: str, **options: Any) -> None:  # noqa: ANN401  # see `rotation_options`
     """Print a new admin, peer or host token. The others stay valid for the overlap.
 
-    Distribute it before the overlap ends, for example with --output cluster.toml. Nodes read a
+    If the command uses a bundle or the CA in the directory of `kvorum init`, it updates the files
+    and bundles there. Distribute them before the overlap ends. Nodes read a
     new token from their file without a restart. If the admin token is lost, pass the peer token as
     --admin-token.
 
@@ -101,8 +106,10 @@ def rotate_principal(  # noqa: PLR0913  # click gives each flag as an argument
     as_json: bool,
 ) -> None:
     """Start or finish a rotation, and print the result."""
+    change = f"only the newest token of {principal.lstrip('@')} is valid"
+    tenant = "" if principal.startswith("@") else principal
     if not finish:
-        issue(
+        token = issue(
             principal,
             lambda admin, token: admin.credentials.rotate(principal, token, overlap_s=overlap_s),
             outputs,
@@ -110,12 +117,22 @@ def rotate_principal(  # noqa: PLR0913  # click gives each flag as an argument
             overwrite=overwrite,
             as_json=as_json,
         )
+        if not overlap_s:
+            valid = replace(connection, token=token) if principal == ADMIN else connection
+            confirm_removal(valid, change, tenant=tenant)
         return
     if outputs:
         raise UsageError("--finish creates no token to write", field="--output")
     behind = run_admin(connection, lambda admin: admin.credentials.finish_rotation(principal))
-    text = f"only the newest token of {principal.lstrip('@')} is valid{behind_text(behind)}"
-    print_result(as_json, {"principal": principal, "behind": list(behind)}, text)
+    try:
+        stopped = confirm_removal(connection, change, tenant=tenant)
+    except UnconfirmedError as error:
+        # An operator who has revoked the token in use has only the response to the change itself.
+        if behind or not isinstance(error.__cause__, UnauthenticatedError | PermissionDeniedError):
+            raise
+        stopped = []
+    value = {"principal": principal, "behind": stopped}
+    print_result(as_json, value, change + stopped_text(stopped))
 
 
 def issue(
@@ -126,10 +143,14 @@ def issue(
     *,
     overwrite: bool,
     as_json: bool,
-) -> None:
-    """Register a random token, then write it to `outputs` or alone to stdout."""
+) -> str:
+    """Register a random token, write it to `outputs` or alone to stdout, and return it.
+
+    The directory of `kvorum init` gets it too, if the command uses a file of that.
+    """
     token = new_token()
     edits = {path: _with_token(path, principal, token) for path in outputs}
+    directory = cluster_directory(connection, outputs)
 
     async def work(admin: AsyncAdmin) -> TokenChange:
         if not overwrite:
@@ -139,18 +160,52 @@ def issue(
     behind = run_admin(connection, work).behind
     value = {"principal": principal, "behind": list(behind)}
     if behind:
-        click.echo(f"warning: token registered{behind_text(behind)}", err=True)
-    if not outputs:
-        print_result(as_json, value | {"token": token}, token)
-        return
+        click.echo(f"warning: token registered; not reached yet: {', '.join(behind)}", err=True)
     try:
         for path, edit in edits.items():
             write_private(path, edit.text)
-    except FileError:
+        if directory is not None:
+            _update_directory(directory, principal, token)
+    except (CommandError, InvalidArgumentError):
         print_result(as_json, value | {"token": token}, token)  # it is already in effect
         raise
+    if not outputs:
+        print_result(as_json, value | {"token": token}, token)
+        return token
     files = [str(path) for path in edits]
     print_result(as_json, value | {"files": files}, f"token written to {', '.join(files)}")
+    return token
+
+
+def cluster_directory(connection: ConnectionOptions, outputs: Sequence[Path]) -> Path | None:
+    """Return the directory of `kvorum init` that has the command's bundle, CA or output."""
+    if connection.tls_ca is None:
+        return None
+    from kvorum.tools.install.bundles import find_directory  # noqa: PLC0415  # loads cryptography
+
+    return find_directory((connection.tls_ca, *outputs), connection.token)
+
+
+def _update_directory(directory: Path, principal: str, token: str) -> None:
+    """Write a token, and the bundles that have it. A later renewal takes it from there."""
+    from kvorum.tools.install.bundles import token_file  # noqa: PLC0415  # loads cryptography
+
+    write_private(directory / token_file(principal), f"{token}\n")
+    if principal in (ADMIN, PEER):
+        path = directory / "cluster.toml"
+        write_private(path, _with_token(path, principal, token).text)
+    bundles = open_bundles(directory)
+    if principal not in (ADMIN, PEER, HOST):
+        bundles.add_client(principal, LIFETIME_S_DEFAULT)
+    written = bundles.write()
+    changed = [str(path) for path, bundle in written.items() if token in bundle.render()]
+    if len(changed) > _BUNDLES_SHOWN_MAX:
+        changed[_BUNDLES_SHOWN_MAX:] = [f"and {len(changed) - _BUNDLES_SHOWN_MAX} more"]
+    if changed:
+        click.echo("\n  ".join(["Install or hand out the bundles with it:", *changed]), err=True)
+    for path, bundle in written.items():
+        if principal == DEFAULT_TENANT and bundle.client and not bundle.client.token:
+            click.echo(f"note: {path} is of no tenant, so it has no token", err=True)
 
 
 class _Edit(NamedTuple):
@@ -194,8 +249,3 @@ def _with_token(path: Path, principal: str, token: str) -> _Edit:
                 edited = wanted.render()
             return _Edit(edited, replaced)
     raise UsageError(f"{path} is not a token file and would be overwritten", field="--output")
-
-
-def behind_text(behind: Sequence[str]) -> str:
-    """Return a suffix that names the nodes that have not applied a change."""
-    return f"; not reached yet: {', '.join(behind)}" if behind else ""

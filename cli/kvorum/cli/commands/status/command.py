@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -12,7 +11,8 @@ import click
 from kvorum.cli.commands.admin.edges import edge_reports, edge_table
 from kvorum.cli.commands.status.audits import audit_headline, audit_reports, audit_tables
 from kvorum.cli.commands.status.hosts import host_reports, host_tables, shown_hosts
-from kvorum.cli.options import common_options, connection_options, fallback_admin_options
+from kvorum.cli.commands.status.tenants import namespace_totals, tenant_reports, tenant_table
+from kvorum.cli.options import common_options, connection_options, status_options
 from kvorum.cli.output import is_terminal, print_json
 from kvorum.cli.parameters import GIB_PRICE, duration
 from kvorum.client import NodeStatus, PeerLag, Topology
@@ -22,7 +22,7 @@ from kvorum.core.config.zone_prices import GB, ZonePrices
 from kvorum.core.errors import UnauthenticatedError
 from kvorum.core.status.compression import compression_status
 from kvorum.core.status.disk_status import disk_status, erasure_status
-from kvorum.core.status.host_status import absent_hosts, host_totals, with_host_usage
+from kvorum.core.status.host_status import absent_hosts, host_totals
 from kvorum.core.status.node_latency import NodeLatency, node_latencies
 from kvorum.core.status.supply import Source, supply_status
 from kvorum.tools.connection import ConnectionOptions, run_admin
@@ -82,6 +82,8 @@ def report(
     idle = idle_shards(topology, nodes)
     latencies = node_latencies({node.info.name: node for node in nodes})
     of_hosts = host_reports(hosts)
+    quotas = next((node.tenant_quotas for node in ordered if node.tenant_quotas), {})
+    tenants = tenant_reports(nodes, quotas)
     total, host_total = _sums(nodes), host_totals(of_hosts)
     total["lookup_hits"] += host_total["local_hit_blocks"] + host_total["remote_hit_blocks"]
     total["lookup_misses"] += host_total["missed_blocks"]
@@ -120,7 +122,8 @@ def report(
         "offloaded": topology.offloaded,
         "edges": edge_reports(edges),
         "groups": consensus_groups(ordered),
-        "namespaces": _namespaces(nodes, gib_price),
+        "tenants": tenants,
+        "namespaces": _namespaces(nodes, tenants, gib_price),
         "audits": audit_reports(nodes),
         "hosts": of_hosts,
         "absent_hosts": absent_hosts(name for node in nodes for name in node.counters),
@@ -223,20 +226,12 @@ def _peer(peer: PeerLag) -> dict[str, Any]:
     }
 
 
-def _namespaces(nodes: Iterable[NodeStatus], gib_price: float | None) -> list[dict[str, Any]]:
-    sums: dict[str, Counter[str]] = {}
-    of_hosts: dict[str, list[Mapping[str, int]]] = {}
-    for node in nodes:
-        for use in node.namespaces:
-            of_hosts.setdefault(use.name, []).append(use.hosts)
-            sums.setdefault(use.name, Counter()).update(
-                blocks=use.blocks,
-                used_bytes=use.used_bytes,
-                lookup_hits=use.lookup_hits,
-                lookup_misses=use.lookup_misses,
-                cross_zone_bytes=use.cross_zone_bytes,
-            )
-    totals = {name: with_host_usage(use, of_hosts[name]) for name, use in sums.items()}
+def _namespaces(
+    nodes: Iterable[NodeStatus], tenants: Sequence[Mapping[str, Any]], gib_price: float | None
+) -> list[dict[str, Any]]:
+    # An operator gets TENANT/NAME, which says nothing while there is only one tenant.
+    prefix = f"{tenants[0]['name']}/" if len(tenants) == 1 else ""
+    totals = {name.removeprefix(prefix): use for name, use in namespace_totals(nodes).items()}
     return [
         {
             "name": name,
@@ -372,6 +367,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
         zones,
         shards,
         groups,
+        tenant_table(report["tenants"] if len(report["tenants"]) > 1 else ()),
         namespaces,
         cost,
     )
@@ -539,7 +535,7 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
     help="Price of one GiB of cross-zone traffic, to use instead of the cluster's.",
 )
 @connection_options
-@fallback_admin_options
+@status_options
 @common_options
 def command(
     *,
@@ -550,7 +546,10 @@ def command(
     connection: ConnectionOptions,
     as_json: bool,
 ) -> int:
-    """Show supplied tokens, zones, shards, hosts, health, fill, latency and replication lag."""
+    """Show supplied tokens, zones, shards, hosts, health, fill, latency and replication lag.
+
+    With the admin token, it shows all tenants.
+    """
     with connection.observer() as client:
 
         def fetch_report() -> dict[str, Any]:

@@ -32,4 +32,5 @@ def namespace_status(
         lookup_hits=use.lookup_hits,
         lookup_misses=use.lookup_misses,
         cross_zone_bytes=cross_zone_bytes,
+        disk_bytes=use.disk_bytes,
     )

@@ -148,6 +148,10 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         now_ms = self._node.driver.clock.unix_ms()
         audits = await audit_statuses(self._node.groups.control, now_ms, caller.tenant)
         response.audits.extend(audits[:STATUS_NAMESPACES_MAX])
+        if caller.tenant is None:
+            quotas = self._node.groups.view.quotas
+            tenants = self._node.authorizer.authenticator.tenants
+            response.tenant_quotas.update({name: quotas.get(name, 0) for name in tenants})
         if request.with_activity and caller.tenant is None:
             response.activity.CopyFrom(self._monitor.activity())
         return response
@@ -156,7 +160,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         """Return the state of this node, with the namespaces of one tenant or of all."""
         lifecycle, status = self._node.lifecycle, await self._node.driver.status()
         peers, sent_bytes = self._replicator.reports(), self._replicator.sent_bytes()
-        counters = dict(self._counters())
+        counters = dict(self._counters()) | self._node.authorizer.authenticator.counters()
         shown = [
             self._with_strong_tier(use)
             for use in status.namespaces

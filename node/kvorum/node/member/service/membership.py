@@ -22,7 +22,15 @@ from kvorum.node.control.rpc.interceptor import Context, remaining_s
 from kvorum.node.member.cluster.membership import Membership, MemberState, require_level
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.groups.member_changes import MemberChange
-from kvorum.placement.credentials import ADMIN, HOST, PEER, Credential, Token, effective
+from kvorum.placement.credentials import (
+    ADMIN,
+    HOST,
+    PEER,
+    Credential,
+    Token,
+    check_isolation,
+    effective,
+)
 from kvorum.placement.topology import Member
 from kvorum.v1 import common_pb2, membership_pb2, membership_pb2_grpc
 
@@ -163,7 +171,10 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
             await self._node.groups.read_control(remaining_s()),
         )
         changed = (one for one, _ in _changed(machine).values())
-        wanted.check(effective(self._node.cluster, changed).values())
+        current = effective(self._node.cluster, changed)
+        wanted.check(current.values())
+        if self._tls:
+            check_isolation(wanted, current, self._node.driver.clock.unix_ms())
         if not tokens:
             await self._delete_data(wanted.principal, machine, is_allowed=request.delete_namespaces)
         if wanted.principal == PEER:
