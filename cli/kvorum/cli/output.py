@@ -16,7 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from kvorum.core.errors import KvorumError
-from kvorum.tools.errors import CommandError, ExitCode, NotFoundError, UsageError, exit_code_for
+from kvorum.tools.errors import (
+    CommandError,
+    ExitCode,
+    NotFoundError,
+    UnconfirmedError,
+    UsageError,
+    exit_code_for,
+)
 
 if TYPE_CHECKING:
     pass
@@ -99,7 +106,9 @@ def describe(error: Exception) -> tuple[dict[str, Any], ExitCode]:
         case KvorumError():
             return _value(error.code.name, error, retryable=error.retryable), exit_code_for(error)
         case CommandError():
-            value = _value(error.code, error)
+            value = _value(error.code, error, retryable=error.exit_code is ExitCode.UNAVAILABLE)
+            if isinstance(error, UnconfirmedError):
+                value["nodes"] = list(error.nodes)
             if isinstance(error, NotFoundError):
                 value["reason"] = error.reason or None
             return value, error.exit_code

@@ -10,6 +10,7 @@ from kvorum.system import forks  # noqa: F401  # must come before any import of 
 
 if TYPE_CHECKING:
     from kvorum.client.admin.api import AsyncAdmin, Invalidation, NamespaceInfo
+    from kvorum.client.admin.removals import UnconfirmedNode
     from kvorum.client.api.client import AsyncClient
     from kvorum.client.api.named import AsyncNamedValues, NamedValues
     from kvorum.client.api.sync import Client
@@ -89,6 +90,7 @@ __all__ = [
     "Tier",
     "Tls",
     "Topology",
+    "UnconfirmedNode",
 ]
 
 _MODULES = (

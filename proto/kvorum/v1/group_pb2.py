@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvorum.v1 import common_pb2 as kvorum_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvorum/v1/group.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\\\n\x0eProposeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\x0c\">\n\x0fProposeResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06result\x18\x03 \x01(\x0c\"K\n\x0e\x42\x61rrierRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\" \n\x0f\x42\x61rrierResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"~\n\rSubmitRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\r\x12\x0c\n\x04\x62ody\x18\x04 \x01(\x0c\x12\x16\n\x0eonly_if_listed\x18\x05 \x01(\x08\"2\n\x0eSubmitResponse\x12\x0e\n\x06result\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x04\"M\n\rFollowRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x10\n\x08revision\x18\x02 \x01(\x04\"\xe0\x01\n\x0e\x46ollowResponse\x12\r\n\x05whole\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12)\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x18.kvorum.v1.ControlChange\x12\x0c\n\x04more\x18\x04 \x01(\x08\x12@\n\x0ctenant_salts\x18\x05 \x03(\x0b\x32*.kvorum.v1.FollowResponse.TenantSaltsEntry\x1a\x32\n\x10TenantSaltsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"^\n\rSettleRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x0f\n\x07\x62\x61rrier\x18\x03 \x01(\x08\">\n\x0eSettleResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x1a\n\x12\x63ommitted_revision\x18\x02 \x01(\x04\"L\n\rControlChange\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\x0c\x12\r\n\x05value\x18\x04 \x01(\x0c\x32\xd1\x02\n\x0cGroupService\x12@\n\x07Propose\x12\x19.kvorum.v1.ProposeRequest\x1a\x1a.kvorum.v1.ProposeResponse\x12@\n\x07\x42\x61rrier\x12\x19.kvorum.v1.BarrierRequest\x1a\x1a.kvorum.v1.BarrierResponse\x12=\n\x06Submit\x12\x18.kvorum.v1.SubmitRequest\x1a\x19.kvorum.v1.SubmitResponse\x12?\n\x06\x46ollow\x12\x18.kvorum.v1.FollowRequest\x1a\x19.kvorum.v1.FollowResponse0\x01\x12=\n\x06Settle\x12\x18.kvorum.v1.SettleRequest\x1a\x19.kvorum.v1.SettleResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvorum/v1/group.proto\x12\tkvorum.v1\x1a\x16kvorum/v1/common.proto\"\\\n\x0eProposeRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\x0c\">\n\x0fProposeResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06result\x18\x03 \x01(\x0c\"K\n\x0e\x42\x61rrierRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\" \n\x0f\x42\x61rrierResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"~\n\rSubmitRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\r\x12\x0c\n\x04\x62ody\x18\x04 \x01(\x0c\x12\x16\n\x0eonly_if_listed\x18\x05 \x01(\x08\"2\n\x0eSubmitResponse\x12\x0e\n\x06result\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x04\"M\n\rFollowRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x10\n\x08revision\x18\x02 \x01(\x04\"\xe0\x01\n\x0e\x46ollowResponse\x12\r\n\x05whole\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12)\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x18.kvorum.v1.ControlChange\x12\x0c\n\x04more\x18\x04 \x01(\x08\x12@\n\x0ctenant_salts\x18\x05 \x03(\x0b\x32*.kvorum.v1.FollowResponse.TenantSaltsEntry\x1a\x32\n\x10TenantSaltsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"\x90\x01\n\rSettleRequest\x12*\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x19.kvorum.v1.RequestContext\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x0f\n\x07\x62\x61rrier\x18\x03 \x01(\x08\x12\r\n\x05hosts\x18\x04 \x03(\t\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x11\n\tnamespace\x18\x06 \x01(\t\"\xb8\x01\n\x0eSettleResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x1a\n\x12\x63ommitted_revision\x18\x02 \x01(\x04\x12\x43\n\x0eleases_left_ms\x18\x03 \x03(\x0b\x32+.kvorum.v1.SettleResponse.LeasesLeftMsEntry\x1a\x33\n\x11LeasesLeftMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"L\n\rControlChange\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\x0c\x12\r\n\x05value\x18\x04 \x01(\x0c\x32\xd1\x02\n\x0cGroupService\x12@\n\x07Propose\x12\x19.kvorum.v1.ProposeRequest\x1a\x1a.kvorum.v1.ProposeResponse\x12@\n\x07\x42\x61rrier\x12\x19.kvorum.v1.BarrierRequest\x1a\x1a.kvorum.v1.BarrierResponse\x12=\n\x06Submit\x12\x18.kvorum.v1.SubmitRequest\x1a\x19.kvorum.v1.SubmitResponse\x12?\n\x06\x46ollow\x12\x18.kvorum.v1.FollowRequest\x1a\x19.kvorum.v1.FollowResponse0\x01\x12=\n\x06Settle\x12\x18.kvorum.v1.SettleRequest\x1a\x19.kvorum.v1.SettleResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,6 +34,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_FOLLOWRESPONSE_TENANTSALTSENTRY']._loaded_options = None
   _globals['_FOLLOWRESPONSE_TENANTSALTSENTRY']._serialized_options = b'8\001'
+  _globals['_SETTLERESPONSE_LEASESLEFTMSENTRY']._loaded_options = None
+  _globals['_SETTLERESPONSE_LEASESLEFTMSENTRY']._serialized_options = b'8\001'
   _globals['_PROPOSEREQUEST']._serialized_start=60
   _globals['_PROPOSEREQUEST']._serialized_end=152
   _globals['_PROPOSERESPONSE']._serialized_start=154
@@ -52,12 +54,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FOLLOWRESPONSE']._serialized_end=813
   _globals['_FOLLOWRESPONSE_TENANTSALTSENTRY']._serialized_start=763
   _globals['_FOLLOWRESPONSE_TENANTSALTSENTRY']._serialized_end=813
-  _globals['_SETTLEREQUEST']._serialized_start=815
-  _globals['_SETTLEREQUEST']._serialized_end=909
-  _globals['_SETTLERESPONSE']._serialized_start=911
-  _globals['_SETTLERESPONSE']._serialized_end=973
-  _globals['_CONTROLCHANGE']._serialized_start=975
-  _globals['_CONTROLCHANGE']._serialized_end=1051
-  _globals['_GROUPSERVICE']._serialized_start=1054
-  _globals['_GROUPSERVICE']._serialized_end=1391
+  _globals['_SETTLEREQUEST']._serialized_start=816
+  _globals['_SETTLEREQUEST']._serialized_end=960
+  _globals['_SETTLERESPONSE']._serialized_start=963
+  _globals['_SETTLERESPONSE']._serialized_end=1147
+  _globals['_SETTLERESPONSE_LEASESLEFTMSENTRY']._serialized_start=1096
+  _globals['_SETTLERESPONSE_LEASESLEFTMSENTRY']._serialized_end=1147
+  _globals['_CONTROLCHANGE']._serialized_start=1149
+  _globals['_CONTROLCHANGE']._serialized_end=1225
+  _globals['_GROUPSERVICE']._serialized_start=1228
+  _globals['_GROUPSERVICE']._serialized_end=1565
 # @@protoc_insertion_point(module_scope)

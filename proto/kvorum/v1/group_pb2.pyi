@@ -302,13 +302,24 @@ class SettleRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     BARRIER_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The revision."""
     barrier: _builtins.bool
     """Also pass a read barrier, which only a member of the control group can."""
+    tenant: _builtins.str
+    """Only the leases of this tenant count; empty for all."""
+    namespace: _builtins.str
+    """Only those of namespaces with this name count; empty for all."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
+
+    @_builtins.property
+    def hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Host nodes whose leases to return; at most those of the roster."""
 
     def __init__(
         self,
@@ -316,10 +327,13 @@ class SettleRequest(_message.Message):
         context: _common_pb2.RequestContext | None = ...,
         revision: _builtins.int = ...,
         barrier: _builtins.bool = ...,
+        hosts: _abc.Iterable[_builtins.str] | None = ...,
+        tenant: _builtins.str = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["barrier", b"barrier", "context", b"context", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["barrier", b"barrier", "context", b"context", "hosts", b"hosts", "namespace", b"namespace", "revision", b"revision", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -331,21 +345,47 @@ class SettleResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LeasesLeftMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REVISION_FIELD_NUMBER: _builtins.int
     COMMITTED_REVISION_FIELD_NUMBER: _builtins.int
+    LEASES_LEFT_MS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """Its current revision."""
     committed_revision: _builtins.int
     """With `barrier`, a revision that includes all changes committed before the call; else 0."""
+    @_builtins.property
+    def leases_left_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For each of `hosts`, the milliseconds until the leases that this member has granted it end."""
+
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
         committed_revision: _builtins.int = ...,
+        leases_left_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed_revision", b"committed_revision", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed_revision", b"committed_revision", "leases_left_ms", b"leases_left_ms", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

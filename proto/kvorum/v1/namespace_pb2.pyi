@@ -674,6 +674,98 @@ class InvalidateNamespaceResponse(_message.Message):
 Global___InvalidateNamespaceResponse: _TypeAlias = InvalidateNamespaceResponse  # noqa: Y015
 
 @_typing.final
+class ConfirmRemovalRequest(_message.Message):
+    """Selects the namespaces whose host leases count."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Name of a namespace, which need not exist any more; empty for all."""
+    tenant: _builtins.str
+    """With the admin token, a tenant, which need not exist any more; empty for all. Any other token
+    selects its own tenant.
+    """
+    @_builtins.property
+    def context(self) -> _common_pb2.RequestContext:
+        """Caller metadata."""
+
+    def __init__(
+        self,
+        *,
+        context: _common_pb2.RequestContext | None = ...,
+        name: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "name", b"name", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmRemovalRequest: _TypeAlias = ConfirmRemovalRequest  # noqa: Y015
+
+@_typing.final
+class UnconfirmedNode(_message.Message):
+    """A node that has not confirmed all changes within about two seconds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    LEASE_LEFT_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Name of the node."""
+    role: _builtins.str
+    """"member", "host" or "edge". Edges confirm nothing, so all are listed."""
+    lease_left_ms: _builtins.int
+    """Milliseconds for which it may still serve; 0 if its lease has ended. Absent for a member, which
+    serves without a lease.
+    """
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        role: _builtins.str = ...,
+        lease_left_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_left_ms", b"_lease_left_ms", "lease_left_ms", b"lease_left_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_left_ms", b"_lease_left_ms", "lease_left_ms", b"lease_left_ms", "name", b"name", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__lease_left_ms: _TypeAlias = _typing.Literal["lease_left_ms"]  # noqa: Y015
+    _WhichOneofArgType__lease_left_ms: _TypeAlias = _typing.Literal["_lease_left_ms", b"_lease_left_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lease_left_ms) -> _WhichOneofReturnType__lease_left_ms | None: ...
+
+Global___UnconfirmedNode: _TypeAlias = UnconfirmedNode  # noqa: Y015
+
+@_typing.final
+class ConfirmRemovalResponse(_message.Message):
+    """No other node serves what was removed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnconfirmedNode]:
+        """The nodes that may."""
+
+    def __init__(
+        self,
+        *,
+        nodes: _abc.Iterable[Global___UnconfirmedNode] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmRemovalResponse: _TypeAlias = ConfirmRemovalResponse  # noqa: Y015
+
+@_typing.final
 class Quota(_message.Message):
     """A limit on all namespaces of a tenant."""
 

@@ -67,6 +67,11 @@ class NamespaceServiceStub(object):
                 request_serializer=kvorum_dot_v1_dot_namespace__pb2.InvalidateNamespaceRequest.SerializeToString,
                 response_deserializer=kvorum_dot_v1_dot_namespace__pb2.InvalidateNamespaceResponse.FromString,
                 _registered_method=True)
+        self.ConfirmRemoval = channel.unary_unary(
+                '/kvorum.v1.NamespaceService/ConfirmRemoval',
+                request_serializer=kvorum_dot_v1_dot_namespace__pb2.ConfirmRemovalRequest.SerializeToString,
+                response_deserializer=kvorum_dot_v1_dot_namespace__pb2.ConfirmRemovalResponse.FromString,
+                _registered_method=True)
         self.SetQuota = channel.unary_unary(
                 '/kvorum.v1.NamespaceService/SetQuota',
                 request_serializer=kvorum_dot_v1_dot_namespace__pb2.SetQuotaRequest.SerializeToString,
@@ -128,6 +133,14 @@ class NamespaceServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ConfirmRemoval(self, request, context):
+        """Returns the nodes that may still serve what was deleted, invalidated or revoked before the call.
+        Only the members of shard 0 serve it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SetQuota(self, request, context):
         """Limits the total size of a tenant's namespaces. Needs the admin token.
         """
@@ -174,6 +187,11 @@ def add_NamespaceServiceServicer_to_server(servicer, server):
                     servicer.InvalidateNamespace,
                     request_deserializer=kvorum_dot_v1_dot_namespace__pb2.InvalidateNamespaceRequest.FromString,
                     response_serializer=kvorum_dot_v1_dot_namespace__pb2.InvalidateNamespaceResponse.SerializeToString,
+            ),
+            'ConfirmRemoval': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmRemoval,
+                    request_deserializer=kvorum_dot_v1_dot_namespace__pb2.ConfirmRemovalRequest.FromString,
+                    response_serializer=kvorum_dot_v1_dot_namespace__pb2.ConfirmRemovalResponse.SerializeToString,
             ),
             'SetQuota': grpc.unary_unary_rpc_method_handler(
                     servicer.SetQuota,
@@ -351,6 +369,33 @@ class NamespaceService(object):
             '/kvorum.v1.NamespaceService/InvalidateNamespace',
             kvorum_dot_v1_dot_namespace__pb2.InvalidateNamespaceRequest.SerializeToString,
             kvorum_dot_v1_dot_namespace__pb2.InvalidateNamespaceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmRemoval(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvorum.v1.NamespaceService/ConfirmRemoval',
+            kvorum_dot_v1_dot_namespace__pb2.ConfirmRemovalRequest.SerializeToString,
+            kvorum_dot_v1_dot_namespace__pb2.ConfirmRemovalResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,10 @@ class NamespaceServiceStub:
     """Makes everything that was stored in a namespace before the call unreadable: new weights, a
     revoked adapter. The namespace and its policy stay.
     """
+    ConfirmRemoval: _grpc.UnaryUnaryMultiCallable[_namespace_pb2.ConfirmRemovalRequest, _namespace_pb2.ConfirmRemovalResponse]
+    """Returns the nodes that may still serve what was deleted, invalidated or revoked before the call.
+    Only the members of shard 0 serve it.
+    """
     SetQuota: _grpc.UnaryUnaryMultiCallable[_namespace_pb2.SetQuotaRequest, _namespace_pb2.SetQuotaResponse]
     """Limits the total size of a tenant's namespaces. Needs the admin token."""
     ListQuotas: _grpc.UnaryUnaryMultiCallable[_namespace_pb2.ListQuotasRequest, _namespace_pb2.ListQuotasResponse]
@@ -76,6 +80,10 @@ class NamespaceServiceAsyncStub(NamespaceServiceStub):
     InvalidateNamespace: _aio.UnaryUnaryMultiCallable[_namespace_pb2.InvalidateNamespaceRequest, _namespace_pb2.InvalidateNamespaceResponse]  # type: ignore[assignment]
     """Makes everything that was stored in a namespace before the call unreadable: new weights, a
     revoked adapter. The namespace and its policy stay.
+    """
+    ConfirmRemoval: _aio.UnaryUnaryMultiCallable[_namespace_pb2.ConfirmRemovalRequest, _namespace_pb2.ConfirmRemovalResponse]  # type: ignore[assignment]
+    """Returns the nodes that may still serve what was deleted, invalidated or revoked before the call.
+    Only the members of shard 0 serve it.
     """
     SetQuota: _aio.UnaryUnaryMultiCallable[_namespace_pb2.SetQuotaRequest, _namespace_pb2.SetQuotaResponse]  # type: ignore[assignment]
     """Limits the total size of a tenant's namespaces. Needs the admin token."""
@@ -136,6 +144,16 @@ class NamespaceServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_namespace_pb2.InvalidateNamespaceResponse, _abc.Awaitable[_namespace_pb2.InvalidateNamespaceResponse]]:
         """Makes everything that was stored in a namespace before the call unreadable: new weights, a
         revoked adapter. The namespace and its policy stay.
+        """
+
+    @_abc_1.abstractmethod
+    def ConfirmRemoval(
+        self,
+        request: _namespace_pb2.ConfirmRemovalRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_namespace_pb2.ConfirmRemovalResponse, _abc.Awaitable[_namespace_pb2.ConfirmRemovalResponse]]:
+        """Returns the nodes that may still serve what was deleted, invalidated or revoked before the call.
+        Only the members of shard 0 serve it.
         """
 
     @_abc_1.abstractmethod

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import enum
-from typing import ClassVar
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
 
 from kvorum.core.errors import (
     ChecksumError,
@@ -70,6 +71,17 @@ class ConflictError(CommandError):
     """The name or token list already holds other data."""
 
     code = "CONFLICT"
+
+
+class UnconfirmedError(CommandError):
+    """A removal is committed, but a node may still serve it; `nodes` describes those for JSON."""
+
+    code = "UNCONFIRMED"
+    exit_code = ExitCode.UNAVAILABLE
+
+    def __init__(self, message: str, *, hint: str, nodes: Sequence[Mapping[str, Any]] = ()) -> None:
+        super().__init__(message, hint=hint)
+        self.nodes = nodes
 
 
 class UsageError(CommandError):

@@ -17,6 +17,7 @@ from kvorum.client.admin.edges import Edges
 from kvorum.client.admin.failover import FailoverCaller, RequestT, ResponseT
 from kvorum.client.admin.hosts import HostInfo, drain_host, host_health, list_hosts
 from kvorum.client.admin.policies import Policies
+from kvorum.client.admin.removals import UnconfirmedNode, wait_removed
 from kvorum.client.admin.shards import Shards
 from kvorum.client.admin.tuning import ClusterTuning
 from kvorum.client.cluster.checks import NodeHealth, node_health
@@ -207,6 +208,8 @@ class AsyncAdmin:
     async def delete(self, name: str) -> bool:
         """Delete a namespace with all its blocks and values; return whether it existed.
 
+        A node that is cut off may still serve it; see `confirm_removal`.
+
         Raises:
             OutcomeUnknownError: the deletion may have taken effect.
             KvorumError: it had no effect.
@@ -234,6 +237,24 @@ class AsyncAdmin:
         request = namespace_pb2.InvalidateNamespaceRequest(name=name, if_generation=if_generation)
         response = await self._call(lambda stub: stub.InvalidateNamespace, request, writes=True)
         return Invalidation(response.generation, tuple(response.behind))
+
+    async def confirm_removal(
+        self, name: str = "", *, tenant: str = "", members: bool = True
+    ) -> list[UnconfirmedNode]:
+        """Wait until no node serves what was deleted, invalidated or revoked before this call.
+
+        It waits for confirmations and for leases to end, for about `timeout_s` at most.
+
+        Args:
+            name: the only namespace that matters, if any. It need not exist any more.
+            tenant: with the admin token, the only tenant that matters, if any.
+            members: False leaves out the members. For blocks, `Deletion.unconfirmed` names those.
+
+        Returns:
+            The nodes that have not confirmed it. The removal holds if none has any `lease_left_s`.
+        """
+        request = namespace_pb2.ConfirmRemovalRequest(name=name, tenant=tenant)
+        return await wait_removed(self._failover, request, self._timeout_s, members=members)
 
     async def quotas(self) -> dict[str, int]:
         """Return the per-node quota in bytes of each tenant that has one. Operator only."""

@@ -9,7 +9,7 @@ from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
-from kvorum.core.keys import KnownKeys
+from kvorum.core.keys import KnownKeys, named_block_key
 from kvorum.core.status.supply import Source
 
 
@@ -66,3 +66,10 @@ async def delete(
 ) -> int:
     """Delete the blocks from `first_block` on; see `BlockOps.delete`. On the client's loop."""
     return await client.core.use().delete(keys, None, first_block, unconfirmed)
+
+
+def delete_values(client: Client, names: Sequence[str], unconfirmed: set[str]) -> int:
+    """Delete named values of the eventual tier on every replica; see `BlockOps.delete`."""
+    keys = tuple(named_block_key(client.namespace, name) for name in names)
+    blocks = KnownKeys(keys, limits.SEGMENT_TOKENS)  # each has its own slot
+    return client.run(delete(client, blocks, 0, unconfirmed))

@@ -23,7 +23,6 @@ from kvorum.client.config.policy import Consistency, NamespacePolicy, Tier
 from kvorum.client.config.settings import Tls, call_metadata
 from kvorum.client.lowlevel import access
 from kvorum.client.types.results import NamedEntry, NamedValue, NamedWrite
-from kvorum.core import limits
 from kvorum.core.errors import (
     ChecksumError,
     DeadlineError,
@@ -34,7 +33,6 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.fingerprint import opaque_fingerprint
-from kvorum.core.keys import KnownKeys, named_block_key
 from kvorum.core.validation import check_duration, check_name
 from kvorum.system.forks import ForkState, reset_after_fork
 
@@ -303,10 +301,7 @@ class Table:
         """Delete values on every replica; see `BlockOps.delete`."""
         if self._is_strong:
             return sum(self.delete(name).applied for name in names)
-        client = self.client
-        keys = tuple(named_block_key(client.namespace, name) for name in names)
-        blocks = KnownKeys(keys, limits.SEGMENT_TOKENS)  # each has its own slot
-        return client.run(access.delete(client, blocks, 0, unconfirmed))
+        return access.delete_values(self.client, names, unconfirmed)
 
     def list(self, prefix: str = "", *, limit: int | None = None) -> list[NamedEntry]:
         """Return the first `limit` entries whose names start with `prefix`."""

@@ -71,6 +71,7 @@ class FakeMember:
         self.node = node = mock.Mock()
         node.map_store.map = node.groups.map_store.map = MAP
         node.groups.read_control = self._read_control
+        node.groups.view.caught_up.wait = mock.AsyncMock()
         node.groups.control = mock.Mock(machine=self.machine, submit=self._submit)
         node.control.hosts = registry = hosts.HostRegistry(1 << 16, self.clock)
         node.authorizer.authenticator.tenants = ()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict, replace
@@ -26,6 +27,7 @@ from kvorum.core.limits import (
 )
 from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.errors import NotFoundError, UsageError
+from kvorum.tools.removals import confirm_removal, stopped_text
 from kvorum.tools.text import Table, format_size
 
 _SHARE_REPLICAS: Final = {Locality.SPREAD, Locality.WRITER}
@@ -164,12 +166,15 @@ def update(
     if not given:
         raise UsageError("no policy flag was given", field="--ttl", limit="at least one change")
 
-    async def work(admin: AsyncAdmin) -> NamespaceInfo:
+    async def work(admin: AsyncAdmin) -> tuple[NamespaceInfo, NamespaceInfo]:
         before = await admin.namespace(name, tenant=tenant, consistency=Consistency.LINEARIZABLE)
         policy = _updated(before.policy, given)
-        return await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
+        return before, await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 
-    after = run_admin(connection, work)
+    before, after = run_admin(connection, work)
+    text = f"{name} is now at revision {after.revision}"
+    if _ends_sooner(before.policy, after.policy):
+        confirm_removal(connection, text, namespace=name, tenant=tenant)
     if after.policy.locality == Locality.HOST and given.get("replicas", 0) > 1:
         click.echo(
             "warning: host nodes keep one copy of a block, so --replicas set only the members' "
@@ -180,7 +185,15 @@ def update(
     is_strong_opaque = after.policy.tier == Tier.STRONG and after.fingerprint.layout == "opaque"
     if "codec" in given and is_strong_opaque and _codec(after) != "raw":
         click.echo("warning: the strong tier does not compress an engine's blocks", err=True)
-    print_result(as_json, _value(after), f"{name} is now at revision {after.revision}")
+    print_result(as_json, _value(after), text)
+
+
+def _ends_sooner(before: NamespacePolicy, after: NamespacePolicy) -> bool:
+    """Return whether a TTL or the host lease has become shorter. 0 stands for none."""
+    return any(
+        (getattr(after, name) or math.inf) < (getattr(before, name) or math.inf)
+        for name in ("ttl_s", "idle_ttl_s", "host_lease_s")
+    )
 
 
 def _updated(policy: NamespacePolicy, given: Mapping[str, Any]) -> NamespacePolicy:
@@ -242,10 +255,9 @@ def invalidate(
     """Make everything stored in NAME so far unreadable, for example after a weight update."""
     done = run_admin(connection, lambda admin: admin.invalidate(name, if_generation=if_generation))
     text = f"{name} is now at generation {done.generation}"
-    if done.behind:
-        text += f"; not reached yet: {', '.join(done.behind)}"
-    value = {"name": name, "generation": done.generation, "behind": list(done.behind)}
-    print_result(as_json, value, text)
+    stopped = confirm_removal(connection, text, namespace=name)
+    value = {"name": name, "generation": done.generation, "behind": stopped}
+    print_result(as_json, value, text + stopped_text(stopped))
 
 
 @command.command("delete")
@@ -264,9 +276,14 @@ def delete(*, name: str, yes: bool, connection: ConnectionOptions, as_json: bool
         )
     if not yes:
         click.confirm(f"Delete {name} with everything in it?", abort=True, err=True)
-    if not run_admin(connection, lambda admin: admin.delete(name)):
+    existed = run_admin(connection, lambda admin: admin.delete(name))
+    # If it did not, this may repeat a command that has failed, and a node may still serve it.
+    change = f"namespace {name} {'is deleted' if existed else 'does not exist'}"
+    stopped = confirm_removal(connection, change, namespace=name)
+    if not existed:
         raise NotFoundError(f"namespace {name} not found")
-    print_result(as_json, {"name": name, "deleted": True}, f"deleted {name}")
+    value = {"name": name, "deleted": True, "behind": stopped}
+    print_result(as_json, value, f"deleted {name}{stopped_text(stopped)}")
 
 
 def _value(one: NamespaceInfo) -> dict[str, Any]:

@@ -13,13 +13,15 @@ from kvorum.cli.groups import Group
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_json, print_result
 from kvorum.cli.parameters import duration
-from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy
+from kvorum.client import AsyncNamedValues, Client, NamedValues, NamespacePolicy, Tier
+from kvorum.client.lowlevel import access
 from kvorum.client.ops.named import VALUE_BYTES_MAX
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.errors import ConflictError, NotFoundError
 from kvorum.tools.files.block_format import FINGERPRINT
 from kvorum.tools.files.local_io import open_source, open_target
+from kvorum.tools.removals import confirm_removal
 from kvorum.tools.text import Table, format_size
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
@@ -133,6 +135,12 @@ def delete(
     """Delete the value NAME. Exits with 3 if there is none, with 1 if a condition does not hold."""
     with _client(connection, namespace) as client:
         done = NamedValues(client).delete(name, if_version=if_version)
+        info = run_admin(connection, lambda admin: admin.namespace(namespace))
+        if info.policy.tier == Tier.EVENTUAL:  # only one replica has deleted it so far
+            replicas: set[str] = set()
+            access.delete_values(client, [name], replicas)
+            change = f"value {name} is deleted"
+            confirm_removal(connection, change, namespace=namespace, replicas=replicas)
     if not done.applied and done.version:
         raise ConflictError(f"condition failed: {name} is at version {done.version}", field="NAME")
     if not done.applied:

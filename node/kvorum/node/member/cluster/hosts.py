@@ -22,6 +22,7 @@ from kvorum.node.ipc.host_messages import HOST_POLL_S
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.placement.hosts.directory import HOSTS_MAX, Directory
+from kvorum.placement.hosts.grants import Grants
 from kvorum.placement.hosts.serials import Confirmation, Serials
 from kvorum.system import periodic
 from kvorum.v1 import host_pb2, load_pb2
@@ -94,6 +95,7 @@ class HostRegistry:
         revision: the control revision that hosts must have before they confirm `serial`.
         roster: returns the names of all hosts that may hold blocks, if this member knows them.
         absent: likewise, those that are known only from a lost cluster's backup.
+        grants: the leases that this member has granted.
         version: changes whenever a host starts or stops serving.
         serving: the number of hosts that serve clients.
         failed_searches: requests of clients that expect a host node, while none served.
@@ -116,6 +118,7 @@ class HostRegistry:
         self.revision = 0
         self.roster: Callable[[], Iterable[str]] = tuple
         self.absent: Callable[[], Iterable[str]] = tuple
+        self.grants = Grants(time.monotonic())
         self._on_first_host = on_first_host
         self.version = 0
         self.serving = 0

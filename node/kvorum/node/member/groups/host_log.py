@@ -8,7 +8,7 @@ import logging
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum.consensus.machines.command import COMMAND_BYTES_MAX, Kind, Outcome
@@ -41,6 +41,7 @@ from kvorum.node.member.groups.replica import CoalescedCall
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.storage.group_commit import GroupCommit
 from kvorum.placement.hosts.changes import Action, HostChange, Page, Poll, Position
+from kvorum.placement.hosts.grants import Leases
 from kvorum.placement.topology import Member
 from kvorum.system import periodic
 from kvorum.v1 import common_pb2, host_pb2
@@ -98,12 +99,19 @@ class HostLog:
             self._commit, items_max=_BATCH_OPERATIONS, bytes_max=COMMAND_BYTES_MAX // 2
         )
         self._silent: dict[str, _Silence] = {}
-        registry.roster = lambda: () if groups.control is None else self._machine.host_logs.roster
+        self._leases_revision = 0
+        self._leases: Leases = {}
+        registry.roster = lambda: self.roster
         registry.absent = self._absent
 
     @property
     def _machine(self) -> ControlMachine:
         return require_control(self._groups.control).machine
+
+    @property
+    def roster(self) -> Mapping[str, RosterEntry]:
+        """The hosts that may hold blocks; none on a member outside the control group."""
+        return {} if self._groups.control is None else self._machine.host_logs.roster
 
     # Changes
 
@@ -218,7 +226,25 @@ class HostLog:
                     await self.read_control()
                 case Step.ENROLL:
                     await self._submit([Enroll(request.host)])
+        self._registry.grants.renew(
+            request.host.name,
+            request.host.incarnation,
+            self._current_leases(),
+            time.monotonic(),
+            is_current=request.revision == machine.revision,
+        )
         return self._lessor.page(machine, request)
+
+    def _current_leases(self) -> Leases:
+        machine = self._machine
+        if machine.revision != self._leases_revision:
+            self._leases_revision = machine.revision
+            self._leases = {
+                (entry.tenant, entry.name): lease.lease_ms / 1000
+                for entry in machine.namespaces.live()
+                if (lease := machine.host_leases.get(entry.key))
+            }
+        return self._leases
 
     async def changes_after(self, position: Position | None) -> Page | None:
         """Return the next changes for a member, which needs no lease; see `HostLogs.read`."""
@@ -252,21 +278,22 @@ class HostLog:
         return sorted(self._absent().intersection(names))
 
     def _absent(self) -> set[str]:
-        if self._groups.control is None:
-            return set()
-        roster = self._machine.host_logs.roster
-        return {name for name, host in roster.items() if host.incarnation == _FORMER}
+        return {name for name, host in self.roster.items() if host.incarnation == _FORMER}
 
     async def leave(self, host: RosterEntry) -> None:
         """Forget a host that has stopped serving, unless its blocks stay on drives."""
-        is_listed = self._groups.control is not None and host.name in self._machine.host_logs.roster
-        if is_listed and not host.has_drives:
+        self._registry.grants.end(host.name, host.incarnation)
+        if host.name in self.roster and not host.has_drives:
             await self._submit([Forget(host)])
 
     async def run(self) -> NoReturn:
         """Forget departed hosts while this member is the leader, until cancelled."""
+        await self._groups.view.caught_up.wait()
+        grants = self._registry.grants
+        grants.initial_leases = {} if self._groups.control is None else self._current_leases()
         while True:
             await periodic.tick(_CHECK_S)
+            grants.keep(self.roster)
             if (control := self._groups.control) is None:
                 continue
             departed = self._departed()

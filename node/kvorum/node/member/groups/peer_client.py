@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
 import grpc.aio
 
@@ -17,6 +17,7 @@ from kvorum.core.errors import (
 from kvorum.node.control.cluster.channels import PeerChannels, request_context
 from kvorum.node.control.cluster.peer import rpc_errors
 from kvorum.node.control.cluster.slot_map import ClusterMapStore
+from kvorum.placement.hosts.grants import Scope
 from kvorum.v1 import group_pb2, group_pb2_grpc, status
 
 _DEFINITE = frozenset(
@@ -142,6 +143,26 @@ class GroupClient:
                 request, timeout=timeout_s, metadata=self._channels.metadata
             )
         return response.committed_revision
+
+    async def leases_left_s(
+        self, name: str, hosts: Sequence[str], scope: Scope, timeout_s: float
+    ) -> dict[str, float]:
+        """Return for how long each host may serve under a lease from the member `name`.
+
+        Raises:
+            KvorumError: it did not respond.
+        """
+        request = group_pb2.SettleRequest(
+            context=self._request_context,
+            hosts=hosts,
+            tenant=scope.tenant,
+            namespace=scope.namespace,
+        )
+        with rpc_errors(name):
+            response = await self._stub(name).Settle(
+                request, timeout=timeout_s, metadata=self._channels.metadata
+            )
+        return {host: left_ms / 1000 for host, left_ms in response.leases_left_ms.items()}
 
     async def follow(self, name: str, revision: int) -> AsyncIterator[group_pb2.FollowResponse]:
         """Yield the control updates after `revision` as `name` applies them.

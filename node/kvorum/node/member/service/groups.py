@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 
 from kvorum.consensus.machines.command import Kind, Result
@@ -17,6 +18,7 @@ from kvorum.node.control.rpc.interceptor import Context, WatchStreams, remaining
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.member_changes import MemberChange
+from kvorum.placement.hosts.grants import Scope
 from kvorum.v1 import group_pb2, group_pb2_grpc
 
 
@@ -83,7 +85,7 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
     async def Settle(
         self, request: group_pb2.SettleRequest, context: Context
     ) -> group_pb2.SettleResponse:
-        """Wait until this node has applied a control revision, or pass a read barrier."""
+        """Wait for a control revision, pass a read barrier, or return the hosts' leases."""
         self._authorizer.peer(request.context, context)
         view = self._groups.view
         if request.barrier:
@@ -91,6 +93,11 @@ class GroupService(group_pb2_grpc.GroupServiceServicer):
             return group_pb2.SettleResponse(
                 revision=view.revision, committed_revision=machine.revision
             )
+        if request.hosts:
+            grants, now_s = self._hosts.grants, time.monotonic()
+            scope = Scope(request.tenant, request.namespace)
+            left_ms = {one: round(1000 * grants.left_s(one, scope, now_s)) for one in request.hosts}
+            return group_pb2.SettleResponse(revision=view.revision, leases_left_ms=left_ms)
         async with asyncio.timeout(remaining_s()):
             await view.wait_applied(request.revision)
         if self._groups.control is not None:  # the caller waits for the hosts, which get it here

@@ -44,7 +44,9 @@ from kvorum.node.control.rpc.proto_conversion import (
 )
 from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Policy
 from kvorum.node.member.context import ServiceContext
+from kvorum.node.member.service.removals import unconfirmed_nodes
 from kvorum.placement.hosts.changes import Action, HostChange
+from kvorum.placement.hosts.grants import Scope
 from kvorum.v1 import common_pb2, namespace_pb2, namespace_pb2_grpc
 
 _QUOTA_MAX: Final = 2**63 - 1
@@ -196,6 +198,18 @@ class NamespaceService(namespace_pb2_grpc.NamespaceServiceServicer):
             generation=generation,
             behind=behind,
         )
+
+    async def ConfirmRemoval(
+        self, request: namespace_pb2.ConfirmRemovalRequest, context: Context
+    ) -> namespace_pb2.ConfirmRemovalResponse:
+        """Return the nodes that may still serve what was removed before the call."""
+        if request.tenant or self._is_operator(context):
+            self._node.authorizer.admin(request.context, context)
+            tenant = request.tenant
+        else:
+            tenant = self._node.authorizer.tenant(request.context, context)
+        nodes = await unconfirmed_nodes(self._node, Scope(tenant, request.name), remaining_s())
+        return namespace_pb2.ConfirmRemovalResponse(nodes=nodes)
 
     async def SetQuota(
         self, request: namespace_pb2.SetQuotaRequest, context: Context
