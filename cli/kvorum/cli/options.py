@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import logging
 import socket
-from collections.abc import Callable
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Final
@@ -20,7 +19,6 @@ from kvorum.core.errors import UnauthenticatedError, UnavailableError
 from kvorum.core.limits import CALL_S_MAX
 from kvorum.core.parsing.values import parse_token, split_address
 from kvorum.core.validation import check_name
-from kvorum.system.local_peers import Users
 from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_cluster_file, read_file
@@ -261,23 +259,6 @@ def _token_of(cluster: Path | None) -> str:
 dry_run_option: Final = click.option(
     "--dry-run", is_flag=True, help="Print the changes, and make none."
 )
-
-
-def _check_users(_context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
-    if text is not None:
-        Users(text, "--allow-users").check_names()
-    return text
-
-
-def allow_users_option(default_text: str) -> Callable[[FunctionT], FunctionT]:
-    """Return the flag that sets `allow_users` on all nodes of this machine."""
-    return click.option(
-        "--allow-users",
-        metavar="USERS",
-        callback=_check_users,
-        help="Other users of this machine who may read and write the cache, separated by commas: "
-        f"names, ids, @GROUP, or * for all. {default_text}",
-    )
 
 
 drives_option: Final = click.option(

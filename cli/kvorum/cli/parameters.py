@@ -24,6 +24,7 @@ from kvorum.core.parsing.values import (
     quote_input,
     split_list,
 )
+from kvorum.system.local_peers import Users
 
 _INPUTS: Final = "kvorum.inputs"
 """The key in `click.Context.meta` of each parsed parameter, with its text and its value."""
@@ -69,12 +70,19 @@ def quoting_inputs(context: click.Context) -> Iterator[None]:
         raise
 
 
+def _parse_users(text: str, field: str) -> str:
+    Users(text, field).check_names()
+    return text
+
+
 SIZE: Final = Parsed("size", parse_size)
 """Bytes, from text such as 512MiB."""
 ADDRESSES: Final = Parsed("host:port,...", lambda text, _: split_list(text))
 """A tuple of endpoints, from a comma-separated list. The client validates them."""
 HOST: Final = Parsed("host", parse_host)
 """A DNS name or an IP address."""
+USERS: Final = Parsed("users", _parse_users)
+"""The text of `allow_users`, whose names exist on this machine."""
 NUMBER: Final = Parsed("number", parse_number)
 """A float, from text such as 0.7 or 70%."""
 RATE: Final = Parsed("rate", parse_rate)

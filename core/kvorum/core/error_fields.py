@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+ALLOW_USERS: Final = "allow_users"
+"""With `PermissionDeniedError`: the node does not serve the caller's local user."""
 CALLER_INCARNATION: Final = "caller.incarnation"
 """With `IncarnationError`: the caller is an outdated run of its node."""
 CLIENT: Final = "client"
@@ -19,6 +21,8 @@ NAMESPACE_NAME: Final = "namespace.name"
 NODE: Final = "node"
 """With `InvalidArgumentError`: the cluster has no such node, or not yet. With `UnavailableError`
 from a host node: it has no lease for the namespace."""
+OWNER: Final = "KVORUM_OWNER"
+"""With `UnavailableError`: another user's program listens at the node's address."""
 PINNED_MAX: Final = "engine.pinned_bytes_max"
 """With `OverloadedError`: the node has no room for more pins."""
 

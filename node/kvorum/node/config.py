@@ -50,6 +50,7 @@ from kvorum.node.engine.settings import (
     default_index_bytes,
     default_read_buffer_bytes,
 )
+from kvorum.system.local_peers import EVERYONE, Users
 
 _MIB: Final = 1 << 20
 _PARTS_MIN: Final = 4
@@ -122,6 +123,9 @@ class NodeConfig:
         http_listen: host:port of the HTTP server for probes, metrics and the status page, or "off";
             empty for the gRPC port plus 2000, or a free port if that one is taken.
         metrics_token_file: path of a file with a token that gives access to /metrics only.
+        allow_users: comma-separated local users whom a node without TLS serves, besides its own
+            user and root: names, ids, @GROUP, or * for all. With TLS, they read the HTTP port on
+            loopback without a token. See docs/guides/single-host.md.
         resp_port: port for Redis clients on the host of `listen`; "off", or "auto" for the gRPC
             port plus 3000, or a free port if that one is taken. See docs/guides/redis.md.
         resp_connections_max: maximum number of connections to the RESP port.
@@ -230,6 +234,7 @@ class NodeConfig:
     listen: str = ""
     http_listen: str = ""
     metrics_token_file: str = ""
+    allow_users: str = ""
     resp_port: str = "off"
     resp_connections_max: int = setting(1_024, INTEGER, 1, 65_536)
     log_format: str = choice("text", ("text", "json"))
@@ -287,6 +292,11 @@ class NodeConfig:
     def tls(self) -> bool:
         """Whether all connections use mutual TLS."""
         return bool(self.tls_cert)
+
+    @property
+    def served_users(self) -> str:
+        """Internal: the local users whom gRPC, bulk and RESP serve. TLS has other credentials."""
+        return EVERYONE if self.tls else self.allow_users
 
     @property
     def seeds(self) -> tuple[str, ...]:
@@ -361,6 +371,7 @@ class NodeConfig:
                         hint="use a loopback address or enable TLS",
                     )
         check_fields(self)
+        Users(self.allow_users)
         self._check_listen()
         self._check_resp()
         self._check_tls()
@@ -493,12 +504,13 @@ def load_config(
     given |= parse_toml(toml_text, "the settings file", "settings")
     given |= _from_environment(environment or {})
     given |= {name: value for name, value in flags.items() if value is not None}
-    # These two are text, but a file may also give a number and a list.
+    # These are text, but a file may also give a number or a list.
     if type(port := given.get("resp_port")) is int:
         given["resp_port"] = str(port)
-    drives = given.get("cold_dir")
-    if type(drives) is list and all(type(drive) is str for drive in drives):
-        given["cold_dir"] = ",".join(drives)
+    for name in ("cold_dir", "allow_users"):
+        items = given.get(name)
+        if type(items) is list and all(type(item) is str for item in items):
+            given[name] = ",".join(items)
     return load(NodeConfig, given)
 
 

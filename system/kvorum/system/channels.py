@@ -3,11 +3,15 @@
 gRPC fixes both when a channel is created, so a long-lived channel could not reconnect after its
 peer moved, its certificate expired or its CA was replaced. It also backs off for up to two minutes,
 without an option to change that, while a DNS name does not resolve, as when a pod is recreated.
+
+Nor does it show its sockets, or ask before it reconnects. So a channel to loopback without TLS is
+tied to one listening socket of a trusted user, and each call first checks that this still listens.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import time
 from collections.abc import Callable, Sequence
@@ -17,7 +21,9 @@ from typing import Any, Final, Self, cast
 import grpc
 import grpc.aio
 
+from kvorum.core.errors import UnavailableError
 from kvorum.core.parsing.values import dial_address
+from kvorum.system import local_peers
 from kvorum.system.grpc_poller import forget_closed_loops, make_poller_nonblocking
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
@@ -35,6 +41,9 @@ FIXED_WINDOW_OPTIONS: Final = (
 RESOLVE_S: Final = 2.0
 """Seconds between fresh resolutions of a name while its channel cannot connect."""
 _SERVER_NAME: Final = "grpc.ssl_target_name_override"
+_NOWHERE: Final = "127.0.0.1:0"
+"""No program can listen here, so calls fail just as those to a node that is down."""
+_NOWHERE_OPTIONS: Final = (("grpc.enable_http_proxy", 0),)
 
 
 def channel_credentials(material: TlsMaterial) -> grpc.ChannelCredentials:
@@ -43,10 +52,14 @@ def channel_credentials(material: TlsMaterial) -> grpc.ChannelCredentials:
 
 
 def open_channel(
-    address: str, tls: TlsFiles | TlsMaterial | None, options: Options
+    address: str, tls: TlsFiles | TlsMaterial | None, options: Options, *, any_owner: bool = False
 ) -> grpc.aio.Channel:
-    """Return a channel that follows certificate files, has fixed ones, or does not use TLS."""
-    if isinstance(tls, TlsFiles) or _is_name(address):
+    """Return a channel that follows certificate files, has fixed ones, or does not use TLS.
+
+    `any_owner` is for a server that is no node: on loopback, any user may then run it.
+    """
+    is_checked = tls is None and not any_owner and _needs_owner_check(address)
+    if isinstance(tls, TlsFiles) or _is_name(address) or is_checked:
         return cast("grpc.aio.Channel", ReopeningChannel(address, tls, options))
     return _fixed_channel(address, tls, options)
 
@@ -66,7 +79,7 @@ def _fixed_channel(address: str, tls: TlsMaterial | None, options: Options) -> g
 
 def _is_name(address: str) -> bool:
     """Return whether the host of an address is a name whose IP address can change."""
-    host = dial_address(address).rpartition(":")[0].strip("[]")
+    host, _ = _split(address)
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -74,17 +87,56 @@ def _is_name(address: str) -> bool:
     return False
 
 
+def _split(address: str) -> tuple[str, str]:
+    host, _, port = dial_address(address).rpartition(":")
+    return host.strip("[]"), port
+
+
+def _needs_owner_check(address: str) -> bool:
+    return local_peers.needs_owner_check(_split(address)[0])
+
+
+def check_owner(address: str) -> None:
+    """Raise `UnavailableError` if calls without TLS fail because another user has `address`."""
+    host, port = _split(address)
+    if local_peers.needs_owner_check(host):
+        local_peers.find_listener(host, int(port))
+
+
 class _Generation:
-    """A gRPC channel with one address and one version of the certificates."""
+    """A gRPC channel with one address, and one version of the certificates or one listener."""
 
     def __init__(self, address: str, material: TlsMaterial | None, options: Options) -> None:
         self.material = material
+        self.is_local = material is None and _needs_owner_check(address)
+        self._host, self._port = _split(address)
+        self._listener = self._find_listener()
+        if self.is_local:
+            address, options = self._local_target(options)
         self.channel = _fixed_channel(address, material, options)
         self.is_named = _is_name(address)
         self.opened_s = time.monotonic()
         self.calls = 0
         self.is_replaced = False
         self.closing: asyncio.Task[None] | None = None
+
+    def _local_target(self, options: Options) -> tuple[str, Options]:
+        if self._listener is None:
+            return _NOWHERE, _NOWHERE_OPTIONS
+        ip = self._listener.ip  # "localhost" has a second address, which any user could take
+        # gRPC would repeat a call that a stopping node refuses, on a new connection.
+        without_retries = {**dict(options), "grpc.enable_retries": 0}
+        return f"{f'[{ip}]' if ':' in ip else ip}:{self._port}", tuple(without_retries.items())
+
+    def has_new_listener(self) -> bool:
+        """Return whether its trusted listener has gone, or one has come."""
+        return self._find_listener() != self._listener
+
+    def _find_listener(self) -> local_peers.Listener | None:
+        if self.is_local:
+            with contextlib.suppress(UnavailableError):  # see `check_owner`
+                return local_peers.find_listener(self._host, int(self._port))
+        return None
 
     @property
     def is_closed(self) -> bool:
@@ -146,6 +198,9 @@ class ReopeningChannel:
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
         """Return the connectivity of the channel that the next call would use."""
+        state = self._generation.channel.get_state()
+        if state is grpc.ChannelConnectivity.READY and self._generation.is_local:
+            return state  # a call checks the listener anyway
         return self._current().channel.get_state(try_to_connect)
 
     async def close(self, grace: float | None = None) -> None:
@@ -164,6 +219,9 @@ class ReopeningChannel:
 
     def _current(self) -> _Generation:
         current = self._generation
+        if not self._closed and current.has_new_listener():
+            self.reopen()
+            return self._generation
         if self._closed or not (self._files or current.is_named):
             return current
         state = current.channel.get_state()
@@ -197,6 +255,8 @@ class ReopeningChannel:
             generation = self._current()
             if bound is None or bound[0] is not generation:
                 bound = generation, getattr(generation.channel, kind)(*args, **kwargs)
+            if generation.is_local:  # a call that waited would go to the next listener, unchecked
+                call_kwargs["wait_for_ready"] = False
             call: grpc.aio.Call = bound[1](*call_args, **call_kwargs)
             generation.calls += 1
             call.add_done_callback(generation.call_done)

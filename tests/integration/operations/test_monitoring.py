@@ -154,7 +154,8 @@ async def test_a_browser_shows_hostile_names_as_text(tmp_path):
         return Response.json(value)
 
     routes = {**STATIC_ROUTES, "/status.json": Route(data, Access.ADMIN)}
-    server = HttpServer(NodeConfig(name="kvorum-a-0"), AccessPolicy(pytest.fail, ""), routes)
+    config = NodeConfig(name="kvorum-a-0")
+    server = HttpServer(config, AccessPolicy(pytest.fail, config), routes)
     server.open(cluster_map)
     serving = asyncio.create_task(server.run())
     try:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 import struct
+from functools import partial
 
 import grpc
 import pytest
@@ -14,6 +15,8 @@ from kvorum.consensus.embedded.transport import grpc_streams
 from kvorum.node.control.cluster import channels
 from kvorum.node.control.rpc import server
 from kvorum.system.channels import ReopeningChannel, open_channel
+from kvorum.tools.local.ports import free_ports
+from tests.integration.support.local_users import STRANGER, as_user, needs_root
 from tests.integration.support.settling import eventually_async
 
 
@@ -93,4 +96,33 @@ async def test_a_replaced_channel_is_closed_when_its_last_call_ends() -> None:
     await eventually_async(lambda: old.is_closed)
     async with channel:
         await stub.Check(health_pb2.HealthCheckRequest())
+    await node.stop(None)
+
+
+@needs_root
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_no_call_reaches_another_user_who_takes_the_port_of_a_stopped_node(host):
+    async def start(port):
+        node = grpc.aio.server()
+        health_pb2_grpc.add_HealthServicer_to_server(health.aio.HealthServicer(), node)
+        port = node.add_insecure_port(f"127.0.0.1:{port}")
+        await node.start()
+        return node, port
+
+    node, port = await start(free_ports(1)[0])
+    async with open_channel(f"{host}:{port}", None, channels._OPTIONS) as channel:
+        check = partial(health_pb2_grpc.HealthStub(channel).Check, health_pb2.HealthCheckRequest())
+        await check()
+        await node.stop(None)
+        with as_user(STRANGER):
+            stranger = socket.create_server(("127.0.0.1", port))
+        with stranger:
+            channel.get_state(try_to_connect=True)
+            with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
+                await check(wait_for_ready=True, timeout=5)
+            stranger.setblocking(False)
+            with pytest.raises(BlockingIOError):
+                stranger.accept()
+        node, _ = await start(port)
+        await check()
     await node.stop(None)

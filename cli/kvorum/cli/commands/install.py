@@ -15,7 +15,7 @@ import click
 
 from kvorum.cli.options import drives_option, dry_run_option
 from kvorum.cli.output import common_options, print_result
-from kvorum.cli.parameters import SIZE
+from kvorum.cli.parameters import SIZE, USERS
 from kvorum.core import limits
 from kvorum.core.config.bundle import Bundle
 from kvorum.core.errors import shown
@@ -57,6 +57,12 @@ from kvorum.tools.install.systemd import unit_name
     help=f"The user who can read {ENGINE_BUNDLE}; by default the one who ran sudo.",
 )
 @click.option(
+    "--allow-users",
+    type=USERS,
+    help="With --single, the users who may read and write the cache: names, ids, @GROUP or *, "
+    "separated by commas. By default as before, or the one who ran sudo.",
+)
+@click.option(
     "--skip-address-check",
     is_flag=True,
     help="Accept a bundle for an address that this machine does not have, as behind NAT, or whose "
@@ -72,6 +78,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     drives: tuple[str, ...],
     disk: int | None,
     engine_user: str | None,
+    allow_users: str | None,
     skip_address_check: bool,
     dry_run: bool,
     as_json: bool,
@@ -89,9 +96,15 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         bundle = Bundle.parse(text.encode(), "BUNDLE")
     if engine_user and not (bundle and bundle.client):
         raise UsageError("there is no engine's bundle to install", field="--engine-user")
+    if allow_users is not None and not single:
+        raise UsageError(
+            "--allow-users needs --single: the clients of a cluster have bundles",
+            field="--allow-users",
+        )
     with changing_machine(dry_run=dry_run):
         if bundle is None:
             machine = layout.of_single_host()
+            machine.settings.admit(allow_users, default=os.environ.get("SUDO_USER", ""))
         else:
             owner = _engine_user(engine_user)
             machine = layout.of_bundle(bundle, owner, checks_address=not skip_address_check)
@@ -142,5 +155,8 @@ def _summary(
         if bundle is not None:
             path = ENGINE_BUNDLE if bundle.client else "a copy of its tenant's bundle in clients/"
             lines.append(f"set the engine's KVORUM_BUNDLE to {path}")
+        else:
+            admitted = settings.config(HOST).allow_users or "no other user"
+            lines.append(f"it serves root and {admitted}; --allow-users changes that")
         lines.append(f"start vLLM with {VLLM_FLAG}")
     return "\n".join(lines)

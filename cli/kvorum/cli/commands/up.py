@@ -16,9 +16,14 @@ from typing import Any, Final
 import click
 
 from kvorum.cli.commands.autoscale.options import read_settings, settings_flags
-from kvorum.cli.options import ENDPOINTS_DEFAULT, PORT_DEFAULT, common_options, drives_option
+from kvorum.cli.options import (
+    ENDPOINTS_DEFAULT,
+    PORT_DEFAULT,
+    common_options,
+    drives_option,
+)
 from kvorum.cli.output import print_json, print_result, unless_output_fails
-from kvorum.cli.parameters import SIZE, duration
+from kvorum.cli.parameters import SIZE, USERS, duration
 from kvorum.client.admin.api import AsyncAdmin
 from kvorum.core.errors import UnavailableError
 from kvorum.core.validation import check_range
@@ -104,6 +109,12 @@ class StopSignals:
     is_flag=True,
     help="Empty the drives that have another cluster's KV, instead of refusing them.",
 )
+@click.option(
+    "--allow-users",
+    type=USERS,
+    help="Other users of this machine who may read and write the cache: names, ids, @GROUP or *, "
+    "separated by commas. By default none, or with --state-dir as before.",
+)
 @click.option("--zones", type=int, default=3, show_default=True, help="Zones.")
 @click.option("--shards", type=int, default=1, show_default=True, help="Nodes in each zone.")
 @click.option(
@@ -176,6 +187,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
     state_dir: Path | None,
     drives: tuple[str, ...],
     discard_drives: bool,
+    allow_users: str | None,
     zones: int,
     shards: int,
     hosts: int,
@@ -206,6 +218,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             port=port if _is_given("port") else None,
             drain_s=drain_s if _is_given("drain_s") else None,
             discard_drives=discard_drives,
+            allow_users=allow_users,
         )
         _serve_single_host(single, as_json)
         return ExitCode.OK
@@ -224,6 +237,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         drain_s=drain_s,
         directory=log_dir,
         cluster_file=cluster_file,
+        node_flags={} if allow_users is None else {"allow-users": allow_users},
     )
     autoscaler_flags = _autoscaler_flags(settings, settings_file, assignments, enabled=autoscale)
     requests = StopSignals()

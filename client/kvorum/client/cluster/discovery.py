@@ -42,6 +42,7 @@ from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.parsing.values import split_address
 from kvorum.placement.edges import EDGES_MAX, Edge
 from kvorum.placement.topology import ClusterMap, Member
+from kvorum.system.channels import check_owner
 from kvorum.v1 import cluster_pb2, namespace_pb2
 from kvorum.v1.context import request_context
 
@@ -155,6 +156,8 @@ class MapDiscovery:
         try:
             responses = await successes(attempts, _GRACE_S)
         except UnavailableError:
+            for address in addresses if self._rpc.pool.tls is None else ():
+                check_owner(address)
             named = [address for address in addresses if _has_name(address)]
             if not (named and self._was_reachable):
                 raise

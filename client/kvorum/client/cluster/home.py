@@ -18,6 +18,7 @@ from kvorum.core.errors import InvalidArgumentError, KvorumError, UnavailableErr
 from kvorum.core.limits import KEY_BYTES
 from kvorum.core.status.host_status import LEAVING
 from kvorum.placement.topology import Member
+from kvorum.system import local_peers
 from kvorum.v1 import cache_pb2, cluster_pb2, common_pb2, host_pb2
 from kvorum.v1.context import request_context
 from kvorum.wire.connections.endpoints import boot_id
@@ -25,7 +26,7 @@ from kvorum.wire.options import Transport
 
 _LOG: Final = logging.getLogger(__name__)
 
-SOCKET_DIRECTORY: Final = "/run/kvorum"
+SOCKET_DIRECTORY: Final = str(local_peers.SOCKET_DIRECTORY)
 """Where the chart and the guide put a host node's socket."""
 _CALL_S: Final = 2.0
 _GRACE_S: Final = 0.1

@@ -118,7 +118,7 @@ class EtcdConnection:
         if isinstance(tls := settings.tls, EtcdTls):
             fixed = TlsMaterial(tls.authority, tls.chain or None, tls.key or None)
             return open_channel(endpoint, fixed, _OPTIONS)
-        return open_channel(endpoint, tls, _OPTIONS)
+        return open_channel(endpoint, tls, _OPTIONS, any_owner=True)
 
     @property
     def endpoint(self) -> str:

@@ -51,7 +51,7 @@ SCOPES: Final[Mapping[str, Mapping[str, Scope]]] = {
             metrics_token_file log_format memory memory_limit part_max index_max eviction bulk
             bulk_port unix_dir share_arena_across_tenants staging_max io_threads poll_s offload
             tls_cert tls_key tls_ca concurrent_calls_max concurrent_gets_max call_s_max
-            scrub_max one_sided_transport""",
+            scrub_max one_sided_transport allow_users""",
         ),
         (Scope(("host", "edge")), "host_token_file"),
         (

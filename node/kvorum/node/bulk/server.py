@@ -10,7 +10,6 @@ import logging
 import os
 import shutil
 import socket
-import struct
 import tempfile
 import time
 from collections import Counter
@@ -19,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.core.errors import InvalidArgumentError, OverloadedError
+from kvorum.core.errors import InvalidArgumentError, KvorumError, OverloadedError
 from kvorum.core.parsing.values import is_loopback_host
 from kvorum.core.status.histogram import Histogram
 from kvorum.node.bulk.cold_tier import ColdTier, Promoter
@@ -42,6 +41,7 @@ from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import descriptor_limit
 from kvorum.node.runtime.tls_checks import node_files
 from kvorum.system import cgroups, periodic
+from kvorum.system.local_peers import Gate
 from kvorum.system.tls_files import TlsFiles
 from kvorum.wire.frames.header import Opcode
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
@@ -63,7 +63,6 @@ UNSENT_BYTES_MAX: Final = 128 << 10
 """Bytes that wait in a TCP socket for a slow reader. Bytes in flight are not limited."""
 _BACKLOG: Final = 512
 _PATH_BYTES_MAX: Final = 107
-_CREDENTIALS: Final = struct.Struct("3i")
 _SEVERAL_TENANTS: Final = (
     "one-sided reads are off: there are several tenants, and share_arena_across_tenants is not set"
 )
@@ -190,6 +189,7 @@ class BulkServer:
         self._settings = settings
         self.tenants = settings.tenants
         self._services = services
+        self._gate = Gate(settings.served_users)
         self._context: ServerContext | None = None
         self.tls: TlsFiles | None = None
         self._registration: ArenaRegistration | None = None
@@ -427,17 +427,17 @@ class BulkServer:
         context.loop.call_later(SWEEP_S, resume)
 
     def _set_up(self, context: ServerContext, connection: socket.socket) -> None:
-        limit = min(self._settings.connections_max, descriptor_limit() // 2)
-        if len(self._connections) >= limit:
-            context.counters.refused += 1
-            self._reject(context, connection, limit)
+        try:
+            self._gate.check(connection)
+            self._check_room(context)
+        except KvorumError as error:
+            self._reject(context, connection, error)
             return
         is_unix = connection.family == socket.AF_UNIX
         if is_unix:
             # Unix sockets do not auto-tune, and the default 208 KiB causes five wake-ups per MiB.
             # The kernel caps this at net.core.wmem_max.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BYTES)
-            _log_peer(connection)
         else:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             limit_unsent_bytes(connection, UNSENT_BYTES_MAX)
@@ -474,13 +474,20 @@ class BulkServer:
         owners = _tenants_of(self._driver.engine.namespaces())
         return len(owners.union(self.tenants)) > 1
 
-    def _reject(self, context: ServerContext, connection: socket.socket, limit: int) -> None:
-        error = OverloadedError(
-            f"too many connections: {limit}",
-            field="bulk.connections_max",
-            limit=f"{limit} connections",
-            retry_after_s=RETRY_AFTER_S,
-        )
+    def _check_room(self, context: ServerContext) -> None:
+        limit = min(self._settings.connections_max, descriptor_limit() // 2)
+        if len(self._connections) >= limit:
+            context.counters.refused += 1
+            raise OverloadedError(
+                f"too many connections: {limit}",
+                field="bulk.connections_max",
+                limit=f"{limit} connections",
+                retry_after_s=RETRY_AFTER_S,
+            )
+
+    def _reject(
+        self, context: ServerContext, connection: socket.socket, error: KvorumError
+    ) -> None:
         context.counters.failed(error)
         with connection:
             if self.tls is None or connection.family == socket.AF_UNIX:
@@ -511,12 +518,6 @@ class BulkServer:
                 context.counters.cut_off - before,
             )
         self._sweep = periodic.call_at_tick(SWEEP_S, self._check_timeouts)
-
-
-def _log_peer(connection: socket.socket) -> None:
-    if _LOG.isEnabledFor(logging.DEBUG) and hasattr(socket, "SO_PEERCRED"):
-        data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        _LOG.debug("Unix socket peer: pid=%d uid=%d gid=%d", *_CREDENTIALS.unpack(data))
 
 
 @cached_by_records

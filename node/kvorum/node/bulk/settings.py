@@ -29,6 +29,7 @@ class BulkSettings:
         unix: whether to listen on a Unix socket, which also enables shared memory.
         unix_dir: directory of the Unix socket; empty for a private temporary one.
         unix_for_all: whether every user who can enter `unix_dir` may connect, with a session.
+        served_users: the local users who may connect, besides the node's own and root.
         fallback_dir: holds the private socket directory if no temporary directory is writable.
         payload_dir: directory of the strong tier's segment files.
         tls_cert: path of the PEM certificate chain; requires `tls_key` and `tls_ca`.
@@ -58,6 +59,7 @@ class BulkSettings:
     unix: bool = True
     unix_dir: str = ""
     unix_for_all: bool = False
+    served_users: str = ""
     fallback_dir: str = ""
     payload_dir: Path = Path()
     tls_cert: str = ""

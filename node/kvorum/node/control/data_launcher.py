@@ -155,6 +155,7 @@ def data_settings(
         tenants=tenants,
         share_arena_across_tenants=config.share_arena_across_tenants,
         one_sided_transport=config.one_sided_transport,
+        served_users=config.served_users,
         poll_s=config.poll_s,
         io_threads=config.io_threads,
         compact_raw=config.compact_raw,

@@ -719,6 +719,7 @@ def bulk_settings(settings: DataSettings, *, unix: bool) -> BulkSettings:
         unix=unix,
         unix_dir=settings.unix_dir,
         unix_for_all=settings.is_host,
+        served_users=settings.served_users,
         fallback_dir=settings.state_dir,
         payload_dir=Path(settings.state_dir, PAYLOAD_DIRECTORY),
         tls_cert=settings.tls_cert,

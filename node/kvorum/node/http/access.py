@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hmac
 import logging
+import socket
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -12,46 +13,62 @@ from typing import Final
 
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.parsing.values import is_loopback_host, parse_token
+from kvorum.node.config import NodeConfig
 from kvorum.node.control.auth import Metadata, credentials
 from kvorum.node.http.routes import Access, Request, Response
 from kvorum.system.files import read_text
+from kvorum.system.local_peers import Gate
 
 _LOG: Final = logging.getLogger(__name__)
 
 TOKEN_BYTES_MAX: Final = 4_096
+_SCRAPER: Final = "prometheus"
+"""The account of Prometheus's packages. A node without TLS has no metrics token to give it."""
 _PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-forwarded-proto", "x-real-ip")
 _CHALLENGE: Final = (("www-authenticate", 'Basic realm="Kvorum", charset="UTF-8"'),)
 
 
 class AccessPolicy:
-    """Admits callers on loopback, and others that send a token over an encrypted connection.
+    """Admits the owner and `allow_users` on loopback, and others that send a token.
+
+    A caller on another machine must send it over an encrypted connection.
 
     Args:
         require_admin: raises a `KvorumError` unless the metadata carries an admin token.
-        metrics_token_file: path of the metrics token; empty for none. It is read for each request,
-            so the token can be rotated.
+        config: its `metrics_token_file` is read for each request, so the token can be rotated.
 
     Raises:
         InvalidArgumentError: the metrics token cannot be read.
     """
 
-    def __init__(self, require_admin: Callable[[Metadata], None], metrics_token_file: str) -> None:
+    def __init__(self, require_admin: Callable[[Metadata], None], config: NodeConfig) -> None:
         self._require_admin = require_admin
-        self._metrics_token_file = metrics_token_file
-        if metrics_token_file:
+        self._metrics_token_file = config.metrics_token_file
+        scrapers = config.allow_users if config.tls else f"{config.allow_users},{_SCRAPER}"
+        self._gates = {Access.ADMIN: Gate(config.allow_users), Access.METRICS: Gate(scrapers)}
+        if config.metrics_token_file:
             self._metrics_token()
 
-    def refusal(self, access: Access, request: Request, peer: str, *, tls: bool) -> Response | None:
+    def refusal(
+        self, access: Access, request: Request, connection: socket.socket, peer: str, *, tls: bool
+    ) -> Response | None:
         """Return the response that refuses a request from the IP address `peer`, or None."""
-        local = is_loopback_host(peer.removeprefix("::ffff:"))
-        if access is Access.PUBLIC or (local and _is_addressed_to_loopback(request)):
+        if access is Access.PUBLIC:
             return None
+        local = is_loopback_host(peer.removeprefix("::ffff:"))
         if not (tls or local):
             return Response.text(f"{request.path} needs HTTPS and {access.value}", 403)
         token = _token(request)
         if token and self._accepts(access, token):
             return None
         text = f"{request.path} needs {access.value}, as a bearer token or a password"
+        if local and _is_addressed_to_loopback(request):
+            try:
+                self._gates[access].check(connection)
+            except KvorumError as error:
+                text = f"{text}: {error}"
+            else:
+                return None
         return replace(Response.text(text, 401), headers=_CHALLENGE)
 
     def _accepts(self, access: Access, token: str) -> bool:

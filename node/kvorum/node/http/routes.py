@@ -10,7 +10,7 @@ from typing import Self
 
 
 class Access(enum.Enum):
-    """The credentials that a route needs, unless the caller is on loopback."""
+    """The credentials that a route needs, unless the caller is an admitted local user."""
 
     PUBLIC = "no token"
     METRICS = "the metrics token or the admin token"

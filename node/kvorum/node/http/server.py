@@ -141,14 +141,16 @@ class HttpServer:
                     lambda: protocol, connection.dup(), ssl=context
                 )
                 try:
-                    transport.write(await self._exchange(reader, peer, tls=tls))
+                    transport.write(await self._exchange(reader, connection, peer, tls=tls))
                     transport.close()
                     while await reader.read(HEAD_BYTES_MAX):  # ends once the response is sent
                         pass
                 finally:
                     transport.abort()
 
-    async def _exchange(self, reader: asyncio.StreamReader, peer: str, *, tls: bool) -> bytes:
+    async def _exchange(
+        self, reader: asyncio.StreamReader, connection: socket.socket, peer: str, *, tls: bool
+    ) -> bytes:
         """Receive a request and return the encoded response."""
         parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
         try:
@@ -164,15 +166,17 @@ class HttpServer:
         path, _, query = event.target.decode("latin-1").partition("?")
         headers = {name.decode(): value.decode("latin-1") for name, value in event.headers}
         request = Request(path, dict(parse_qsl(query, keep_blank_values=True)), headers)
-        response = await self._respond(request, peer, tls=tls)
+        response = await self._respond(request, connection, peer, tls=tls)
         return _encode(parser, response, with_body=event.method == b"GET")
 
-    async def _respond(self, request: Request, peer: str, *, tls: bool) -> Response:
+    async def _respond(
+        self, request: Request, connection: socket.socket, peer: str, *, tls: bool
+    ) -> Response:
         route = self._routes.get(request.path)
         if route is None:
             return Response.text("not found", 404)
         try:
-            refusal = self._policy.refusal(route.access, request, peer, tls=tls)
+            refusal = self._policy.refusal(route.access, request, connection, peer, tls=tls)
             return refusal or await route.handle(request)
         except KvorumError as error:
             return Response.text(str(error), 503)

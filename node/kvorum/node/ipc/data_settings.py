@@ -50,6 +50,7 @@ class DataSettings:
         is_edge: whether this is an edge node.
         is_host: whether this is a host node.
         one_sided_transport: name of the transport plug-in for one-sided reads; empty for none.
+        served_users: the local users who may connect, besides the node's own and root.
     """
 
     name: str
@@ -92,6 +93,7 @@ class DataSettings:
     compact_raw: bool = True
     decode_buffer_bytes: int = 0
     one_sided_transport: str = ""
+    served_users: str = ""
 
     @property
     def copies_only_pins(self) -> bool:

@@ -19,6 +19,7 @@ from kvorum.node.control.data_launcher import DataProcessHandle
 from kvorum.node.control.health.connections import connections_max
 from kvorum.node.control.reporting.status import resident_bytes
 from kvorum.node.control.rpc.interceptor import CallInterceptor
+from kvorum.node.control.rpc.local_callers import LocalCallers
 from kvorum.node.control.rpc.server import listening_server, unary
 from kvorum.node.http.routes import Route
 from kvorum.node.member.cluster.membership import Membership
@@ -173,7 +174,10 @@ def make_server(
         UnavailableError: `address` cannot be bound.
     """
     config, view = deps.config, deps.node.groups.view
-    interceptor = CallInterceptor(deps.node.admission, config.call_s_max, view.caught_up.is_set)
+    callers = LocalCallers(config.served_users, address)
+    interceptor = CallInterceptor(
+        deps.node.admission, config.call_s_max, view.caught_up.is_set, callers
+    )
     server = listening_server(interceptor, address, deps.certificates, connections_max(config))
     handlers: frames.Handlers = {}
     generic = frames.generic_only(server, handlers)

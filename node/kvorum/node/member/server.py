@@ -230,7 +230,7 @@ class Node:
             self._replicator.throttle,
         )
         self._routes: dict[str, Route] = {}
-        access = AccessPolicy(self._authenticator.require_admin, config.metrics_token_file)
+        access = AccessPolicy(self._authenticator.require_admin, config)
         self._http = HttpServer(config, access, self._routes)
         self.health = HealthMonitor(
             HealthContext(

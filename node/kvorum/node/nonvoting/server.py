@@ -34,6 +34,7 @@ from kvorum.node.control.health.resources import Resources
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission, CallInterceptor
+from kvorum.node.control.rpc.local_callers import LocalCallers
 from kvorum.node.control.rpc.server import listening_server, unary
 from kvorum.node.http.access import AccessPolicy
 from kvorum.node.http.routes import Access, Route
@@ -145,7 +146,7 @@ class NonVotingNode(abc.ABC):
         self.successor: RedactedState | None = None
         self.unsaved = ""
         self._routes: dict[str, Route] = {}
-        access = AccessPolicy(authenticator.require_admin, config.metrics_token_file)
+        access = AccessPolicy(authenticator.require_admin, config)
         self._http = HttpServer(config, access, self._routes)
         self._stopping = asyncio.Event()
         self._address = config.listen or own.address
@@ -284,7 +285,10 @@ class NonVotingNode(abc.ABC):
         """Return a server with the methods for reading and its own; others are UNIMPLEMENTED."""
         node, config, view = self._node, self._config, self._control.view
         own = node.lifecycle.identity.member
-        interceptor = CallInterceptor(node.admission, config.call_s_max, lambda: view.revision > 0)
+        callers = LocalCallers(config.served_users, self._address)
+        interceptor = CallInterceptor(
+            node.admission, config.call_s_max, lambda: view.revision > 0, callers
+        )
         server = listening_server(
             interceptor, self._address, self._certificates, connections_max(config)
         )

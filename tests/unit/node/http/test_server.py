@@ -40,7 +40,8 @@ async def echo(request):
 @contextlib.asynccontextmanager
 async def serving(**settings):
     routes = {"/open": Route(echo, Access.PUBLIC), "/admin": Route(echo, Access.ADMIN)}
-    server = HttpServer(NodeConfig(name="kvorum-a-0", **settings), AccessPolicy(refuse, ""), routes)
+    config = NodeConfig(name="kvorum-a-0", **settings)
+    server = HttpServer(config, AccessPolicy(refuse, config), routes)
     server.open(cluster_map(*free_ports(1)))
     task = asyncio.create_task(server.run())
     try:

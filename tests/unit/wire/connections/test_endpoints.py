@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from kvorum.core.errors import UnavailableError
 from kvorum.placement.topology import Member
 from kvorum.v1 import bulk_pb2
 from kvorum.wire.connections.endpoints import Endpoint, boot_id, choose_endpoints, connect, resolved
+from tests.integration.support.local_users import STRANGER, as_user, needs_root
 
 MEMBER = Member("n-a-0", "a", 0, "127.0.0.1:7411")
 TCP, UNIX = bulk_pb2.BULK_TRANSPORT_TCP, bulk_pb2.BULK_TRANSPORT_UNIX
@@ -123,3 +125,55 @@ def test_a_resolved_endpoint_connects_without_dns(monkeypatch: pytest.MonkeyPatc
         del records["pod.test"]
         connect(found, 30, "n-a-0").close()
         assert resolved([local, named]) == [local]
+
+
+@needs_root
+def test_another_users_port_gets_no_connection(monkeypatch):
+    with as_user(STRANGER):
+        listener = socket.create_server(("127.0.0.1", 0))
+    with listener:
+        endpoint = Endpoint(Transport.TCP, f"localhost:{listener.getsockname()[1]}")
+        with pytest.raises(UnavailableError, match=f"belongs to the user {STRANGER}"):
+            connect(endpoint, 5, "n")
+        monkeypatch.setenv("KVORUM_OWNER", str(STRANGER))
+        connect(endpoint, 5, "n").close()
+
+
+@needs_root
+def test_a_port_that_changes_hands_while_connecting_is_not_used(monkeypatch):
+    listeners, create_connection = (
+        [socket.create_server(("127.0.0.1", 0))],
+        socket.create_connection,
+    )
+
+    def change_hands(address, timeout):
+        listeners.pop().close()
+        with as_user(STRANGER):
+            listeners.append(socket.create_server(address))
+        return create_connection(address, timeout)
+
+    monkeypatch.setattr(socket, "create_connection", change_hands)
+    with pytest.raises(UnavailableError):
+        connect(Endpoint(Transport.TCP, f"127.0.0.1:{listeners[0].getsockname()[1]}"), 5, "n")
+    listeners.pop().close()
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("tls", "is_shared", "is_used"),
+    [(None, False, False), (CERTIFICATES, True, False), (CERTIFICATES, False, True)],
+)
+def test_another_users_socket_needs_tls_and_a_protected_directory(
+    tmp_path, monkeypatch, tls, is_shared, is_used
+):
+    monkeypatch.chdir(tmp_path)  # a relative path hides /tmp
+    tmp_path.chmod(0o1777 if is_shared else 0o755)
+    offered = offer()
+    offered.endpoints[1].address = "node.sock"
+    (endpoint,) = choose_endpoints(offered, MEMBER, Transport.SHM, tls, loopback_only=False)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(endpoint.address)
+        with as_user(STRANGER):
+            listener.listen()
+        with nullcontext() if is_used else pytest.raises(UnavailableError, match="belongs to"):
+            connect(endpoint, 5, "n").close()

@@ -14,6 +14,7 @@ from typing import Final
 from kvorum.core.errors import DeadlineError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
+from kvorum.system.local_peers import SOCKET_DIRECTORY
 from kvorum.tools.errors import CommandError, FileError
 from kvorum.tools.install import checks, drives, layout, systemd
 from kvorum.tools.install.layout import CONFIG, TMPFILES, Layout
@@ -21,7 +22,6 @@ from kvorum.tools.install.node_settings import (
     CLUSTER_FILE,
     HOST,
     MEMBER,
-    SOCKET_DIRECTORY,
     Resources,
 )
 from kvorum.tools.install.steps import (

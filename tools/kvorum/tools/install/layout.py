@@ -21,6 +21,7 @@ from kvorum.core.parsing.values import split_address
 from kvorum.node.http.listener import PORT_OFFSET
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import initial_host_token
+from kvorum.system.local_peers import SOCKET_DIRECTORY
 from kvorum.system.tls_files import TlsMaterial
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_cluster_file, read_file
@@ -30,7 +31,6 @@ from kvorum.tools.install.node_settings import (
     HOST,
     HOST_TOKEN_FILE,
     MEMBER,
-    SOCKET_DIRECTORY,
     MachineSettings,
     add_single_host,
 )

@@ -36,7 +36,6 @@ HOST: Final = "host"
 """The roles, named after the commands that run them."""
 CLUSTER_FILE: Final = "cluster.toml"
 HOST_TOKEN_FILE: Final = "host.token"  # noqa: S105  # a file name
-SOCKET_DIRECTORY: Final = Path("/run/kvorum")
 VLLM_FLAG: Final = (
     """--kv-transfer-config '{"kv_connector": "KvorumConnector", "kv_role": "kv_both"}'"""
 )
@@ -106,6 +105,14 @@ class MachineSettings:
         """Add a node, whose stored settings replace `defaults` but not `identity`."""
         self.values[role] = {**identity, **_DEFAULTS[role], **defaults}
         self.values[role] |= {**self.stored.get(role, {}), **identity}
+
+    def admit(self, users: str | None, default: str = "") -> None:
+        """Set every node's `allow_users`. With None it stays, or is `default` if it was not set."""
+        for values in self.values.values():
+            if users is not None:
+                values["allow_users"] = users
+            elif default:
+                values.setdefault("allow_users", default)
 
     def config(self, role: str) -> NodeConfig:
         """Return what a node makes of its settings; raises `InvalidArgumentError`."""

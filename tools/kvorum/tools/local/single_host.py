@@ -35,6 +35,7 @@ from kvorum.node.tiers.cold.segments.recovery import has_segments
 from kvorum.placement.credentials import initial_host_token
 from kvorum.system import memfd
 from kvorum.system.files import atomic_write, reserve
+from kvorum.system.local_peers import SOCKET_DIRECTORY
 from kvorum.tools.errors import FileError
 from kvorum.tools.inputs import read_cluster_file
 from kvorum.tools.install import drives
@@ -44,7 +45,6 @@ from kvorum.tools.install.node_settings import (
     HOST,
     HOST_TOKEN_FILE,
     MEMBER,
-    SOCKET_DIRECTORY,
     VLLM_FLAG,
     MachineSettings,
     Resources,
@@ -70,7 +70,10 @@ _RESTART_S_MAX: Final = 30.0
 
 
 class SingleHost:
-    """The two nodes of one GPU host. A `port` of None or 0 keeps the stored one, if any."""
+    """The two nodes of one GPU host. A `port` of None or 0 keeps the stored one, if any.
+
+    So does `allow_users` of None.
+    """
 
     def __init__(
         self,
@@ -80,6 +83,7 @@ class SingleHost:
         port: int | None,
         drain_s: float | None,
         discard_drives: bool = False,
+        allow_users: str | None = None,
     ) -> None:
         if port:
             check_range(port, 1024, _PORT_MAX - (HOST_PORT - LOCAL_PORT), "port")
@@ -88,6 +92,7 @@ class SingleHost:
         self._port = port
         self._drain_s = drain_s
         self._discard_drives = discard_drives
+        self._allow_users = allow_users
         self._memory_logs: dict[str, int] = {}
         self._settings = MachineSettings(self._directory, {})
         self._processes: dict[str, NodeProcess] = {}
@@ -221,6 +226,8 @@ class SingleHost:
             f"  {host.name}  host node  {host.address}  pid {host_pid}",
             f"settings and logs: {self._directory}",
         ]
+        if host.allow_users:
+            lines.append(f"also serves: {host.allow_users}")
         if url:
             lines.append(f"status page: {url}")
         if not host.cold_dirs:
@@ -251,6 +258,7 @@ class SingleHost:
             cluster = read_cluster_file(cluster_path)
         if self._drain_s is not None:
             settings.values[HOST]["drain_s"] = self._drain_s
+        settings.admit(self._allow_users)
         settings.size(self._wanted, has_hosts=True)
         self._check_drives()
         self._check_owners(cluster.digest())

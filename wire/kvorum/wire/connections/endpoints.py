@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import socket
+import stat
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -13,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.core.parsing.values import dial_address, split_address
 from kvorum.placement.topology import Member
+from kvorum.system import local_peers
 from kvorum.system.proxy import open_tunnel
 from kvorum.wire.options import Tls, Transport
 from kvorum.wire.stream import Stream, open_stream, wait_ready
@@ -31,7 +35,7 @@ class Endpoint:
     """A bulk endpoint: host:port for `TCP`, a socket path for `UNIX` and `SHM`.
 
     `ip` is the host's address, once `resolved` has looked it up. `proxy` is the URL of an HTTP
-    proxy to connect through.
+    proxy to connect through. `is_vouched` means that a node with a certificate named the path.
     """
 
     transport: Transport
@@ -39,6 +43,7 @@ class Endpoint:
     tls: Tls | None = None
     ip: str = ""
     proxy: str = field(default="", repr=False)
+    is_vouched: bool = False
 
     @property
     def is_unix(self) -> bool:
@@ -72,7 +77,10 @@ def choose_endpoints(
     endpoints = []
     for offered in response.endpoints:
         if offered.transport == bulk_pb2.BULK_TRANSPORT_UNIX and same_host:
-            endpoints += [Endpoint(kind, offered.address) for kind in _unix_kinds(transport)]
+            endpoints += [
+                Endpoint(kind, offered.address, is_vouched=tls is not None)
+                for kind in _unix_kinds(transport)
+            ]
         if offered.transport == bulk_pb2.BULK_TRANSPORT_TCP:
             endpoints += _tcp(offered, member, transport, tls, loopback_only=loopback_only)
     order = (Transport.SHM, Transport.UNIX, Transport.TCP)
@@ -129,12 +137,13 @@ def connect(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
     """Return a stream connected to `endpoint`.
 
     Raises:
-        UnavailableError: the connection or the TLS handshake failed or timed out.
+        UnavailableError: the connection or the TLS handshake failed or timed out, or another
+            user's program listens there.
     """
     timeout_s = max(timeout_s, _WAIT_S_MIN)
     try:
         if endpoint.is_unix:
-            return open_stream(_connect_unix(endpoint.address, timeout_s))
+            return open_stream(_connect_unix(endpoint, timeout_s))
         return _connect_tcp(endpoint, timeout_s, node)
     except (OSError, ValueError) as error:
         raise UnavailableError(
@@ -142,11 +151,15 @@ def connect(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
         ) from error
 
 
-def _connect_unix(path: str, timeout_s: float) -> socket.socket:
+def _connect_unix(endpoint: Endpoint, timeout_s: float) -> socket.socket:
+    path = endpoint.address
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         sock.settimeout(timeout_s)
         sock.connect(path)
+        # With TLS, the node may run as any user, and the path's directory is enough to identify it.
+        if not endpoint.is_vouched or _is_in_shared_directory(path):
+            local_peers.check_unix_listener(sock, path)
         # The default of 208 KiB would wake both sides every few frames.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_BUFFER_BYTES)
     except BaseException:
@@ -155,16 +168,29 @@ def _connect_unix(path: str, timeout_s: float) -> socket.socket:
     return sock
 
 
+def _is_in_shared_directory(path: str) -> bool:
+    """Return whether a path is below one such as /tmp, where any user can recreate it."""
+    shared = stat.S_ISVTX | stat.S_IWOTH
+    return any(parent.stat().st_mode & shared == shared for parent in Path(path).parents)
+
+
 def _connect_tcp(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
     name, _ = split_address(endpoint.address)
     target = dial_address(endpoint.address)
     host, port = split_address(target)
+    ip, listener = endpoint.ip or host, None
+    if endpoint.tls is None and local_peers.needs_owner_check(ip):
+        if (listener := local_peers.find_listener(ip, port)) is None:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+        ip = listener.ip
     with contextlib.ExitStack() as on_error:
         if endpoint.proxy:
             sock = open_tunnel(endpoint.proxy, target, node, timeout_s)
         else:
-            sock = socket.create_connection((endpoint.ip or host, port), timeout=timeout_s)
+            sock = socket.create_connection((ip, port), timeout=timeout_s)
         on_error.callback(sock.close)
+        if listener is not None and local_peers.find_listener(ip, port) != listener:
+            raise ConnectionResetError("the node stopped while connecting")
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if endpoint.tls is None:
             stream = open_stream(sock)

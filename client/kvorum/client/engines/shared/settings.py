@@ -18,6 +18,7 @@ from kvorum.client.config.policy import Locality, NamespacePolicy, StatedPolicy,
 from kvorum.client.config.settings import DEFAULT_SETTINGS, ClientSettings, Tls
 from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.prompts.store import PromptStore
+from kvorum.core import error_fields
 from kvorum.core.config.codec_policy import ENGINE_FP8_HINT, CodecPolicy, codec_policy_of
 from kvorum.core.config.settings import (
     INTEGER,
@@ -238,7 +239,8 @@ class ConnectorSettings:
                 _EXPORTER.serve(self.metrics_host, self.metrics_port)
             client.connect()
         except KvorumError as error:
-            if not error.retryable:
+            # Another user's cluster on this machine is no fault of the engine's settings.
+            if not error.retryable and error.field != error_fields.ALLOW_USERS:
                 client.close()
                 raise
             _LOG.warning(

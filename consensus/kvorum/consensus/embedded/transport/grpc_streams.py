@@ -35,7 +35,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
-from kvorum.system.channels import FIXED_WINDOW_OPTIONS
+from kvorum.system.channels import FIXED_WINDOW_OPTIONS, open_channel
 from kvorum.system.proxy import proxy_option
 from kvorum.v1 import raft_pb2, raft_pb2_grpc
 from kvorum.v1.status import abort
@@ -249,7 +249,7 @@ class StreamLinks:
         """Return a new channel to the current address of `peer`."""
         address = self._peers.addresses[peer]
         if self._peers.credentials is None:
-            return grpc.aio.insecure_channel(address, options=OPTIONS)
+            return open_channel(address, None, OPTIONS)
         options = (*OPTIONS, ("grpc.ssl_target_name_override", peer))
         given = self._peers.credentials
         return grpc.aio.secure_channel(address, given() if callable(given) else given, options)

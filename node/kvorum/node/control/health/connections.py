@@ -12,10 +12,10 @@ import socket
 import struct
 from collections.abc import Collection, Iterator
 from typing import Final
-from urllib.parse import unquote
 
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.memory_budget import limits_of
+from kvorum.node.control.rpc.local_callers import peer_address
 from kvorum.node.runtime.process import descriptor_limit
 
 DESCRIPTORS: Final = "/proc/self/fd"
@@ -36,7 +36,7 @@ def close_idle(port: int, keep: int, protected: Collection[str]) -> int:
 
     `protected` has the peer names of gRPC, such as "ipv4:10.0.0.1:5000", to leave open.
     """
-    spared = {_address(name) for name in protected}
+    spared = {peer_address(name) for name in protected}
     found = [(idle_ms, peer) for _, peer, idle_ms in _connections(port)]
     candidates = sorted((one for one in found if one[1] not in spared), reverse=True)
     closing = {peer for _, peer in candidates[: max(len(found) - keep, 0)]}
@@ -47,12 +47,7 @@ def close_idle(port: int, keep: int, protected: Collection[str]) -> int:
     return len(closing)
 
 
-def _address(peer_name: str) -> tuple[str, str]:
-    host, _, port = unquote(peer_name).partition(":")[2].rpartition(":")
-    return host.strip("[]"), port
-
-
-def _connections(port: int) -> Iterator[tuple[socket.socket, tuple[str, str], int]]:
+def _connections(port: int) -> Iterator[tuple[socket.socket, tuple[str, int], int]]:
     """Yield a duplicate of each accepted connection, its peer and its idle time in ms."""
     for name in os.listdir(DESCRIPTORS):  # noqa: PTH208  # paths would cost more than the check
         with contextlib.suppress(OSError):  # closed meanwhile, or not connected
@@ -62,5 +57,5 @@ def _connections(port: int) -> Iterator[tuple[socket.socket, tuple[str, str], in
                 if one.family in (socket.AF_INET, socket.AF_INET6) and one.getsockname()[1] == port:
                     host, peer_port = one.getpeername()[:2]
                     info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _IDLE_MS.size)
-                    peer = host.removeprefix("::ffff:"), str(peer_port)
+                    peer = host.removeprefix("::ffff:"), peer_port
                     yield one, peer, _IDLE_MS.unpack(info)[0]

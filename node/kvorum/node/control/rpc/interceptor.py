@@ -1,7 +1,8 @@
 """Admission control, deadlines and error mapping for every `kvorum.v1` RPC.
 
 A call over a concurrency limit is rejected immediately rather than queued, so the caller can use
-another replica or recompute the KV.
+another replica or recompute the KV. Without TLS, every call but a health check must also come from
+a local user whom the node serves.
 
 The interceptor is the only place where an exception becomes a gRPC status: Kvorum errors through
 `kvorum.v1.status`, anything else as a logged internal error.
@@ -23,7 +24,7 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias, cast
 
 import grpc
 import grpc.aio
@@ -40,6 +41,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.rpc.local_callers import LocalCallers
 from kvorum.node.runtime.driver import not_synced
 from kvorum.node.runtime.request_counts import CallStats
 from kvorum.v1 import status
@@ -82,6 +84,7 @@ _LONG_LIVED: Final = frozenset(
     }
 )
 """Long-lived streams. They are exempt from admission and enforce their own timeouts."""
+_HEALTH: Final = "/grpc.health.v1.Health/"
 _FOR_CLIENTS: Final = re.compile(
     r"\.(Audit|Batch|Cache|Named|Bulk|Namespace)Service/"
     r"|/((Get|Watch)Topology|ListHosts|LookupRemote)$"
@@ -184,11 +187,17 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         admission: the concurrency limits.
         call_s_max: the timeout, unless the caller sets an earlier deadline.
         is_synced: whether the node has loaded the namespaces from the control group.
+        callers: checks the user of each call.
     """
 
     def __init__(
-        self, admission: Admission, call_s_max: float, is_synced: Callable[[], bool]
+        self,
+        admission: Admission,
+        call_s_max: float,
+        is_synced: Callable[[], bool],
+        callers: LocalCallers,
     ) -> None:
+        self._callers = callers
         self._admission = admission
         self._call_s_max = call_s_max
         self._is_synced = is_synced
@@ -205,10 +214,31 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         guarded = self._wrapped.get((method, zone))
         if guarded is None:
             handler = await continuation(handler_call_details)
-            if handler is None or not method.startswith(_PREFIX):
+            if handler is None or method.startswith(_HEALTH):
                 return handler
+            if not method.startswith(_PREFIX):
+                return self._for_served_users(handler)
             guarded = self._wrapped[method, zone] = self.wrap(handler, method, _abort, zone)
         return guarded
+
+    async def _check_caller(self, context: Context) -> None:
+        """End the call of a user who is not served. It is no error of the node's clients."""
+        try:
+            self._callers.check(context.peer)
+        except KvorumError as error:
+            await _abort(context, error)
+
+    def _for_served_users(self, handler: Handler) -> Handler:
+        """Wrap the handler of reflection, which is a generator."""
+
+        async def guarded(requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
+            await self._check_caller(context)
+            async for response in cast("Any", behavior_of(handler))(requests, context):
+                yield response
+
+        return grpc.stream_stream_rpc_method_handler(
+            guarded, handler.request_deserializer, handler.response_serializer
+        )
 
     def wrap(
         self, handler: Handler, method: str, abort: _Abort, zone: str = "", *, share: float = 1
@@ -221,10 +251,14 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         serve = behavior_of(handler)
         limits, operation = self._limits(method, share), _operation(method)
         fail = partial(self._fail, method, abort)
-        protects = abort is _abort and not _FOR_CLIENTS.search(method)
+        # Any other call came on a stream or a bulk connection whose caller has been checked.
+        is_rpc = abort is _abort
+        protects = is_rpc and not _FOR_CLIENTS.search(method)
         protect = self._admission.protect if protects else lambda _: None
 
         async def guarded(request: Any, context: Context) -> Any:  # noqa: ANN401  # any message
+            if is_rpc:
+                await self._check_caller(context)
             protect(context)
             started_s, held = time.perf_counter(), []
             try:

@@ -11,7 +11,7 @@ import socket
 import ssl
 from typing import Final
 
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.node.http.listener import accept, bind_near, listen
@@ -20,6 +20,7 @@ from kvorum.node.member.resp.buffers import SEND_S_MAX, SMALL_BYTES_MAX, Budgets
 from kvorum.node.member.resp.keyspace import Keyspace
 from kvorum.node.member.resp.session import AUTHENTICATION_S_MAX, Session, Shared
 from kvorum.node.runtime.process import descriptor_limit
+from kvorum.system.local_peers import Gate
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
 
 _LOG: Final = logging.getLogger(__name__)
@@ -40,6 +41,7 @@ class RespServer:
         self._config = config
         self._shared = Shared(node, keyspace, Budgets(), node.admission.stats.resp)
         self._tls = tls
+        self._gate = Gate(config.served_users)
         self._listener: socket.socket | None = None
         self._connections: dict[asyncio.Task[None], Session | None] = {}  # oldest first
         self._numbers = itertools.count(1)
@@ -82,13 +84,22 @@ class RespServer:
             group.create_task(self._shared.keyspace.run())
             while True:
                 connection, _ = await accept(self._listener, "RESP")
-                if self._make_room():
+                refusal = self._refusal(connection)
+                if not refusal:
                     self._track(group.create_task(self._serve(connection)), connection)
                     continue
                 self._shared.stats.refused_connections += 1
                 with connection, contextlib.suppress(OSError):
                     if self._tls is None:
-                        connection.send(b"-ERR max number of clients reached\r\n")
+                        connection.send(f"-{refusal}\r\n".encode(errors="replace"))
+
+    def _refusal(self, connection: socket.socket) -> str:
+        """Return the error with which a new connection is closed; empty if it is served."""
+        try:
+            self._gate.check(connection)
+        except KvorumError as error:
+            return f"DENIED {error}"  # the code of Redis's protected mode
+        return "" if self._make_room() else "ERR max number of clients reached"
 
     def _make_room(self) -> bool:
         """Return whether another connection fits, at the cost of an unauthenticated one."""

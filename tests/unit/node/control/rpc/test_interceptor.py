@@ -13,6 +13,7 @@ import pytest
 from kvorum.core.errors import OverloadedError
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.rpc.interceptor import Admission, CallInterceptor, Context
+from kvorum.node.control.rpc.local_callers import LocalCallers
 
 METHOD = "/kvorum.v1.TestService/Get"
 
@@ -37,7 +38,7 @@ async def test_failure_during_the_first_write_logs_no_traceback(
 ) -> None:
     """Goal: a deadline that expires before the first message is sent is not logged as a bug."""
     admission = Admission(NodeConfig(name="a"))
-    interceptor = CallInterceptor(admission, 10, lambda: True)
+    interceptor = CallInterceptor(admission, 10, lambda: True, LocalCallers("*", ""))
     server = grpc.aio.server(handlers=[Failing()], interceptors=(interceptor,))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Final, Self
 
-from kvorum.core.errors import UnavailableError
+from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.system.local_peers import Gate
 from kvorum.system.proxy import NODE_HEADER, PROXY_VARIABLE
 from kvorum.tools.local.ports import LOOPBACK
 
@@ -45,6 +46,7 @@ class PartitionProxy:
         self.carried: set[Link] = set()
         self.held = 0
         self._addresses = addresses
+        self._gate = Gate()
         self._cuts: frozenset[Link] = frozenset()
         self._servers: dict[str, asyncio.Server] = {}
         self._connections: set[asyncio.Task[None]] = set()
@@ -123,6 +125,8 @@ class PartitionProxy:
     ) -> None:
         writers = [writer]
         try:
+            # The nodes take the proxy's connections for their owner's.
+            self._gate.check(writer.get_extra_info("socket"))
             address, named = await _connect_target(reader)
             nodes = self._addresses()
             target = nodes.get(address, named if address.startswith(f"{LOOPBACK}:") else "")
@@ -138,8 +142,8 @@ class PartitionProxy:
             async with asyncio.TaskGroup() as pumps:
                 pumps.create_task(self._pump(there, reader, far_writer))
                 pumps.create_task(self._pump(back, far_reader, writer))
-        except OSError:
-            return  # the node is down; abort the connection below
+        except (OSError, KvorumError):
+            return  # the node is down, or the caller is refused; abort the connection below
         finally:
             for end in writers:
                 end.transport.abort()
