@@ -14,6 +14,7 @@ import argparse
 import json
 import os
 import random
+import secrets
 import socket
 import subprocess
 import sys
@@ -145,15 +146,16 @@ def run(stack: ExitStack, ttl_s: int, proxy: str | None) -> dict[str, Any]:
             time.sleep(1)
 
     result: dict[str, Any] = {}
+    secret = secrets.token_bytes()  # of the team's salt; an application's workers share one
     with serving(port, *vllm(endpoints)) as plain:
-        client = gateway or wrap_openai(plain, team="support")
+        client = gateway or wrap_openai(plain, team="support", secret=secret)
         ask(client, handbook(0), "Can I return item 3?", f"{ttl_s}s")
         marked_at = time.monotonic()
         result["pinned_bytes"] = wait_until_pinned(wanted=True, until=marked_at + 30)
         for shop in range(1, 2 + FLOOD_PROMPTS):
             ask(client, handbook(shop), "Can I return item 3?")
     with serving(port, *vllm(endpoints)) as plain:  # a new engine has nothing in its own cache
-        client = gateway or wrap_openai(plain, team="support")
+        client = gateway or wrap_openai(plain, team="support", secret=secret)
         # Without a mark, which would renew the pin.
         result["cached_tokens_marked"] = ask(client, handbook(0), "And item 4?")
         result["cached_tokens_unmarked"] = ask(client, handbook(1), "And item 4?")

@@ -4,6 +4,8 @@ import openai
 import pytest
 
 from kvorum.client import prompts
+from kvorum.client.prompts.chat import marks, team_secret
+from tests.integration.prompts.conftest import TIMEOUT_S
 from tests.integration.prompts.fake_vllm import FakeVllm
 
 SAME = prompts.Embedder(lambda _: [1.0, 0.0], "constant")
@@ -98,3 +100,49 @@ def test_headers_and_tags_that_may_choose_a_model_separate_responses(store):
         answers = [create(model="m", messages=messages, **options) for options in requests]
     texts = [answer.choices[0].message.content for answer in answers]
     assert texts == ["answer 1", "answer 1", "answer 2", "answer 3"]
+
+
+def test_a_response_is_served_only_to_the_credentials_that_obtained_it(store):
+    def sign(request):
+        request.headers["Authorization"] = "Bearer key-4"
+        return request
+
+    with (
+        FakeVllm() as server,
+        openai.DefaultHttpxClient(auth=sign) as signing,
+        openai.OpenAI(base_url=server.url, api_key="key-1") as plain,
+        prompts.SemanticCache(store, SAME) as cache,
+    ):
+        first = prompts.wrap_openai(plain, cache=cache)
+        clients = [
+            first,
+            first.copy(api_key="key-2"),
+            first.copy(default_headers={"Cookie": "session=3"}),
+            first.copy(api_key="placeholder", http_client=signing),
+            first.copy(api_key="placeholder"),
+            first.copy(),
+        ]
+        messages = [{"role": "user", "content": "List my orders."}]
+        answers = [one.chat.completions.create(model="m", messages=messages) for one in clients]
+    texts = [answer.choices[0].message.content for answer in answers]
+    assert texts == [f"answer {number}" for number in (1, 2, 3, 4, 5, 1)]
+
+
+def test_a_salt_needs_the_clusters_secret(cluster, store, other_store, dead_store, monkeypatch):
+    monkeypatch.setattr(team_secret, "_FIRST_WAIT_S", TIMEOUT_S)
+    monkeypatch.setattr(team_secret, "_OF_ENVIRONMENT", team_secret._ClusterSecret())
+    monkeypatch.setenv("KVORUM_ENDPOINTS", ",".join(cluster.endpoints))
+    with (
+        FakeVllm() as server,
+        openai.OpenAI(base_url=server.url, api_key="dummy") as plain,
+        prompts.SemanticCache(store, SAME) as cache,
+        prompts.SemanticCache(other_store, SAME) as other_cache,
+        prompts.SemanticCache(dead_store, SAME) as dead_cache,
+    ):
+        store.connect()  # the secret comes with a namespace
+        for one in (None, cache, other_cache, dead_cache):
+            client = prompts.wrap_openai(plain, team="red", cache=one)
+            client.responses.with_raw_response.create(model="m")
+    *connected, cut_off = (request["cache_salt"] for request in server.requests)
+    assert len(set(connected)) == 1
+    assert len({connected[0], cut_off, marks.team_salt("red", b"", None)}) == 3

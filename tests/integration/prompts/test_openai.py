@@ -194,8 +194,8 @@ def test_copies_and_further_wrappers_keep_the_team(server, plain):
     "path", ["/messages?beta=true", "/embeddings", "/chat/completions/", "/chat/completions/batch"]
 )
 def test_every_endpoint_that_takes_a_salt_gets_it(server, plain, path):
-    post(wrap_openai(plain, team="red"), path)
-    assert server.requests[-1]["cache_salt"] == marks.team_salt("red", None, None)
+    post(wrap_openai(plain, team="red", secret=b"s"), path)
+    assert server.requests[-1]["cache_salt"] == marks.team_salt("red", "s", None)
 
 
 @pytest.mark.parametrize(
@@ -245,7 +245,7 @@ CACHE_CONTROLS = [
 class TestSemanticCache:
     @pytest.mark.parametrize("naming", NAMING_A_USER, ids=["one", "two", "dict", "safety", "text"])
     def test_users_are_separate_however_they_are_named(self, server, plain, cache, naming):
-        client = wrap_openai(wrap_openai(plain, cache=cache), team="red", cache=cache)
+        client = wrap_openai(wrap_openai(plain, cache=cache), team="red", secret=b"s", cache=cache)
         texts = [text_of(create(client, **naming(name))) for name in ("ann", "bob", "ann")]
         assert (texts, server.params["user"]) == (["answer 1", "answer 2", "answer 1"], "bob")
 
@@ -326,14 +326,13 @@ class TestSemanticCache:
         assert len(server.requests) == 2
 
     def test_teams_users_and_parameters_are_separate(self, plain, cache, store):
+        client = wrap_openai(plain, secret=b"s", cache=cache)
         cases = [("a", {}), ("b", {}), ("a", {"user": "ann"}), ("a", {"temperature": 0})]
         for _ in range(2):
-            texts = [
-                text_of(create(wrap_openai(plain, team=x, cache=cache), **y)) for x, y in cases
-            ]
+            texts = [text_of(create(wrap_openai(client, team=x), **y)) for x, y in cases]
             assert texts == [f"answer {number}" for number in (1, 2, 3, 4)]
         assert delete_user(store, "ann").values == 1
-        assert text_of(create(wrap_openai(plain, team="a", cache=cache), user="ann")) == "answer 5"
+        assert text_of(create(wrap_openai(client, team="a"), user="ann")) == "answer 5"
 
     def test_failed_aborted_and_unsaved_requests_are_not_cached(self, server, plain, cache):
         client = wrap_openai(plain, cache=cache)

@@ -180,6 +180,20 @@ class AsyncAdmin:
         response = await self._call(lambda stub: stub.GetNamespace, request)
         return _info(response.namespace)
 
+    async def key_salt(self) -> bytes:
+        """Internal: return the secret salt of the tenant's keys, which comes with its namespaces.
+
+        Raises:
+            UnavailableError: the tenant has no namespace yet, or the token is the operator's.
+        """
+        level = Consistency.REPLICA.number
+        request = namespace_pb2.ListNamespacesRequest(consistency=level)
+        response = await self._call(lambda stub: stub.ListNamespaces, request)
+        for namespace in response.namespaces:
+            if namespace.key_salt:
+                return namespace.key_salt
+        raise UnavailableError("no namespace of this token's tenant exists yet", field="namespace")
+
     async def update(
         self, name: str, policy: NamespacePolicy, *, if_revision: int = 0, tenant: str = ""
     ) -> NamespaceInfo:

@@ -172,6 +172,10 @@ class PromptStore:
         """Internal: return the names of all the tenant's namespaces; raises `KvorumError`."""
         return [namespace.name for namespace in self._call_admin(AsyncAdmin.namespaces)]
 
+    def key_salt(self) -> bytes:
+        """Internal: see `AsyncAdmin.key_salt`."""
+        return self._call_admin(AsyncAdmin.key_salt)
+
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `asyncio.to_thread`, but a slow cluster cannot fill the loop's default executor."""
         with self._lock:

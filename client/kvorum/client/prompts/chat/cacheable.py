@@ -15,6 +15,7 @@ from kvorum.client.prompts.schemas import compile_schema
 from kvorum.core.errors import InvalidArgumentError
 
 NO_CACHE: Final = "no-cache"
+CREDENTIAL_HEADERS: Final = ("api-key", "authorization", "cookie", "x-api-key")
 _UNCACHED: Final = ("logprobs", "return_token_ids", "audio", "repetition_detection")
 _HAS_REGEX: Final = re.compile('"pattern": "|"patternProperties":')
 _FINISHED: Final = ("stop", "tool_calls")
@@ -26,12 +27,12 @@ _ROUTING_METADATA: Final = ("guardrails", "tags")
 """Keys of `metadata` by which LiteLLM's proxy chooses a deployment, or changes the request."""
 _NEUTRAL_HEADER: Final = re.compile(
     r"""accept(-encoding)?|connection|content-(length|type)|host|user-agent|x-stainless-.*
-    |cache-control|pragma|idempotency-key|authorization|(x-)?api-key|cookie
+    |cache-control|pragma|idempotency-key
     |x-litellm-(customer|end-user|call|session)-id|.*(request|correlation|trace)-id
     |traceparent|tracestate|baggage|b3|x-b3-.*|sentry-trace|x-datadog-.*|x-cloud-trace-context""",
     re.VERBOSE,
 )
-"""Headers for transport, credentials and tracing, and those that the cache reads itself."""
+"""Headers for transport and tracing, and those that the cache reads itself."""
 
 
 def is_ordinary(body: Mapping[str, Any]) -> bool:
@@ -48,7 +49,8 @@ def is_ordinary(body: Mapping[str, Any]) -> bool:
 def scope_params(body: Mapping[str, Any], headers: Mapping[str, str]) -> Json:
     """Return what can change the answer, besides the model, the messages and the user.
 
-    An unknown field or header counts, because a gateway may choose the model by it.
+    An unknown field or header counts, because a gateway may choose the model by it. So do
+    credentials, because it may answer each caller differently, or refuse one.
     """
     params = {name: value for name, value in body.items() if name not in _NOT_IN_SCOPE}
     metadata = metadata_of(body, "metadata")

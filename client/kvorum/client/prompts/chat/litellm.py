@@ -48,6 +48,7 @@ from kvorum.client.prompts.chat.marks import (
     with_user,
 )
 from kvorum.client.prompts.chat.responses import CachedCall
+from kvorum.client.prompts.chat.team_secret import default_secret
 from kvorum.client.prompts.semantic.cache import SemanticCache
 from kvorum.core.errors import InvalidArgumentError
 
@@ -80,14 +81,20 @@ class _TeamSalt(str):
     __slots__ = ()
 
 
+def _default_secret(cache: SemanticCache | None) -> str | bytes:
+    # A master key in the configuration file is read only after the hook has been created.
+    master_key = getattr(sys.modules.get("litellm.proxy.proxy_server"), "master_key", None)
+    return master_key or default_secret(None if cache is None else cache.store)
+
+
 class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
     """Does what `wrap_openai` does, for the proxy's models that vLLM serves.
 
     A request's team is that of its key. A key without a team shares nothing with other keys.
 
     Args:
-        secret: makes the teams' salts unguessable; None reads LITELLM_SALT_KEY, or else
-            LITELLM_MASTER_KEY.
+        secret: makes the teams' salts unguessable; None takes LITELLM_SALT_KEY, or else the
+            proxy's master key, or else the default of `wrap_openai`.
         cache: answers a chat request with the response to an earlier one of the same meaning.
     """
 
@@ -99,7 +106,7 @@ class KvorumHook(CustomLogger):  # type: ignore[misc]  # LiteLLM is untyped here
             secret or os.environ.get("LITELLM_SALT_KEY") or os.environ.get("LITELLM_MASTER_KEY")
         )
         self._salt: Callable[[object, object], str]  # hides the secret from logs of attributes
-        self._salt = lambda team, own: team_salt(team, secret, own)
+        self._salt = lambda team, own: team_salt(team, secret or _default_secret(cache), own)
         self._cache = cache
         self._calls: WeakKeyDictionary[object, CachedCall] = WeakKeyDictionary()
         self._targets: WeakKeyDictionary[CachedCall, object] = WeakKeyDictionary()

@@ -50,9 +50,9 @@ _POSITIONS: Final[dict[bytes, int]] = {}
 """The tokens before recent marks; 0 if the server did not tell."""
 
 
-def team_salt(team: object, secret: str | bytes | None, own_salt: object) -> str:
+def team_salt(team: object, secret: str | bytes, own_salt: object) -> str:
     """Return the cache salt of a team. A request's own salt only divides the team further."""
-    key = secret.encode() if isinstance(secret, str) else secret or b""
+    key = secret.encode() if isinstance(secret, str) else secret
     return hmac.new(key, json.dumps([identifier(team), own_salt]).encode(), "sha256").hexdigest()
 
 

@@ -17,7 +17,7 @@ from datetime import timedelta
 from typing import Any, TypeVar, cast
 
 from kvorum.client.prompts.chat import endpoints
-from kvorum.client.prompts.chat.cacheable import directives
+from kvorum.client.prompts.chat.cacheable import CREDENTIAL_HEADERS, directives
 from kvorum.client.prompts.chat.marks import (
     TOKENIZE_S,
     USER_HEADERS,
@@ -28,6 +28,7 @@ from kvorum.client.prompts.chat.marks import (
     with_user,
 )
 from kvorum.client.prompts.chat.responses import STREAM_BYTES_MAX, CachedCall
+from kvorum.client.prompts.chat.team_secret import default_secret
 from kvorum.client.prompts.records import Id, hashed_name
 from kvorum.client.prompts.semantic.cache import SemanticCache
 from kvorum.core.errors import InvalidArgumentError
@@ -50,7 +51,8 @@ def wrap_openai(
     Args:
         client: a client of a vLLM server whose connector has the option `request_params`.
         team: requests share KV, pins and cached responses only within their team.
-        secret: makes the teams' salts unguessable. All workers need the same.
+        secret: makes the teams' salts unguessable. All workers need the same. None derives it from
+            the cluster of `cache`, or else from the one that a `Client` without arguments uses.
         cache: answers a chat request with the response to an earlier one of the same meaning.
 
     Raises:
@@ -159,9 +161,9 @@ class _Sender:
                     reply = self.client.send(self._probe(request, probe), auth=options.get("auth"))
                     tokenized.append(list(reply.json()["tokens"]))
             response = self.client.send(self._copy(request, marked.finish(tokenized)), **options)
-            if call and response.is_success and marked.body.get("stream"):
-                return _StreamRecorder(response, call).response
-            if call and response.is_success:
+            if call and _may_cache(request, response):
+                if marked.body.get("stream"):
+                    return _StreamRecorder(response, call).response
                 call.store(response.read())
         except BaseException:
             if call:
@@ -187,9 +189,9 @@ class _Sender:
                     reply = await send(self._probe(request, probe), auth=options.get("auth"))
                     tokenized.append(list(reply.json()["tokens"]))
             response = await send(self._copy(request, marked.finish(tokenized)), **options)
-            if call and response.is_success and marked.body.get("stream"):
-                return _StreamRecorder(response, call).response
-            if call and response.is_success:
+            if call and _may_cache(request, response):
+                if marked.body.get("stream"):
+                    return _StreamRecorder(response, call).response
                 await call.store_async(await response.aread())
         except BaseException:
             if call:
@@ -209,7 +211,8 @@ class _Sender:
             body = dict(json.loads(request.content))
         except (self.http.RequestNotRead, TypeError, ValueError):
             raise endpoints.unsalted_error("a body that is not a JSON object") from None
-        body["cache_salt"] = team_salt(self.team, self.secret, body.get("cache_salt"))
+        secret = self.secret or default_secret(None if self.cache is None else self.cache.store)
+        body["cache_salt"] = team_salt(self.team, secret, body.get("cache_salt"))
         return self._copy(request, body)
 
     def _prepare(self, request: Any) -> tuple[MarkedRequest | None, CachedCall | None]:
@@ -251,6 +254,16 @@ class _Sender:
             response = self.http.Response(200, json=call.hit)
         response.request, response.elapsed = request, timedelta()
         return response
+
+
+def _may_cache(request: Any, response: Any) -> bool:
+    """Return whether a request has succeeded, and with the credentials of its scope.
+
+    The HTTP client's `auth` and its hooks can replace those, but only as it sends the request.
+    """
+    sent = response.request.headers
+    is_same = all(request.headers.get(name) == sent.get(name) for name in CREDENTIAL_HEADERS)
+    return bool(response.is_success) and is_same
 
 
 class _StreamRecorder:
