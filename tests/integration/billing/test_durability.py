@@ -91,3 +91,17 @@ def test_usage_continues_when_every_slot_leaves_shard_0():
         eventually(lambda: client.fetch(find(client)), "a fetch")
         flush(client)
         assert billed(cluster, "chat") == times(2)
+
+
+def test_a_tenant_does_not_see_the_usage_of_a_removed_one_with_its_name():
+    with LocalCluster(replace(SMALL, tenants={"alpha": "a" * 32})) as cluster:
+        first = operate(cluster, lambda admin: admin.credentials.add_tenant("beta")).token
+        report(cluster.endpoints[0], "chat", [{"tokens": 2048}], token=first)
+        operate(cluster, lambda admin: admin.credentials.remove_tenant("beta"))
+        second = operate(cluster, lambda admin: admin.credentials.add_tenant("beta")).token
+        assert billed(cluster, "chat", second) == times(0)
+        report(cluster.endpoints[0], "chat", [{"tokens": 2048}], token=second)
+        operate(cluster, lambda admin: admin.credentials.rotate("beta"))
+        assert billed(cluster, "chat", second) == ONCE
+        rows = operate(cluster, lambda admin: admin.billing.usage())
+        assert sorted(row.tenant for row in rows) == ["beta", "beta~removed"]

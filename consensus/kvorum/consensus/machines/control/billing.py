@@ -7,6 +7,8 @@ group need to understand it.
 Usage from a backup is kept apart, under the incarnation of the cluster that recorded it. One
 cluster's sums only grow, so a restore takes the greater of two. Usage therefore counts once,
 however often and in whatever order backups are restored.
+
+A tenant that gets the name of a removed one adds to the same sums. Its `_Start` divides them.
 """
 
 from __future__ import annotations
@@ -25,6 +27,8 @@ from kvorum.core.pricing import EXACT, PriceList
 
 OTHER_NAMESPACES: Final = "(other)"
 """Collects a tenant's namespaces beyond `USAGE_NAMESPACES_MAX`. It is not a valid name."""
+REMOVED_SUFFIX: Final = "~removed"
+"""Labels the usage of removed tenants whose name is in use again. No valid name has it."""
 
 _AMOUNT_DIGITS_MAX: Final = 50
 _SUM_DIGITS_MAX: Final = 70
@@ -48,6 +52,15 @@ class Totals(msgspec.Struct, frozen=True, array_like=True):
             self.free_tokens + other.free_tokens,
             EXACT.add(self.list_cost, other.list_cost),
             EXACT.add(self.cost, other.cost),
+        )
+
+    def __sub__(self, other: Totals) -> Totals:
+        return Totals(
+            self.requests - other.requests,
+            self.cached_tokens - other.cached_tokens,
+            self.free_tokens - other.free_tokens,
+            EXACT.subtract(self.list_cost, other.list_cost),
+            EXACT.subtract(self.cost, other.cost),
         )
 
 
@@ -91,6 +104,17 @@ class HotPrefix(_Record, frozen=True, tag="hot"):
     keys: bytes
 
 
+class NewTenant(_Record, frozen=True, tag="new"):
+    """A tenant is about to be created, so whatever has its name belongs to a removed one."""
+
+
+class _Start(_Record, frozen=True, tag="start"):
+    """The last day on which removed tenants of this name had usage, and their sums on that day."""
+
+    day: int
+    earlier: dict[str, Totals]
+
+
 class _Row(_Record, frozen=True, tag="row"):
     namespace: str
     day: int
@@ -111,12 +135,13 @@ class _Reporter(_Record, frozen=True, tag="reporter"):
 
 
 _REPORTS: Final = msgspec.json.Decoder(list[Report])
-_SETTING: Final[msgspec.json.Decoder[Prices | HotPrefix]] = msgspec.json.Decoder(Prices | HotPrefix)
-_Stored: TypeAlias = Prices | HotPrefix | _Row | _RestoredRow | _Reporter
+_Setting: TypeAlias = Prices | HotPrefix | NewTenant
+_SETTING: Final[msgspec.json.Decoder[_Setting]] = msgspec.json.Decoder(_Setting)
+_Stored: TypeAlias = Prices | HotPrefix | _Row | _RestoredRow | _Reporter | _Start
 _SNAPSHOT: Final[msgspec.json.Decoder[_Stored]] = msgspec.json.Decoder(_Stored)
 
 
-def encode_body(body: Sequence[Report] | Prices | HotPrefix) -> bytes:
+def encode_body(body: Sequence[Report] | _Setting) -> bytes:
     """Return the body of a `RECORD_USAGE` or a `SET_BILLING`."""
     return msgspec.json.encode(body)
 
@@ -156,13 +181,36 @@ class BillingState:
         self.days: dict[int, dict[str, Mapping[str, Totals]]] = {}
         self.restored_days: dict[int, dict[str, Mapping[tuple[str, int], Totals]]] = {}
         self._reporters: dict[str, dict[bytes, _Reporter]] = {}  # least recent first
+        self._starts: dict[str, _Start] = {}
 
     def tenants_on(self, day: int) -> list[str]:
-        """Return the tenants that have usage on one of `days`, in order."""
-        return sorted({*self.days[day], *self.restored_days.get(day, ())})
+        """Return the tenants that may have usage on one of `days`, in order."""
+        names = {*self.days[day], *self.restored_days.get(day, ())}
+        return sorted([*names, *(name + REMOVED_SUFFIX for name in names if name in self._starts)])
 
     def usage_on(self, day: int, tenant: str) -> dict[str, Totals]:
         """Return a tenant's usage on one of `days` by namespace, with what was restored."""
+        name = tenant.removesuffix(REMOVED_SUFFIX)
+        sums, start = self._sums_on(day, name), self._starts.get(name)
+        earlier: Mapping[str, Totals] = {}
+        if start is not None and day <= start.day:
+            earlier = start.earlier if day == start.day else sums
+        if name != tenant:
+            return dict(earlier)
+        usage = {}
+        for namespace, totals in sums.items():
+            if namespace not in earlier:
+                usage[namespace] = totals
+            elif totals.cached_tokens > earlier[namespace].cached_tokens:
+                usage[namespace] = totals - earlier[namespace]
+        return usage
+
+    def has_records(self, tenant: str) -> bool:
+        """Return whether there is usage, a price list or a hot prefix under a tenant's name."""
+        has_settings = any(name == tenant for name, _ in (*self.prices, *self.hot))
+        return has_settings or any(self._sums_on(day, tenant) for day in self.days)
+
+    def _sums_on(self, day: int, tenant: str) -> dict[str, Totals]:
         usage = dict(self.days[day].get(tenant, {}))
         for (name, _), totals in self.restored_days.get(day, {}).get(tenant, {}).items():
             usage[name] = usage.get(name, Totals()) + totals
@@ -208,6 +256,7 @@ class BillingState:
             oldest = min(self.days)
             del self.days[oldest]
             self.restored_days.pop(oldest, None)
+            self._starts = {name: one for name, one in self._starts.items() if one.day > oldest}
         self.days[day] = {}
         recent = sorted(self.days)[-limits.USAGE_REPORTER_DAYS :][0]
         self._reporters = {
@@ -219,11 +268,31 @@ class BillingState:
     def set_billing(self, _header: Header, body: bytes) -> Result:
         """Apply a `SET_BILLING`. The result's byte says whether the entry existed."""
         setting = _decode(_SETTING, body)
+        if isinstance(setting, NewTenant):
+            self._start_tenant(setting.tenant)
+            return Result(Outcome.OK, bytes([False]))
         existed = self._exists(setting)
         if not existed and not self._has_room(setting):
             return Result(Outcome.CAPACITY)
         self._set(setting)
         return Result(Outcome.OK, bytes([existed]))
+
+    def _start_tenant(self, tenant: str) -> None:
+        self.prices = {scope: one for scope, one in self.prices.items() if scope[0] != tenant}
+        self.hot = {scope: one for scope, one in self.hot.items() if scope[0] != tenant}
+        for day in sorted(self.days, reverse=True):
+            if sums := self._sums_on(day, tenant):
+                self._starts[tenant] = _Start(tenant, day, dict(sorted(sums.items())))
+                return
+
+    def _import_start(self, start: _Start) -> None:
+        """Keep the later of two starts."""
+
+        def position(one: _Start) -> tuple[int, int]:
+            return one.day, sum(totals.cached_tokens for totals in one.earlier.values())
+
+        known = self._starts.get(start.tenant, start)
+        self._starts[start.tenant] = max(known, start, key=position)
 
     def _exists(self, setting: Prices | HotPrefix) -> bool:
         scope = setting.tenant, setting.namespace
@@ -246,9 +315,7 @@ class BillingState:
         source, own = reader.u64(), reader.u64()
         records = [_decode(_SNAPSHOT, line) for line in reader.raw(reader.left).splitlines()]
         for record in records:
-            if isinstance(record, _Row | _RestoredRow):
-                _check_amount(record.totals.list_cost, _SUM_DIGITS_MAX)
-                _check_amount(record.totals.cost, _SUM_DIGITS_MAX)
+            _check_sums(record)
         outcome = Outcome.OK
         for record in records:
             if isinstance(record, _Row):
@@ -258,6 +325,8 @@ class BillingState:
             elif isinstance(record, _Reporter):
                 if not self.is_recorded(record.tenant, record.reporter, record.sequence):
                     self._set_reporter(record)
+            elif isinstance(record, _Start):
+                self._import_start(record)
             elif self._exists(record):
                 continue
             elif self._has_room(record):
@@ -294,8 +363,10 @@ class BillingState:
         days = {day: tenants.copy() for day, tenants in self.days.items()}
         restored_days = {day: tenants.copy() for day, tenants in self.restored_days.items()}
         reporters = [list(found.values()) for _, found in sorted(self._reporters.items())]
+        starts = [one for _, one in sorted(self._starts.items())]
 
         def records() -> Iterator[_Record]:
+            yield from starts  # first, so that a restore shows no tenant another's rows meanwhile
             yield from (Prices(*scope, one) for scope, one in prices)
             yield from (one for _, named in hot for one in named.values())
             for day in sorted(days):
@@ -323,8 +394,21 @@ class BillingState:
                 _raise_totals(restored, record.tenant, key, record.totals)
             elif isinstance(record, _Reporter):
                 self._reporters.setdefault(record.tenant, {})[record.reporter] = record
+            elif isinstance(record, _Start):
+                self._starts[record.tenant] = record
             else:
                 self._set(record)
+
+
+def _check_sums(record: _Stored) -> None:
+    sums: list[Totals] = []
+    if isinstance(record, _Row | _RestoredRow):
+        sums = [record.totals]
+    elif isinstance(record, _Start):
+        sums = list(record.earlier.values())
+    for totals in sums:
+        _check_amount(totals.list_cost, _SUM_DIGITS_MAX)
+        _check_amount(totals.cost, _SUM_DIGITS_MAX)
 
 
 def _raise_totals(

@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from kvorum.consensus.machines.command import Kind, Outcome
-from kvorum.consensus.machines.control import commands
+from kvorum.consensus.machines.control import billing, commands
 from kvorum.consensus.machines.control.credentials import (
     decode_credential,
     is_credential,
@@ -15,7 +15,7 @@ from kvorum.consensus.machines.control.credentials import (
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, TooLargeError, UnavailableError, shown
-from kvorum.node.control.auth import wrong_token
+from kvorum.node.control.auth import Audience, wrong_token
 from kvorum.node.control.cluster.fencing import check_fence
 from kvorum.node.control.cluster.group import CONTROL_SHARD, require_control
 from kvorum.node.control.rpc.interceptor import Context, remaining_s
@@ -35,6 +35,9 @@ from kvorum.placement.topology import Member
 from kvorum.v1 import common_pb2, membership_pb2, membership_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)
+
+_NEW_TENANT_LEVEL: Final = 1
+"""The protocol level that introduced `billing.NewTenant`."""
 
 
 class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
@@ -173,10 +176,12 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         changed = (one for one, _ in _changed(machine).values())
         current = effective(self._node.cluster, changed)
         wanted.check(current.values())
-        if self._tls:
+        if self._node.authorizer.authenticator.audience is not Audience.OWNER:
             check_isolation(wanted, current, self._node.driver.clock.unix_ms())
         if not tokens:
             await self._delete_data(wanted.principal, machine, is_allowed=request.delete_namespaces)
+        elif wanted.principal not in current and machine.billing.has_records(wanted.principal):
+            await self._separate_billing(wanted.principal)
         if wanted.principal == PEER:
             await self._store_host_token(machine)
         in_file = wanted.principal in effective(self._node.cluster)
@@ -197,6 +202,17 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
         if not tokens:  # namespaces that the tenant created while it was being removed
             await self._delete_data(wanted.principal, machine, is_allowed=True)
         return membership_pb2.SetCredentialResponse(behind=behind)
+
+    async def _separate_billing(self, tenant: str) -> None:
+        """Keep a new tenant from the usage and the prices of a removed one with its name."""
+        if self._node.map_store.protocol_level < _NEW_TENANT_LEVEL:
+            raise UnavailableError(
+                f"a removed tenant was named {tenant}, and a member runs an earlier release",
+                field="protocol_level",
+                hint="upgrade all members, or choose another name",
+            )
+        body = billing.encode_body(billing.NewTenant(tenant))
+        await self._node.control.submit(Kind.SET_BILLING, body, remaining_s())
 
     async def _store_host_token(self, machine: ControlMachine) -> None:
         """Keep the initial host token valid beyond the peer token that it is derived from."""

@@ -5,7 +5,15 @@ from decimal import Decimal
 import pytest
 
 from kvorum.consensus.machines.command import Kind, Outcome
-from kvorum.consensus.machines.control.billing import HotPrefix, Prices, Report, Totals, encode_body
+from kvorum.consensus.machines.control.billing import (
+    HotPrefix,
+    NewTenant,
+    Prices,
+    Report,
+    Totals,
+    encode_body,
+    encode_import,
+)
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core import limits
 from kvorum.core.pricing import PriceList
@@ -59,6 +67,29 @@ def test_old_days_and_reporters_expire_and_a_wrong_date_costs_one_day(log):
     assert [at for at in range(402) if billing.is_recorded("a", at.to_bytes(16), 1)] == [
         *range(396, 402)
     ]
+
+
+def test_a_tenant_does_not_inherit_from_a_removed_one_with_its_name(log):
+    for scope in (("a", ""), ("b", "")):
+        change(log, Prices(*scope, PriceList(3)))
+    change(log, HotPrefix("a", "n", "terms", 16, bytes(limits.HOT_KEY_BYTES)))
+    for day, namespace in ((1, "n"), (2, "n"), (2, "secret")):
+        record(log, day=day, namespace=namespace)
+    change(log, NewTenant("a"))
+    for day in (2, 2, 3):
+        record(log, day=day)
+    recovered = Log(ControlMachine())
+    for chunk in 2 * list(log.machine.billing.encoded(1 << 20)):
+        recovered.run(Kind.IMPORT_BILLING, encode_import(1, 2, chunk))
+
+    for machine in (log.machine, restored(log.machine), recovered.machine):
+        billing = machine.billing
+        assert (list(billing.prices), billing.hot) == ([("b", "")], {})
+        assert billing.tenants_on(2) == ["a", "a~removed"]
+        own = [billing.usage_on(day, "a") for day in (1, 2, 3)]
+        assert own == [{}, {"n": ONE + ONE}, {"n": ONE}]
+        earlier = [billing.usage_on(day, "a~removed") for day in (1, 2, 3)]
+        assert earlier == [{"n": ONE}, {"n": ONE, "secret": ONE}, {}]
 
 
 def test_the_most_specific_prices_apply(log):

@@ -35,6 +35,7 @@ BACKED_UP = {
     "the control state": """
         control.values.policies control.billing.prices control.billing.hot control.billing.days
         control.billing.restored_days control.billing._reporters control.audit.tenants audit.ledger
+        control.billing._starts
     """,
     "the pages": """
         shard.manifests._records shard.named._records block.parts block.slot
