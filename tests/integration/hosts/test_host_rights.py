@@ -1,18 +1,14 @@
 """What a host's token and certificate allow on real nodes, and which secrets reach a host."""
 
-import importlib
-import pkgutil
 import socket
 import ssl
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import grpc
 import pytest
-from google.protobuf.message_factory import GetMessageClass
 
-import kvorum.v1
 from kvorum.client import NamespacePolicy
 from kvorum.core.errors import PermissionDeniedError, UnauthenticatedError
 from kvorum.core.parsing.values import split_address
@@ -20,12 +16,12 @@ from kvorum.node.control.auth import credentials
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import HOST, PEER, concealed
 from kvorum.v1 import bulk_pb2
-from kvorum.v1.context import request_context
 from kvorum.wire.frames.errors import parse_error
 from kvorum.wire.frames.header import HEADER_BYTES, Opcode, pack_frame, parse_header
 from kvorum.wire.frames.session import pack_auth
 from tests.integration.hosts.fleet import is_restored, new_fleet, prompt_of, wait_found
 from tests.integration.support.prompts import TIMEOUT_S, Prompt
+from tests.integration.support.rpcs import OWN_METHODS, first_of, outcome_of, request_of, responses
 from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.slow
@@ -49,14 +45,6 @@ ALLOWED = {
 DENIED = 94
 """The number of other RPCs, so that adding one takes a decision here."""
 
-METHODS = {
-    f"{service.name}.{method.name}": method
-    for module in pkgutil.iter_modules(kvorum.v1.__path__, "kvorum.v1.")
-    if module.name.endswith("_pb2")
-    for service in importlib.import_module(module.name).DESCRIPTOR.services_by_name.values()
-    for method in service.methods
-}
-
 
 class Host:
     """Calls the nodes with the files of host-0."""
@@ -77,41 +65,16 @@ class Host:
         return self.token_file.read_text().strip()
 
     def stream(self, name, node="member", metadata=None, **fields):
-        method = METHODS[name]
-        request = GetMessageClass(method.input_type)(**fields)
-        self._set_context(request)
-        as_voter = (("kvorum-group", "control"), ("kvorum-node", "kvorum-a-0"))
+        request = request_of(name, self.file.digest(), **fields)
         tls = grpc.ssl_channel_credentials(*(path.read_bytes() for path in self.paths))
         with grpc.secure_channel(self.addresses[node], tls) as channel:
-            call = channel.stream_stream(
-                f"/{method.containing_service.full_name}/{method.name}",
-                response_deserializer=GetMessageClass(method.output_type).FromString,
-            )
-            metadata = (*(metadata or credentials(self.token)), *as_voter)
-            yield from call(iter([request.SerializeToString()]), TIMEOUT_S, metadata)
+            yield from responses(channel, name, request, metadata or credentials(self.token))
 
     def call(self, *args, **fields):
-        with closing(self.stream(*args, **fields)) as responses:
-            return next(responses, None)
+        return first_of(self.stream(*args, **fields))
 
     def code(self, *args, **fields):
-        try:
-            self.call(*args, **fields)
-        except grpc.RpcError as error:
-            return error.code().name
-        return "OK"
-
-    def _set_context(self, request):
-        """Set it in the request, or else in the part that opens a stream."""
-        parts = [
-            getattr(request, field.name)
-            for field in request.DESCRIPTOR.fields
-            if field.message_type and "context" in field.message_type.fields_by_name
-        ]
-        for message in (request, *parts):
-            if hasattr(message, "context"):
-                message.context.CopyFrom(request_context(self.file.digest()))
-                return
+        return outcome_of(self.stream(*args, **fields))[0]
 
     @contextmanager
     def connect(self, address):
@@ -165,7 +128,7 @@ def check_remote_hit(fleet):
 @pytest.mark.smoke
 def test_every_rpc_is_denied_unless_it_is_listed(host):
     accepted = {}
-    for name in METHODS:
+    for name in OWN_METHODS:
         fields = {"as_host": True} if name == "MembershipService.Join" else {}
         codes = {node: host.code(name, node, **fields) for node in host.addresses}
         served = {node: code for node, code in codes.items() if code != "UNIMPLEMENTED"}
@@ -174,7 +137,7 @@ def test_every_rpc_is_denied_unless_it_is_listed(host):
             accepted[name] = " ".join(passed)
         assert not {"UNAUTHENTICATED", "UNAVAILABLE"} & {*served.values()}, (name, codes)
     assert accepted == ALLOWED
-    assert len(METHODS) - len(ALLOWED) == DENIED
+    assert len(OWN_METHODS) - len(ALLOWED) == DENIED
 
 
 def test_it_neither_joins_as_a_member_nor_replaces_the_admin_token(host):
@@ -225,8 +188,8 @@ def http_url(host):
 
 def test_no_secret_is_in_its_state_or_in_the_responses(host):
     check_remote_hit(host.fleet)
-    responses = host.call("MembershipService.Join", as_host=True), host.call("GroupService.Follow")
-    found = [one.SerializeToString() for one in responses]
+    received = host.call("MembershipService.Join", as_host=True), host.call("GroupService.Follow")
+    found = [one.SerializeToString() for one in received]
     state = host.cluster.directory / "state/host-0"
     found += [path.read_bytes() for path in state.rglob("*") if path.is_file()]
     texts = host.file.admin_token, host.file.peer_token, host.file.key_secret.hex()

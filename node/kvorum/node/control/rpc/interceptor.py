@@ -84,7 +84,8 @@ _LONG_LIVED: Final = frozenset(
     }
 )
 """Long-lived streams. They are exempt from admission and enforce their own timeouts."""
-_HEALTH: Final = "/grpc.health.v1.Health/"
+_PROBES: Final = ("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch")
+_REFLECTION: Final = "/grpc.reflection."
 _FOR_CLIENTS: Final = re.compile(
     r"\.(Audit|Batch|Cache|Named|Bulk|Namespace)Service/"
     r"|/((Get|Watch)Topology|ListHosts|LookupRemote)$"
@@ -214,10 +215,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         guarded = self._wrapped.get((method, zone))
         if guarded is None:
             handler = await continuation(handler_call_details)
-            if handler is None or method.startswith(_HEALTH):
+            if handler is None or method in _PROBES:
                 return handler
-            if not method.startswith(_PREFIX):
+            if method.startswith(_REFLECTION):
                 return self._for_served_users(handler)
+            if not method.startswith(_PREFIX):
+                return None  # such as Health.List, whose stub would log a traceback for any caller
             guarded = self._wrapped[method, zone] = self.wrap(handler, method, _abort, zone)
         return guarded
 
