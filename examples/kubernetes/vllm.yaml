@@ -33,7 +33,7 @@ spec:
               {"kv_connector": "KvorumConnector",
               "kv_role": "kv_both",
               "kv_connector_extra_config": {"metrics_host": "0.0.0.0", "metrics_port": 9400}}
-          # The endpoints, and the paths of the certificates in the volume.
+          # The endpoints, and the paths of the certificates in the volume, which has the token too.
           envFrom:
             - configMapRef: {name: kvorum-client}
           env:

@@ -102,6 +102,7 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
         own = {name: flags.pop(name) for name in _CONNECTION_FLAGS}
         connection = ConnectionOptions(endpoints=endpoints, **own)  # type: ignore[arg-type]  # click's types
         connection = _with_bundle(connection)
+        connection = replace(connection, token=connection.token or mounted_token())
         try:
             result: object = function(connection=connection, **flags)
         except UnavailableError as error:
@@ -153,6 +154,12 @@ def tenant_token(token: str | None) -> str | None:
     source = click.get_current_context().get_parameter_source("token")
     file = None if source is _COMMAND_LINE else environment.token_file()
     return token if file is None else parse_token(read_file(file, environment.TOKEN_FILE))
+
+
+def mounted_token() -> str | None:
+    """Return the token that a Kubernetes pod has in a Secret, if any."""
+    file = environment.mounted_token()
+    return None if file is None else parse_token(read_file(file, "--token"))
 
 
 def _listens(node: str) -> bool:

@@ -136,6 +136,13 @@ class Kubernetes:
         metadata = {"name": name, "labels": {objects.CLUSTER_LABEL: cluster}}
         await self._put(core_v1.Secret, metadata, secret.version, {"data": data})
 
+    async def set_secret_key(self, name: str, key: str, value: bytes) -> None:
+        """Set one key of a Secret, which may be another controller's, and keep all else."""
+        with _errors():
+            await self._merge(
+                core_v1.Secret, name, {"data": {key: base64.b64encode(value).decode()}}
+            )
+
     async def lease(self, name: str) -> Lease:
         """Return a Lease; its fields are empty if it does not exist."""
         with contextlib.suppress(MissingError), _errors():

@@ -2,6 +2,9 @@
 
 The chart does not render these Secrets: without `lookup`, which GitOps tools lack, it would
 generate new ones for every upgrade.
+
+The first tenant's token is kept with the cluster file, and copied to the client Secret. A cluster
+of an earlier release has none until an operator adds it, because other teams may mount that Secret.
 """
 
 from __future__ import annotations
@@ -18,12 +21,14 @@ from cryptography import x509
 from kvorum.autoscaler.kubernetes.api import Kubernetes
 from kvorum.autoscaler.kubernetes.objects import Cluster, Versioned
 from kvorum.client import AsyncAdmin, Tls
+from kvorum.client.config.environment import MOUNTED_TOKEN
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.keys import SECRET_BYTES
-from kvorum.placement.cluster_file import ClusterFile
-from kvorum.placement.credentials import initial_host_token
+from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
+from kvorum.placement.credentials import initial_host_token, token_digest
 from kvorum.placement.edges import EDGES_MAX
 from kvorum.placement.slots import SlotMap
+from kvorum.placement.tenancy import Tenant
 from kvorum.placement.topology import ClusterMap, Member
 
 _LOG: Final = logging.getLogger(__name__)
@@ -62,14 +67,14 @@ class ClusterCredentials:
         )
         if self._admin is not None and not is_due:
             return self._admin
-        file = await self._cluster_file(cluster)
+        file, for_clients = await self._cluster_secret(cluster)
         token = file.admin_token
         # For hosts and edges. An operator replaces it in a rotation.
         await self._ensure(cluster, "host", lambda: {"token": initial_host_token(file).encode()})
         await self._ensure(cluster, "metrics", lambda: {"token": _new_token().encode()})
         if cluster.spec.tls.generate:
-            await self._issue_certificates(cluster)
-        tls = await self._client_tls(cluster.spec.tls.client_secret)
+            await self._issue_certificates(cluster, for_clients)
+        tls = await self._client_tls(cluster.spec.tls.client_secret, for_clients)
         if self._admin is None or (token, tls) != self._in_use:
             await self.aclose()
             endpoints = [cluster.address(zone, 0) for zone in cluster.spec.zones]
@@ -96,18 +101,23 @@ class ClusterCredentials:
             _LOG.info("created a Secret: name=%s", name)
         return secret.data
 
-    async def _cluster_file(self, cluster: Cluster) -> ClusterFile:
+    async def _cluster_secret(self, cluster: Cluster) -> tuple[ClusterFile, dict[str, bytes]]:
+        """Return the cluster file, and what the client Secret needs besides a certificate."""
         name = f"{cluster.metadata.name}-cluster"
 
         def create() -> dict[str, bytes]:
             if cluster.status.shards:  # the nodes would reject a new one at their next start
                 raise _deleted(name, "restore it, for example from a running cache pod")
-            return {_CLUSTER_FILE: _new_cluster_file(cluster).render().encode()}
+            token = _new_token()
+            text = _new_cluster_file(cluster, token).render()
+            return {_CLUSTER_FILE: text.encode(), MOUNTED_TOKEN: token.encode()}
 
-        (text,) = _values(name, await self._ensure(cluster, "cluster", create), _CLUSTER_FILE)
-        return ClusterFile.parse(text.decode(errors="replace"))
+        data = await self._ensure(cluster, "cluster", create)
+        (text,) = _values(name, data, _CLUSTER_FILE)
+        for_clients = {MOUNTED_TOKEN: data[MOUNTED_TOKEN]} if data.get(MOUNTED_TOKEN) else {}
+        return ClusterFile.parse(text.decode(errors="replace")), for_clients
 
-    async def _issue_certificates(self, cluster: Cluster) -> None:
+    async def _issue_certificates(self, cluster: Cluster, for_clients: dict[str, bytes]) -> None:
         name, spec = cluster.metadata.name, cluster.spec
         members = [cluster.member(zone, n) for zone in spec.zones for n in range(spec.max_shards)]
         services = spec.domain.partition(".")[2]
@@ -132,14 +142,20 @@ class ClusterCredentials:
         for secret, hosts in wanted.items():
             old = found[secret] or Versioned({}, "")
             if old.data.get("ca.crt") != ca or not _is_current(old.data.get("tls.crt"), hosts):
-                issued = old._replace(data=self._issue(ca, key, hosts))
+                # A waiting worker starts as soon as the Secret exists, so it must be complete.
+                added = for_clients if secret == spec.tls.client_secret else {}
+                issued = old._replace(data=old.data | added | self._issue(ca, key, hosts))
                 await self._api.put_secret(name, secret, issued)
                 _LOG.info("issued a certificate: secret=%s", secret)
 
-    async def _client_tls(self, name: str) -> Tls:
+    async def _client_tls(self, name: str, for_clients: dict[str, bytes]) -> Tls:
+        """Bring the client Secret's token up to date, and return its certificate."""
         secret = await self._api.secret(name)
         if secret is None:
             raise InvalidArgumentError(f"the Secret {name} does not exist")
+        for entry, value in for_clients.items() - secret.data.items():
+            await self._api.set_secret_key(name, entry, value)
+            _LOG.info("updated the tenant's token: secret=%s", name)
         ca, cert, key = _values(name, secret.data, "ca.crt", "tls.crt", "tls.key")
         return Tls(ca=ca, cert=cert, key=key)
 
@@ -158,14 +174,16 @@ def _new_token() -> str:
     return secrets.token_hex(SECRET_BYTES)
 
 
-def _new_cluster_file(cluster: Cluster) -> ClusterFile:
+def _new_cluster_file(cluster: Cluster, tenant_token: str) -> ClusterFile:
     """Describe shard 0. All other shards join, so the file never changes."""
     members = tuple(
         Member(cluster.member(zone, 0), zone, 0, cluster.address(zone, 0))
         for zone in cluster.spec.zones
     )
     cluster_map = ClusterMap(cluster.metadata.name, 1, members, SlotMap.even(1))
-    return ClusterFile(cluster_map, secrets.token_bytes(SECRET_BYTES), _new_token(), _new_token())
+    key_secret = secrets.token_bytes(SECRET_BYTES)
+    tenants = (Tenant(DEFAULT_TENANT, token_digest(tenant_token)),)
+    return ClusterFile(cluster_map, key_secret, _new_token(), _new_token(), tenants)
 
 
 def _is_current(pem: bytes | None, hosts: Sequence[str]) -> bool:

@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from kvorum.cli.groups import Group
-from kvorum.cli.options import common_options, tenant_token
+from kvorum.cli.options import common_options, mounted_token, tenant_token
 from kvorum.cli.output import is_terminal, print_json, print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.cli.plots import plot_option
@@ -167,7 +167,8 @@ def run(  # noqa: PLR0913  # click gives each flag as an argument
         elif helm is None:
             outcome = run_on_existing_cluster(chosen, plan, cluster, tenant_token(token))
         else:
-            outcome = run_on_release(chosen, plan, cluster, tenant_token(token), helm)
+            token = tenant_token(token) or mounted_token()
+            outcome = run_on_release(chosen, plan, cluster, token, helm)
     if report is not None:
         _write(report, outcome)
     if plot is not None:

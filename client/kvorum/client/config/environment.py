@@ -32,6 +32,9 @@ TOKEN_FILE: Final = "KVORUM_TOKEN_FILE"  # noqa: S105  # a variable's name
 TLS_CA: Final = "KVORUM_TLS_CA"
 TLS_CERT: Final = "KVORUM_TLS_CERT"
 TLS_KEY: Final = "KVORUM_TLS_KEY"
+CLUSTER: Final = "KVORUM_CLUSTER"
+MOUNTED_TOKEN: Final = "kvorum.token"  # noqa: S105  # a file name
+"""The key of a tenant's token in a Kubernetes Secret, and so its file in a pod."""
 
 
 class ClientBundle(NamedTuple):
@@ -68,7 +71,7 @@ def complete(
         return endpoints, token, tls
     found = bundle()
     if token is None:
-        token = _token() or (found.path if found and found.client.token else None)
+        token = _token() or (found.path if found and found.client.token else mounted_token())
     if found and tls is None and (expiry := found.expiry()):
         _LOG.warning("%s", expiry)  # an engine starts anyway, and reads the new file later
     tls = tls or tls_files()
@@ -121,6 +124,16 @@ def token_file() -> Path | None:
     except OSError as error:
         raise unreadable_file(TOKEN_FILE, error) from None
     return Path(file)
+
+
+def mounted_token() -> Path | None:
+    """Return the token file beside the environment's certificate or cluster file, if there is one.
+
+    A variable cannot name it for all pods, because some have their own token, or none yet.
+    """
+    files = filter(None, map(_variable, (TLS_CERT, CLUSTER)))
+    paths = (Path(file).parent / MOUNTED_TOKEN for file in files)
+    return next((path for path in paths if os.access(path, os.R_OK)), None)
 
 
 def _variable(name: str) -> str:

@@ -1,4 +1,5 @@
 # For a worker's envFrom. The worker mounts the client Secret at /etc/kvorum/client.
+# A client finds its tenant's token there too, as kvorum.token.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -91,6 +91,9 @@ class FakeKubernetes:
         self._check(secret.version, self.secrets.get(name, Versioned({}, "")).version)
         self.secrets[name] = secret._replace(version=next(self._versions))
 
+    async def set_secret_key(self, name, key, value):
+        self.secrets[name] = Versioned(self.secrets[name].data | {key: value}, next(self._versions))
+
     async def lease(self, _name):
         return self.held
 

@@ -1,14 +1,18 @@
 """The Secrets that the controller maintains."""
 
 import contextlib
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from kvorum.autoscaler.kubernetes.credentials import ClusterCredentials
+from kvorum.autoscaler.kubernetes.objects import Versioned
+from kvorum.client.config import environment
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.node.runtime.tls_checks import problems
 from kvorum.placement.cluster_file import ClusterFile
-from kvorum.placement.credentials import initial_host_token
+from kvorum.placement.credentials import initial_host_token, token_digest
 from kvorum.system.tls_files import TlsMaterial
 from kvorum.tools.kubernetes import certificates
 from kvorum.tools.kubernetes.certificates import issue, new_ca
@@ -108,3 +112,42 @@ async def test_external_certificates_are_only_read():
     with pytest.raises(InvalidArgumentError, match="own does not exist"):
         await changed(api)
     assert set(api.secrets) == {"kvorum-cluster", "kvorum-host", "kvorum-metrics"}
+
+
+def worker_token(api, directory, monkeypatch):
+    """Return the token of a pod that has the chart's variables and mounts the client Secret."""
+    for key, value in api.secrets["kvorum-client"].data.items():
+        (directory / key).write_bytes(value)
+    monkeypatch.setenv("KVORUM_ENDPOINTS", "kvorum-a-0:7411")
+    for name, key in {"CA": "ca.crt", "CERT": "tls.crt", "KEY": "tls.key"}.items():
+        monkeypatch.setenv(f"KVORUM_TLS_{name}", str(directory / key))
+    _, token, _ = environment.complete(None, None, None)
+    return token.read_text() if isinstance(token, Path) else token
+
+
+@pytest.mark.parametrize("generate", [True, False])
+async def test_workers_get_the_first_tenants_token(generate, tmp_path, monkeypatch):
+    api = FakeKubernetes(tls={"generate": generate, "clientSecret": "kvorum-client"})
+    if not generate:
+        ca = new_ca("own")
+        api.secrets["kvorum-client"] = Versioned(issue(ca["ca.crt"], ca["ca.key"], []), "0")
+    await changed(api)
+    data = api.secrets["kvorum-cluster"].data
+    (tenant,) = ClusterFile.parse(data["cluster.toml"].decode()).tenants
+    assert tenant.token_sha256 == token_digest(worker_token(api, tmp_path, monkeypatch))
+    data["kvorum.token"] = b"rotated"
+    assert await changed(api) == {"client"}
+    assert worker_token(api, tmp_path, monkeypatch) == "rotated"
+    monkeypatch.setenv("KVORUM_TOKEN", "of-another-team")
+    assert worker_token(api, tmp_path, monkeypatch) == "of-another-team"
+
+
+async def test_an_earlier_releases_workers_get_no_token_by_themselves(tmp_path, monkeypatch):
+    api = FakeKubernetes()
+    await changed(api)
+    file = ClusterFile.parse(api.secrets["kvorum-cluster"].data["cluster.toml"].decode())
+    text = replace(file, tenants=()).render()
+    api.secrets["kvorum-cluster"] = Versioned({"cluster.toml": text.encode()}, "0")
+    del api.secrets["kvorum-client"].data["kvorum.token"]
+    assert await changed(api) == set()
+    assert worker_token(api, tmp_path, monkeypatch) is None
