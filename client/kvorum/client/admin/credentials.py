@@ -78,7 +78,7 @@ class Credentials:
     ) -> TokenChange:
         """Add `token`, by default a random one, and let the others expire within `overlap_s`."""
         token = _checked(token)
-        overlap_ms = round(1000 * min(check_seconds(overlap_s, 0.0, "overlap_s"), OVERLAP_S_MAX))
+        overlap_ms = round(1000 * check_seconds(overlap_s, 0.0, "overlap_s", OVERLAP_S_MAX))
         digest = token_digest(token)
         behind = await self._change(
             principal, lambda known, now_ms: known.rotated(digest, overlap_ms, now_ms).tokens

@@ -271,16 +271,18 @@ def require_writer(writer: str | None, fingerprint: Fingerprint) -> str:
     return writer or _SINGLE_WRITER
 
 
-def check_seconds(value: float | None, default: float, field: str) -> float:
-    """Validate a duration of 0 to 3,600 seconds; None selects `default`."""
+def check_seconds(
+    value: float | None, default: float, field: str, max_s: float = _SECONDS_MAX
+) -> float:
+    """Validate a duration of 0 to `max_s` seconds; None selects `default`."""
     if value is None:
         return default
-    if type(value) in _NUMBERS and 0.0 <= value <= _SECONDS_MAX:
+    if type(value) in _NUMBERS and 0.0 <= value <= max_s:
         return float(value)
     number = isinstance(value, int | float) and not isinstance(value, bool)
-    if not number or not math.isfinite(value) or not 0 <= value <= _SECONDS_MAX:
+    if not number or not math.isfinite(value) or not 0 <= value <= max_s:
         raise InvalidArgumentError(
-            f"{field} is {shown(value)}", field=field, limit=f"0 to {_SECONDS_MAX:g} seconds"
+            f"{field} is {shown(value)}", field=field, limit=f"0 to {max_s:.0f} seconds"
         )
     return float(value)
 
