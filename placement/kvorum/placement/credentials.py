@@ -63,10 +63,6 @@ class Credential(msgspec.Struct, frozen=True):
         """Whether it lists callers without a token, expired or not."""
         return any(token.sha256 == ANONYMOUS for token in self.tokens)
 
-    def valid_at(self, now_ms: int) -> Credential:
-        """Return a copy without the tokens that have expired."""
-        return Credential(self.principal, tuple(one for one in self.tokens if one.is_valid(now_ms)))
-
     def rotated(self, sha256: str, overlap_ms: int, now_ms: int) -> Credential:
         """Return a copy with a new current token. All others expire within `overlap_ms`."""
         ends_ms = now_ms + overlap_ms
@@ -113,8 +109,9 @@ class Credential(msgspec.Struct, frozen=True):
 
 def is_exposed(credentials: Iterable[Credential], now_ms: int) -> bool:
     """Return whether one tenant can act as another, `default`, by leaving out its token."""
-    tenants = [one.valid_at(now_ms) for one in credentials if one.is_tenant and one.tokens]
-    return len(tenants) > 1 and any(one.is_open for one in tenants)
+    tenants = [one for one in credentials if one.is_tenant and one.tokens]
+    tokens = (token for one in tenants if one.principal == DEFAULT_TENANT for token in one.tokens)
+    return len(tenants) > 1 and any(t.sha256 == ANONYMOUS and t.is_valid(now_ms) for t in tokens)
 
 
 def check_isolation(wanted: Credential, current: Mapping[str, Credential], now_ms: int) -> None:

@@ -7,13 +7,14 @@ import errno
 import mmap
 import os
 import weakref
+from collections.abc import Iterator
 from typing import Final, cast
 
 HUGE_PAGE_BYTES: Final = 2 << 20
 _PROT_NONE: Final = 0
 _MAP_FIXED: Final = 0x10
 _MADV_COLLAPSE: Final = 25
-_DETACH_STEP_BYTES: Final = 256 << 20
+_REPLACE_STEP_BYTES: Final = 256 << 20
 """During a step, the process's other threads cannot map or unmap memory."""
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _LIBC.mmap.restype = ctypes.c_ssize_t
@@ -50,16 +51,39 @@ def detach(mapping: memoryview) -> None:
     Raises:
         OSError: the process has too many mappings.
     """
+    for address, _, size in _steps(mapping):
+        _map(address, size, mmap.PROT_READ, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED, -1)
+
+
+def remap(mapping: memoryview, file: int) -> None:
+    """Make a writable result of `map_aligned`, and all its views, show another file.
+
+    Other threads may be reading it.
+
+    Raises:
+        OSError: the mapping failed.
+    """
+    protection = mmap.PROT_READ | mmap.PROT_WRITE
+    for address, offset, size in _steps(mapping):
+        _map(address, size, protection, mmap.MAP_SHARED | _MAP_FIXED, file, offset)
+
+
+def _steps(mapping: memoryview) -> Iterator[tuple[int, int, int]]:
+    """Yield the address, offset and size of each piece in which a mapping is replaced."""
     memory = cast("ctypes.Array[ctypes.c_ubyte]", mapping.obj)
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
-    for offset in range(0, len(memory), _DETACH_STEP_BYTES):
-        size = min(_DETACH_STEP_BYTES, len(memory) - offset)
-        _map(ctypes.addressof(memory) + offset, size, mmap.PROT_READ, flags, -1)
+    for offset in range(0, len(memory), _REPLACE_STEP_BYTES):
+        size = min(_REPLACE_STEP_BYTES, len(memory) - offset)
+        yield ctypes.addressof(memory) + offset, offset, size
 
 
 def advise(pages: memoryview, advice: int) -> bool:
     """Return whether `madvise` succeeded. Unlike `mmap.madvise`, ctypes releases the GIL."""
     return not _LIBC.madvise(ctypes.c_void_p(_address(pages)), ctypes.c_size_t(len(pages)), advice)
+
+
+def copy_bytes(target: memoryview, source: memoryview) -> None:
+    """Copy between writable views of one size. Unlike an assignment, ctypes releases the GIL."""
+    ctypes.memmove(_address(target), _address(source), len(source))
 
 
 def collapse(pages: memoryview) -> bool:
@@ -78,9 +102,9 @@ def _address(pages: memoryview) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(pages))
 
 
-def _map(address: int, size: int, protection: int, flags: int, file: int) -> int:
+def _map(address: int, size: int, protection: int, flags: int, file: int, offset: int = 0) -> int:
     place = ctypes.c_void_p(address), ctypes.c_size_t(size)
-    mapped: int = _LIBC.mmap(*place, protection, flags, file, ctypes.c_long(0))
+    mapped: int = _LIBC.mmap(*place, protection, flags, file, ctypes.c_long(offset))
     if mapped == -1:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return mapped

@@ -6,7 +6,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -49,14 +49,19 @@ def environment(endpoints: Sequence[str] = ()) -> dict[str, str]:
     return plain | ({"KVORUM_ENDPOINTS": ",".join(endpoints)} if endpoints else {})
 
 
-def call(*args: str, endpoints: Sequence[str] = (), stdin: bytes = b"") -> Called:
+def call(
+    *args: str,
+    endpoints: Sequence[str] = (),
+    stdin: bytes = b"",
+    variables: Mapping[str, str] | None = None,
+) -> Called:
     done = subprocess.run(
         command(*args),
         input=stdin,
         capture_output=True,
         timeout=CALL_S,
         check=False,
-        env=environment(endpoints),
+        env=environment(endpoints) | dict(variables or {}),
     )
     return Called(done.returncode, done.stdout.decode(errors="replace"), done.stderr.decode())
 

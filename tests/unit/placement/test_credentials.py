@@ -16,6 +16,7 @@ from kvorum.placement.credentials import (
     TOKENS_MAX,
     Credential,
     Token,
+    check_isolation,
     effective,
     initial_host_token,
     token_digest,
@@ -73,3 +74,24 @@ def test_the_host_credential_is_not_stored_among_those_that_old_releases_read():
 def test_invalid_credentials_are_refused(credential, error):
     with pytest.raises(error):
         credential.check(effective(FILE).values())
+
+
+def test_no_tenant_is_added_until_default_requires_a_token():
+    red, is_open = Credential("red", (Token(TWO),)), effective(FILE)["default"]
+    rotating = is_open.rotated(ONE, overlap_ms=10, now_ms=100)
+    check_isolation(rotating, effective(FILE), 100)
+    for default in (is_open, rotating):
+        with pytest.raises(InvalidArgumentError, match="tenant rotate default"):
+            check_isolation(red, effective(FILE, [default]), 109)
+    check_isolation(red, effective(FILE, [rotating]), 110)
+    with pytest.raises(InvalidArgumentError):
+        check_isolation(is_open, effective(FILE, [rotating, red]), 110)
+
+
+def test_tenants_beside_an_open_default_can_still_be_rotated_and_removed():
+    current = effective(FILE, [Credential("red", (Token(TWO),))])
+    for name in ("default", "red"):
+        check_isolation(current[name].rotated(ONE, 10, 100), current, 100)
+        check_isolation(Credential(name), current, 100)
+    with pytest.raises(InvalidArgumentError):
+        check_isolation(Credential("blue", (Token(ONE),)), current, 100)

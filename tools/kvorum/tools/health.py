@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client import (
@@ -24,14 +24,19 @@ from kvorum.core.errors import (
 )
 from kvorum.core.status.conditions import active_conditions
 from kvorum.core.status.disk_status import drive_faults
-from kvorum.core.status.tenants import CLOSE_DEFAULT_HINT, DEFAULT_EXPOSED
+from kvorum.core.status.tenants import (
+    ARENA_WAITING,
+    ARENA_WAITING_TEXT,
+    CLOSE_DEFAULT_HINT,
+    DEFAULT_EXPOSED,
+)
 
 if TYPE_CHECKING:
     pass
 
 _POLL_S: Final = 0.25
 _EXPOSED: Final = (
-    f"every tenant can read the data of default by leaving out its token; {CLOSE_DEFAULT_HINT}"
+    f"there are several tenants, but default does not require a token; {CLOSE_DEFAULT_HINT}"
 )
 
 
@@ -94,8 +99,20 @@ def idle_shards(topology: Topology, nodes: Iterable[NodeStatus]) -> set[int]:
 
 def health(nodes: Iterable[NodeStatus], idle: Collection[int] = ()) -> Health:
     """Derive the cluster's health from the nodes' statuses, ignoring the `idle` shards."""
-    found = {severity for severity, _ in problems(nodes, idle)}
-    return next((one for one in (Health.DOWN, Health.DEGRADED) if one in found), Health.OK)
+    return worst(problems(nodes, idle))
+
+
+def worst(found: Iterable[tuple[Health, str]]) -> Health:
+    """Return the highest severity among problems."""
+    severities = {severity for severity, _ in found}
+    return next((one for one in (Health.DOWN, Health.DEGRADED) if one in severities), Health.OK)
+
+
+def arena_problems(counters: Mapping[str, Mapping[str, int]]) -> Iterator[tuple[Health, str]]:
+    """Yield a problem for each node of any kind that cannot serve every tenant."""
+    for name, of_node in counters.items():
+        if of_node.get(ARENA_WAITING):
+            yield Health.DEGRADED, f"node {name}: {ARENA_WAITING_TEXT}"
 
 
 def problems(nodes: Iterable[NodeStatus], idle: Collection[int]) -> Iterator[tuple[Health, str]]:

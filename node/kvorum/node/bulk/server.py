@@ -33,6 +33,7 @@ from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import Role, error_frame
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
+from kvorum.node.bulk.sharing import ArenaSharing
 from kvorum.node.bulk.shm import LeaseBoard
 from kvorum.node.engine.events.base import NamespaceId, Records, cached_by_records
 from kvorum.node.ipc.data_settings import OneSidedAccess
@@ -155,6 +156,7 @@ class BulkServices:
         on_element_type: see `ServerContext`.
         forwarder: forwards strong-tier writes.
         relay: serves CALL.
+        replace_arena: called at most once; see `ArenaReplacement.start`.
     """
 
     cold_tier: ColdTier | None
@@ -162,6 +164,7 @@ class BulkServices:
     on_element_type: Callable[[NamespaceId, bytes, str], None]
     forwarder: StrongPutForwarder | None
     relay: CallRelay | None
+    replace_arena: Callable[[str], None]
 
 
 class BulkServer:
@@ -188,6 +191,7 @@ class BulkServer:
         self._role = role
         self._settings = settings
         self.tenants = settings.tenants
+        self._sharing = ArenaSharing()
         self._services = services
         self._gate = Gate(settings.served_users)
         self._context: ServerContext | None = None
@@ -259,15 +263,22 @@ class BulkServer:
         return None if self._registration is None else self._registration.access
 
     def check_tenants(self) -> None:
-        """End one-sided reads if they would expose several tenants.
+        """End all direct access to the arena if another tenant has come, or its own has gone.
 
         This blocks, so that access ends before the node stores a block of another tenant.
         """
-        if self._registration is not None and self.one_sided and not self._may_share_arena():
+        owner = self._sharing.update(self.tenants, _tenants_of(self._driver.engine.namespaces()))
+        if owner is None or self._settings.share_arena_across_tenants:
+            return
+        if self._registration is not None and self.one_sided:
             _LOG.warning(_SEVERAL_TENANTS)
             self._registration.close()
             if self._context is not None:
                 self._context.one_sided = False
+        self._services.replace_arena(owner)
+        # A client unmaps the arena when its new connection does not offer it.
+        for connection in [one for one in self._connections if not one.copies]:
+            connection.close()
 
     async def _register_arena(self, context: ServerContext) -> None:
         from kvorum.node.bulk.one_sided import ArenaRegistration  # noqa: PLC0415  # takes memory
@@ -275,6 +286,7 @@ class BulkServer:
         if context.board is None or not self._may_share_arena():
             _LOG.warning(_SEVERAL_TENANTS)
             return
+        self._sharing.expose()
         self._registration = ArenaRegistration(self._settings.one_sided_transport)
         await asyncio.to_thread(
             self._registration.open,
@@ -447,6 +459,8 @@ class BulkServer:
             context.counters.arena_shared += not copies
         else:
             copies = tls is not None or self._settings.tcp_copies or self._is_multi_tenant()
+        if not copies:
+            self._sharing.expose()
         stream = open_stream(connection, tls)
         self._connections.add(
             ServerConnection(
@@ -467,12 +481,8 @@ class BulkServer:
         return self._settings.share_arena_across_tenants or not self._is_multi_tenant()
 
     def _is_multi_tenant(self) -> bool:
-        """Return whether the arena can hold blocks of more than one tenant.
-
-        A former tenant counts while its namespaces remain: its blocks can return from a cold tier.
-        """
-        owners = _tenants_of(self._driver.engine.namespaces())
-        return len(owners.union(self.tenants)) > 1
+        self.check_tenants()
+        return self._sharing.is_private
 
     def _check_room(self, context: ServerContext) -> None:
         limit = min(self._settings.connections_max, descriptor_limit() // 2)

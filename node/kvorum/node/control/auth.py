@@ -8,6 +8,7 @@ The token `TENANT@ADMIN_TOKEN` lets an operator act as a tenant.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
@@ -18,7 +19,7 @@ from kvorum.core.errors import (
     UnauthenticatedError,
     shown,
 )
-from kvorum.core.status.tenants import ANONYMOUS_AGE, DEFAULT_EXPOSED
+from kvorum.core.status.tenants import ANONYMOUS_AGE, CLOSE_DEFAULT_HINT, DEFAULT_EXPOSED
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import (
     ADMIN,
@@ -30,6 +31,7 @@ from kvorum.placement.credentials import (
     RedactedFile,
     Token,
     effective,
+    is_exposed,
     token_digest,
 )
 
@@ -52,6 +54,25 @@ class Caller:
     """A host node or an edge."""
 
 
+class Audience(enum.Enum):
+    """Who gets as far as authentication. It decides whether `default` may do without a token."""
+
+    OWNER = enum.auto()
+    """The node's own user and root, who can read the admin token anyway. It always may."""
+    LOCAL_USERS = enum.auto()
+    """Also admitted users. It may while it is the only tenant."""
+    CERTIFIED = enum.auto()
+    """Every holder of a certificate. The same, but if an earlier release has added other tenants,
+    it is only reported, so that an upgrade stops no engine."""
+
+    @classmethod
+    def of(cls, *, tls: bool, allow_users: str) -> Audience:
+        """Return it for a node's settings."""
+        if tls:
+            return cls.CERTIFIED
+        return cls.LOCAL_USERS if allow_users else cls.OWNER
+
+
 _PEER: Final = Caller(is_peer=True)
 _REVOKED_PEER: Final = Caller(is_peer=True, is_revoked=True)
 _ROLES: Final = {PEER: _PEER, ADMIN: Caller(is_admin=True), HOST: Caller(is_host=True)}
@@ -70,13 +91,18 @@ class Authenticator:
     """
 
     def __init__(
-        self, cluster: ClusterFile | RedactedFile, now_ms: Callable[[], int] = lambda: 0
+        self,
+        cluster: ClusterFile | RedactedFile,
+        now_ms: Callable[[], int] = lambda: 0,
+        audience: Audience = Audience.CERTIFIED,
     ) -> None:
+        self.audience = audience
         self.tenants: tuple[str, ...] = ()
         self.own_peer_token = cluster.peer_token if isinstance(cluster, ClusterFile) else ""
         self._cluster = cluster
         self._now_ms = now_ms
         self._callers: Mapping[str, tuple[Caller, Token]] = {}
+        self._credentials: tuple[Credential, ...] = ()
         self._anonymous_ms: int | None = None
         self.update(())
 
@@ -84,19 +110,24 @@ class Authenticator:
         """Apply the credentials that have changed since bootstrap."""
         found = effective(self._cluster, changed).values()
         self.tenants = tuple(one.principal for one in found if one.is_tenant)
+        self._credentials = tuple(found)
+        accepts_anonymous = self.audience is not Audience.LOCAL_USERS or len(self.tenants) == 1
         self._callers = {
             token.sha256: (_caller_of(one.principal), token)
             for one in found
             for token in one.tokens
+            if token.sha256 != ANONYMOUS or accepts_anonymous
         }
 
     def counters(self) -> dict[str, int]:
         """Return the status counters about callers without a token."""
-        is_exposed = len(self.tenants) > 1 and self._find(ANONYMOUS) is not None
-        counters = {DEFAULT_EXPOSED: 1} if is_exposed else {}
+        counters = {DEFAULT_EXPOSED: 1} if self._is_exposed() else {}
         if self._anonymous_ms is not None:
             counters[ANONYMOUS_AGE] = max(self._now_ms() - self._anonymous_ms, 0)
         return counters
+
+    def _is_exposed(self) -> bool:
+        return self.audience is not Audience.OWNER and is_exposed(self._credentials, self._now_ms())
 
     def expires_ms(self, digest: str, tenant: str, latest_ms: int) -> int:
         """Return when a tenant's or `HOST`'s token expires, at most `latest_ms`; 0 if revoked."""
@@ -140,6 +171,12 @@ class Authenticator:
                 if tenant not in self.tenants:
                     raise InvalidArgumentError(f"unknown tenant {shown(tenant)}", field="tenant")
                 found = Caller(tenant)
+        if found is None and token is None and self._is_exposed():
+            raise UnauthenticatedError(
+                "missing bearer token, which a node with several tenants and users requires; "
+                + CLOSE_DEFAULT_HINT,
+                field=_HEADER,
+            )
         if found is None:
             raise UnauthenticatedError(
                 "missing bearer token" if digest == ANONYMOUS else "invalid bearer token",

@@ -69,12 +69,15 @@ class DataProcessHandle:
 
     async def watch(self) -> None:
         """Wait until the process fails."""
+        switching = asyncio.ensure_future(self.driver.follow_arena())
         try:
             await self.driver.watch()
         except UnavailableError as error:
             status = await _wait_exit(self._process, 1.0)
             how = "" if status is None else f" with status {status}"
             raise UnavailableError(f"{error.message}{how}; stopping the node") from error
+        finally:
+            switching.cancel()
 
     async def stop(self) -> None:
         """Stop the process and wait for it to exit."""
@@ -182,7 +185,7 @@ def slot_runs(slots: SlotMap) -> tuple[tuple[int, int], ...]:
 def _spawn(
     port: socket.socket, arena: Arena, area_socket: socket.socket
 ) -> subprocess.Popen[bytes]:
-    descriptors = (port.fileno(), arena.file, area_socket.fileno())
+    descriptors = (port.fileno(), arena.file, arena.spare, area_socket.fileno())
     command = [sys.executable, "-m", "kvorum.node.data", *map(str, descriptors)]
     try:
         # Same process group, so that signals to the group reach the whole node.

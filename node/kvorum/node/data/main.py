@@ -42,11 +42,12 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 def main(arguments: Sequence[str]) -> int:
     """Serve until the IPC connection closes; return the exit status.
 
-    `arguments` are the descriptors of the IPC socket, the arena file and the descriptor socket.
+    `arguments` are the descriptors of the IPC socket, the arena's two files and the descriptor
+    socket.
     """
     _ignore_signals()
     _die_with_parent()
-    port, file, fd_socket = map(int, arguments)
+    port, file, spare, fd_socket = map(int, arguments)
     connection = socket.socket(fileno=port)
     try:
         identity, settings = _boot(connection)
@@ -59,7 +60,7 @@ def main(arguments: Sequence[str]) -> int:
     clock = Clock(time.time_ns, time.monotonic_ns)
     try:
         resident_bytes = settings.capacity_bytes + settings.read_buffer_bytes
-        arena = Arena(resident_bytes, file, lazy_bytes=settings.decode_buffer_bytes)
+        arena = Arena(resident_bytes, file, spare, lazy_bytes=settings.decode_buffer_bytes)
         process = DataProcess(settings, arena, clock, socket.socket(fileno=fd_socket))
         freeze_gc()
         arena.prefault()

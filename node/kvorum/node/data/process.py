@@ -19,12 +19,14 @@ from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import DeadlineError, InternalError, KvorumError
 from kvorum.core.status.disk_status import Unwritten
 from kvorum.core.status.reuse import HOST_GROWTH_MAX
+from kvorum.core.status.tenants import ARENA_WAITING
 from kvorum.node.bulk.requests.calls import CallRelay
 from kvorum.node.bulk.requests.strong_put import StrongPutForwarder
 from kvorum.node.bulk.role import Role, shards_of
 from kvorum.node.bulk.server import BulkServer, BulkServices
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
+from kvorum.node.data.arena_replacement import ArenaReplacement
 from kvorum.node.data.change_history import ChangeHistory, MemberProgress
 from kvorum.node.data.host.engine import HostEngine, LocationLog
 from kvorum.node.data.host.feed import DriveMigrationFeed, HeldChanges
@@ -80,6 +82,7 @@ from kvorum.node.ipc.host_messages import (
     WaitHeldChange,
 )
 from kvorum.node.ipc.messages import (
+    ArenaSwitched,
     EndWrites,
     FinishCold,
     FlushCold,
@@ -98,6 +101,7 @@ from kvorum.node.ipc.messages import (
     SetTuning,
     SyncDeletes,
     TakeSnapshot,
+    WaitArenaCopied,
     WritePayloads,
 )
 from kvorum.node.ipc.mirror_messages import ServedAtEdge, SetLease
@@ -132,6 +136,8 @@ SYNC_TIMEOUT_S: Final = 2.0
 """Timeout for making a delete durable."""
 _PIN_WRITE_S: Final = 300.0
 """Timeout for writing the blocks of a pin. The caller's deadline usually comes first."""
+_REPLACEMENT_WAIT_S: Final = 2.0
+"""How long a new tenant waits, so that a small arena takes its first store. Far below a lease."""
 _TOMBSTONES: Final = (ReplicateTombstone, PersistTombstone)
 _LOCAL_EFFECTS: Final = (DropCold, PersistTombstone, ReadAhead)
 
@@ -200,6 +206,7 @@ class DataProcess:
         )
         has_calls = settings.is_host or fd_socket is not None
         self._relay = CallRelay(fd_socket, self._forward) if has_calls else None
+        self._replacement = ArenaReplacement(self._driver, arena)
         self._bulk = self._bulk_server(arena) if settings.bulk else None
         self._peers = PeerReader(lambda: None if self._bulk is None else self._bulk.tls)
         self._puller = ReplicaPuller(
@@ -257,6 +264,7 @@ class DataProcess:
     async def _close(self) -> None:
         """Stop the components in reverse order."""
         self._peers.close()
+        await self._replacement.close()
         if self._bulk is not None:
             await self._bulk.close()
         await self._scrubber.close()
@@ -303,6 +311,8 @@ class DataProcess:
             SetSynced: lambda _: setattr(self._role, "informed", True),
             SetSlots: self._set_slots,
             SetTenants: self._set_tenants,
+            WaitArenaCopied: lambda _: self._replacement.wait_copied(),
+            ArenaSwitched: lambda _: self._replacement.finish(),
             SetTuning: self._set_tuning,
             SetBehind: lambda request: setattr(self._role, "behind_since_ms", request.since_ms),
             ApplyNamespace: self._apply_namespace,
@@ -381,10 +391,11 @@ class DataProcess:
         if self._disk_cache is not None:
             self._disk_cache.tune(tuning)
 
-    def _set_tenants(self, request: SetTenants) -> None:
+    def _set_tenants(self, request: SetTenants) -> Awaitable[None]:
         if self._bulk is not None:
             self._bulk.tenants = request.tenants
             self._bulk.check_tenants()
+        return self._replacement.wait(_REPLACEMENT_WAIT_S)
 
     def _forward(self, message: ForwardedPut | CallInput | int) -> None:
         if self._ipc is not None:  # the bulk plane starts before the IPC server
@@ -628,6 +639,8 @@ class DataProcess:
             "tuning_warm": int(self._tuning.warm),
             f"eviction_policy_{self._driver.engine.eviction}": 1,
         }
+        if self._replacement.is_waiting:
+            counts[ARENA_WAITING] = 1
         if self._bulk is not None:
             held = self._bulk.status().items()
             counts |= {f"bulk_{name}": count for name, count in held if isinstance(count, int)}
@@ -651,6 +664,7 @@ class DataProcess:
             on_element_type=self._warm_tier.set_element_type,
             forwarder=self._forwarder,
             relay=self._relay,
+            replace_arena=self._replacement.start,
         )
         return BulkServer(self._driver, arena, self._sessions, self._role, bulk, services)
 

@@ -89,8 +89,10 @@ from kvorum.node.engine.events.cluster import (
 )
 from kvorum.node.engine.events.load import (
     AddTally,
+    EvictTo,
     GetPinnedBytes,
     GetReuse,
+    LimitWriters,
     ListPopular,
     MakeRoom,
     SetEviction,
@@ -277,6 +279,10 @@ class Engine:
     def free_bytes(self) -> int:
         """Arena bytes that are not allocated."""
         return self._state.parts.allocator.free_bytes
+
+    def used_ranges(self) -> list[tuple[int, int]]:
+        """Return the (offset, bytes) of all memory in use, with the read buffers."""
+        return self._state.parts.allocator.used_ranges() + self._state.read_buffers.used_ranges()
 
     def has_room(self, size_bytes: int) -> bool:
         """Return whether so many contiguous bytes are free, so that a write need not evict."""
@@ -519,6 +525,8 @@ class Engine:
             SetEviction: self._eviction.set,
             ListPopular: self._warming.list_popular,
             MakeRoom: self._warming.make_room,
+            LimitWriters: self._limit_writers,
+            EvictTo: self._evict_to,
             ListUsage: self._list_usage,
             Tick: self._tick,
         }
@@ -532,6 +540,16 @@ class Engine:
         elif changed and (namespace := state.namespaces.find(event.record.id)) is not None:
             state.sweeper.recheck(namespace)
         return changed
+
+    def _limit_writers(self, event: LimitWriters) -> None:
+        self._state.reservations.writers = event.tenants
+
+    def _evict_to(self, event: EvictTo) -> int:
+        state = self._state
+        state.read_buffers.forget_idle()
+        buffered_bytes = state.read_buffers.used_bytes
+        state.reservations.evict_to(event.size_bytes - buffered_bytes, event.blocks_max)
+        return state.parts.allocator.used_bytes + buffered_bytes
 
     def _get_filter(self, event: GetFilter) -> FilterView:
         namespace = self._state.namespaces.get(event.namespace)

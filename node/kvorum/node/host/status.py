@@ -22,7 +22,7 @@ from kvorum.core.status.host_status import (
     slow_holder_counters,
     slow_holders,
 )
-from kvorum.core.status.tenants import ANONYMOUS_AGE
+from kvorum.core.status.tenants import ANONYMOUS_AGE, ARENA_WAITING
 from kvorum.node.control.reporting.catalog import SHARED_METRICS, Snapshot
 from kvorum.node.control.reporting.scrape import block_tokens_of, cold_disk_bytes, scrape
 from kvorum.node.control.reporting.status import namespace_status
@@ -44,7 +44,7 @@ _NAMESPACES_BYTES_MAX: Final = 8 << 10
 _USAGE_BYTES: Final = 67
 """The most that one namespace adds to a report, besides its name."""
 _NAMESPACES_MAX: Final = _NAMESPACES_BYTES_MAX // _USAGE_BYTES
-_REPORTED: Final = (*COUNTS, *SAVING_COUNTS, "single_pins", ANONYMOUS_AGE)
+_REPORTED: Final = (*COUNTS, *SAVING_COUNTS, "single_pins", ANONYMOUS_AGE, ARENA_WAITING)
 _metric: Final = partial(status_metric, "kvorum_host_")
 
 HOST_METRICS: Final[tuple[Metric[cluster_pb2.GetNodeStatusResponse], ...]] = (

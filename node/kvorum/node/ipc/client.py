@@ -42,12 +42,14 @@ from kvorum.node.ipc.host_messages import LONG_POLLS
 from kvorum.node.ipc.messages import (
     CODECS,
     NUMBERS,
+    ArenaSwitched,
     FlushCold,
     GetStatus,
     MessageKind,
     Ping,
     PromoteCold,
     TakeSnapshot,
+    WaitArenaCopied,
     WritePayloads,
     build_codecs,
     reply_codec,
@@ -79,6 +81,7 @@ _UNTIMED: Final = (
     *LONG_POLLS,
     *(BeginCatchUp, FlushCold, PromoteCold, WritePayloads),
     *(FindSavedPins, Pin),
+    *(ArenaSwitched, WaitArenaCopied),
 )
 """Requests that take as long as a disk or a sender needs. Only their callers limit that."""
 
@@ -322,6 +325,18 @@ class RemoteDriver(asyncio.Protocol):
             if not await periodic.wait(self._wake_watcher, TICK_S):
                 self._on_tick()
         raise UnavailableError(ENDED)
+
+    async def follow_arena(self) -> None:
+        """Switch to the arena's spare file when the data process does, if it ever does."""
+        try:
+            await self.apply(WaitArenaCopied())
+            await asyncio.to_thread(self._arena.switch_to_spare)
+            if await self.apply(ArenaSwitched()):
+                self._arena.prefault()
+        except (KvorumError, OSError):
+            if self._transport is not None and not self._transport.is_closing():
+                _LOG.exception("cannot switch to the new arena")
+                self._transport.abort()  # it would never take a write again
 
     def _on_tick(self) -> None:
         if self._last_message_tick < self._tick:

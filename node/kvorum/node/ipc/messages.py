@@ -206,6 +206,16 @@ class SetTenants(Event[None]):
 
 
 @dataclass(frozen=True, slots=True)
+class WaitArenaCopied(Event[None]):
+    """Wait until the arena's spare file has all blocks. Writes then wait for `ArenaSwitched`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ArenaSwitched(Event[bool]):
+    """The control process has mapped the spare file. Returns whether it may prefault that."""
+
+
+@dataclass(frozen=True, slots=True)
 class SetTuning(Event[None]):
     """Apply the autoscaler's tuning."""
 
@@ -274,6 +284,8 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     change_messages.BeginRestore,
     SetSlots,
     SetTenants,
+    WaitArenaCopied,
+    ArenaSwitched,
     SetTuning,
     ForwardedPutResult,
     CallOutput,

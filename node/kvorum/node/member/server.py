@@ -16,6 +16,7 @@ from kvorum.core.config.zone_prices import PRICES_POLICY
 from kvorum.core.errors import KvorumError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
+from kvorum.node.control.auth import Audience
 from kvorum.node.control.blocks.bulk_sessions import BulkService
 from kvorum.node.control.certificates import NodeCertificates
 from kvorum.node.control.cluster.channels import PeerChannels
@@ -161,8 +162,9 @@ class Node:
             config.capacity_bytes + config.read_buffer_bytes, lazy_bytes=config.decode_buffer_bytes
         )
         self._driver = RemoteDriver(self._arena, clock)
+        audience = Audience.of(tls=config.tls, allow_users=config.allow_users)
         self._reconfigurer = Reconfigurer(
-            self._map_store, self._membership, self._channels, self._driver, self.stop
+            self._map_store, self._membership, self._channels, self._driver, self.stop, audience
         )
         self._served_slots = self._reconfigurer.served_slots
         self._authenticator = self._reconfigurer.authenticator

@@ -18,7 +18,7 @@ from kvorum.core.config.setting_scopes import changed_settings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
-from kvorum.node.control.auth import Authenticator
+from kvorum.node.control.auth import Audience, Authenticator
 from kvorum.node.control.blocks.bulk_calls import BulkCalls
 from kvorum.node.control.blocks.bulk_sessions import BulkService
 from kvorum.node.control.blocks.eventual import CacheReads
@@ -114,7 +114,8 @@ class NonVotingNode(abc.ABC):
             NodeCertificates(config, self._own_map, edge=True) if config.tls else None
         )
         identity = NodeIdentity(own, incarnation, cluster.digest())
-        authenticator = Authenticator(cluster, clock.unix_ms)
+        audience = Audience.of(tls=config.tls, allow_users=config.allow_users)
+        authenticator = Authenticator(cluster, clock.unix_ms, audience)
         authenticator.update(state.credentials)
         if authenticator.is_peer_token(token):
             authenticator.own_peer_token = token

@@ -6,7 +6,8 @@ so it runs on several threads while the node already serves. Where the kernel ca
 huge, which takes less time and makes `sendfile` and copies faster.
 
 It is a memfd. The node's two processes map it for writing and local clients map it for reading;
-`seal` enforces the latter.
+`seal` enforces the latter. Both processes also have a *spare* file, which takes no memory unless it
+replaces the first; see `kvorum.node.data.arena_replacement`.
 """
 
 from __future__ import annotations
@@ -14,16 +15,18 @@ from __future__ import annotations
 import mmap
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Self
 
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.system import cgroups, memfd
-from kvorum.system.huge_pages import advise, collapse, map_aligned
+from kvorum.system.huge_pages import advise, collapse, copy_bytes, map_aligned, remap
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 
 _PAGE: Final = mmap.PAGESIZE
-_PREFAULT_THREADS_MAX: Final = 16
+_THREADS_MAX: Final = 16
+_COPY_STEP_BYTES: Final = 32 << 20
 _PREFAULT_STEP_BYTES: Final = 8 << 20
 """Small, because the process cannot map or unmap other memory during a step."""
 _MADV_POPULATE_READ: Final = 22
@@ -38,13 +41,21 @@ class Arena:
         capacity: size in bytes; the kernel rounds it up to whole pages.
         file: memfd of an existing arena of this capacity, or None to create one. The arena takes
             ownership of the descriptor.
+        spare: likewise, the spare file.
         lazy_bytes: further bytes, which `prefault` leaves to be allocated on first use.
 
     Raises:
         InvalidArgumentError: the machine has too little memory, or `file` has the wrong size.
     """
 
-    def __init__(self, capacity: int, file: int | None = None, *, lazy_bytes: int = 0) -> None:
+    def __init__(
+        self,
+        capacity: int,
+        file: int | None = None,
+        spare: int | None = None,
+        *,
+        lazy_bytes: int = 0,
+    ) -> None:
         physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         if not 0 < capacity <= physical:
             raise InvalidArgumentError(
@@ -58,7 +69,9 @@ class Arena:
         self._file: int | None = file
         self._mapping: memoryview | None = _map(self.capacity, file)
         self._bytes: memoryview | None = self._mapping[ARENA_HEAD_BYTES:]
+        self._spare: int | None = _memory_file(self.capacity) if spare is None else spare
         self._prefaulters: list[threading.Thread] = []
+        self._files_lock = threading.Lock()  # keeps both files open during a copy or a switch
 
     @classmethod
     def attach(cls, file: int, capacity: int) -> Self:
@@ -71,6 +84,13 @@ class Arena:
         if self._file is None:
             raise ValueError("the arena is closed")
         return self._file
+
+    @property
+    def spare(self) -> int:
+        """The spare memfd."""
+        if self._spare is None:
+            raise ValueError("the arena is closed, or has been replaced")
+        return self._spare
 
     def view(self, offset: int, size: int) -> memoryview:
         """Return a writable zero-copy view of `size` bytes at `offset`."""
@@ -86,7 +106,7 @@ class Arena:
         """Start making all pages resident in this process. Their contents do not change."""
         # The threads share this iterator, so each step is taken once.
         starts = iter(range(0, self._prefault_end, _PREFAULT_STEP_BYTES))
-        for _ in range(min(cgroups.spare_cpus() or 1, _PREFAULT_THREADS_MAX)):
+        for _ in range(_thread_count()):
             thread = threading.Thread(
                 target=self._prefault_steps, args=(starts,), name="prefault", daemon=True
             )
@@ -123,14 +143,74 @@ class Arena:
             return False
         return True
 
+    def copy_to_spare(
+        self, ranges: Iterable[tuple[int, int]], has_memory: Callable[[], bool]
+    ) -> None:
+        """Copy ranges, as (offset, size), to the spare file. Nothing may write to them meanwhile.
+
+        Raises:
+            MemoryError: `has_memory` returned False. The spare file is empty again.
+            OSError: it cannot be mapped.
+        """
+        file_bytes = ARENA_HEAD_BYTES + self.capacity
+        with self._files_lock:
+            spare = map_aligned(self.spare, file_bytes, writable=True)[ARENA_HEAD_BYTES:]
+
+            def copy(batch: list[tuple[int, int]]) -> bool:
+                source = self._bytes
+                if source is None or not has_memory():
+                    return False
+                for start, end in batch:
+                    copy_bytes(spare[start:end], source[start:end])
+                return True
+
+            with ThreadPoolExecutor(_thread_count(), "arena-copy") as threads:
+                is_complete = all(threads.map(copy, _batches(ranges)))
+            if not is_complete:
+                os.ftruncate(self.spare, 0)
+                os.ftruncate(self.spare, file_bytes)
+                raise MemoryError("the free memory ran out during the copy")
+
+    def switch_to_spare(self) -> None:
+        """Make all views and `file` refer to the spare file. It blocks; reads may continue."""
+        for thread in self._prefaulters:
+            thread.join()
+        with self._files_lock:
+            if self._mapping is None:
+                return
+            remap(self._mapping, self.spare)
+            os.dup2(self.spare, self.file, inheritable=False)  # `sendfile` keeps the number
+            os.close(self.spare)
+            self._spare = None
+
     def close(self) -> None:
         """Release the memory once the last view is dropped. Later calls of `view` fail."""
         self._mapping = self._bytes = None
         for thread in self._prefaulters:
             thread.join()
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
+        with self._files_lock:
+            for file in (self._file, self._spare):
+                if file is not None:
+                    os.close(file)
+            self._file = self._spare = None
+
+
+def _thread_count() -> int:
+    return min(cgroups.spare_cpus() or 1, _THREADS_MAX)
+
+
+def _batches(ranges: Iterable[tuple[int, int]]) -> Iterator[list[tuple[int, int]]]:
+    """Yield the (start, end) of all bytes, in groups of about `_COPY_STEP_BYTES`."""
+    batch, batch_bytes = list[tuple[int, int]](), 0
+    for offset, size in ranges:
+        for start in range(offset, offset + size, _COPY_STEP_BYTES):
+            end = min(start + _COPY_STEP_BYTES, offset + size)
+            batch.append((start, end))
+            batch_bytes += end - start + _PAGE
+            if batch_bytes >= _COPY_STEP_BYTES:
+                yield batch
+                batch, batch_bytes = [], 0
+    yield batch
 
 
 def _memory_file(capacity: int) -> int:

@@ -71,6 +71,7 @@ def test_nothing_is_overwritten() -> None:
         "--zones 0",
         "--zones 17",
         "--tenant ../x",
+        "--tenant admin",
         "--host h:1",
         "--member n,a,x,h:1",
         "--member n,a,0,h:1 --shards 2",
@@ -82,7 +83,7 @@ def test_bad_input_writes_nothing(flags) -> None:
 
 
 def test_a_client_certificate_has_no_member_name(capsys) -> None:
-    kvorum("init c")
+    kvorum("init c --tenant alpha")
     capsys.readouterr()
     assert kvorum("certs issue c --client kvorum-a-0 --json") == 0
     (issued,) = json.loads(capsys.readouterr().out)["certificates"]

@@ -25,6 +25,7 @@ from kvorum.node.bulk.role import Role, shards_of
 from kvorum.node.bulk.server import BulkServer, BulkServices, Endpoints
 from kvorum.node.bulk.sessions import Sessions
 from kvorum.node.bulk.settings import BulkSettings
+from kvorum.node.data.arena_replacement import ArenaReplacement
 from kvorum.wire.frames.errors import parse_error
 from kvorum.wire.frames.header import (
     DESCRIBE,
@@ -229,6 +230,7 @@ class Rig:
     role: Role
     server: BulkServer
     endpoints: Endpoints
+    replacement: ArenaReplacement
     clients: list[Client] = field(default_factory=list)
 
     async def call(self, work: Callable[..., ResultT], *args: Any, **named: Any) -> ResultT:
@@ -294,6 +296,7 @@ async def running(
     sessions.open(hashlib.sha256(TOKEN).digest(), SPACE.tenant, made.driver.clock.now_ms() + 60_000)
     owners = shards_of([0] * limits.SLOTS)
     role = Role("rig-a-0", "a", 0, 7, DIGEST, owners)
+    replacement = ArenaReplacement(made.driver, made.arena)
     tier = promote and OnDemandTier(promote)
     services = BulkServices(
         cold_tier=tier,
@@ -301,9 +304,10 @@ async def running(
         on_element_type=lambda *_: None,
         forwarder=forwarder,
         relay=None,
+        replace_arena=replacement.start,
     )
     server = BulkServer(made.driver, made.arena, sessions, role, BulkSettings(**settings), services)
-    rig = Rig(made, sessions, role, server, await server.start())
+    rig = Rig(made, sessions, role, server, await server.start(), replacement)
     try:
         yield rig
         for client in rig.clients:
@@ -312,6 +316,7 @@ async def running(
     finally:
         for client in rig.clients:
             client.close()
+        await replacement.close()
         await server.close()
 
 

@@ -8,8 +8,10 @@ from dataclasses import replace
 import pytest
 
 from kvorum.core.errors import InvalidArgumentError, PermissionDeniedError, UnauthenticatedError
-from kvorum.node.control.auth import Authenticator, Caller, credentials
+from kvorum.core.status.tenants import ANONYMOUS_AGE, DEFAULT_EXPOSED
+from kvorum.node.control.auth import Audience, Authenticator, Caller, credentials
 from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.credentials import Credential, Token
 from kvorum.placement.tenancy import Tenant
 
 PEER, ADMIN, TENANT = "peer-token-" * 3, "admin-token-" * 3, "tenant-token-" * 3
@@ -98,3 +100,32 @@ def test_only_the_admin_token_acts_as_a_tenant() -> None:
     for principal in ("other", "", "(peer)"):
         with pytest.raises(InvalidArgumentError, match="unknown tenant"):
             auth.caller(credentials(f"{principal}@{ADMIN}"))
+
+
+def with_second_tenant(**settings) -> Authenticator:
+    auth = Authenticator(OPEN, audience=Audience.of(**settings))
+    assert auth.tenant(None) == "default"
+    auth.update([Credential("red", (Token("1" * 64),))])
+    return auth
+
+
+def test_admitted_users_cannot_leave_out_the_token_among_several_tenants() -> None:
+    with pytest.raises(UnauthenticatedError, match="tenant rotate default"):
+        with_second_tenant(tls=False, allow_users="guest").caller(None)
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_an_open_default_keeps_serving_and_is_reported_with_tls(tls: bool) -> None:
+    auth = with_second_tenant(tls=tls, allow_users="")
+    assert auth.tenant(None) == "default"
+    assert (DEFAULT_EXPOSED in auth.counters()) is tls
+
+
+def test_the_last_call_without_a_token_is_reported() -> None:
+    now_ms = 100
+    auth = Authenticator(OPEN, lambda: now_ms)
+    assert auth.counters() == {}
+    auth.caller(None)
+    now_ms = 130
+    auth.caller(credentials(ADMIN))
+    assert auth.counters() == {ANONYMOUS_AGE: 30}

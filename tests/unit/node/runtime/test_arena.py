@@ -109,7 +109,7 @@ def test_prefault_stops_asking_for_huge_pages_that_it_does_not_get(monkeypatch) 
     attempts = []
     monkeypatch.setattr(arena_module, "collapse", attempts.append)
     monkeypatch.setattr(arena_module, "_PREFAULT_STEP_BYTES", PAGE)
-    monkeypatch.setattr(arena_module, "_PREFAULT_THREADS_MAX", 1)
+    monkeypatch.setattr(arena_module, "_THREADS_MAX", 1)
     before = arena_mappings()
     arena = Arena(64 * PAGE)
     [mine] = arena_mappings() - before

@@ -1,6 +1,7 @@
 """Each bundle has the secrets of its role and no others, and clients take one from a variable."""
 
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,9 @@ from kvorum.client.config import environment
 from kvorum.core.config.bundle import Bundle
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.placement.cluster_file import ClusterFile
+from kvorum.placement.credentials import token_digest
+from kvorum.tools.errors import UsageError
+from kvorum.tools.install.bundles import Bundles, find_directory
 from kvorum.wire.options import call_metadata
 
 HOSTS = "--gpu-host gpu-1.example.com,GPU-2.example.com. --gpu-host 10.0.0.3,gpu-1.example.org"
@@ -159,3 +163,42 @@ def test_an_expired_bundle_fails_a_command_but_not_an_engine(monkeypatch, capsys
     assert "expired" in capsys.readouterr().err
     assert environment.complete(None, None, None)[2] is not None
     assert "expired" in caplog.text
+
+
+def drop_tenants():
+    """Make the cluster file that of a release whose first tenant had no token."""
+    file = ClusterFile.parse(text("cluster.toml"))
+    Path("c/cluster.toml").write_text(replace(file, tenants=()).render())
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_the_first_teams_bundles_keep_its_token_and_no_other_gets_it(is_upgraded):
+    assert kvorum("init c --zones 1 --gpu-host gpu") == 0
+    (tenant,) = ClusterFile.parse(text("cluster.toml")).tenants
+    assert tenant.token_sha256 == token_digest(text("tenants/default.token"))
+    if is_upgraded:
+        drop_tenants()
+    assert kvorum("certs issue c --client beta") == 2
+    assert not list(Path("c/clients").glob("beta.*"))
+    Path("c/tenants/beta.token").write_text("the-token-of-beta\n")
+    assert [kvorum("certs issue c --client beta") for _ in range(2)] == [0, 0]
+    assert kvorum("certs renew c") == 0
+    for name in ("bundles/gpu", "clients/admin", "clients/default"):
+        assert read(name).client.token == text("tenants/default.token")
+    assert read("clients/beta").client.token == text("tenants/beta.token")
+    assert kvorum("init recovered --recover-from c") == 0
+    assert ClusterFile.parse(Path("recovered/cluster.toml").read_text()).tenants == (tenant,)
+
+
+def test_a_tenant_cannot_take_the_bundle_of_the_operator_or_of_a_host():
+    assert kvorum("init c --zones 1 --gpu-host gpu") == 0
+    for name in ("admin", "gpu"):
+        with pytest.raises(UsageError, match="belongs to"):
+            Bundles(Path("c")).check_tenant(name)
+
+
+def test_only_the_directory_of_the_operators_own_cluster_is_updated():
+    assert kvorum("init c --zones 1") == 0
+    for name in ("ca.pem", "clients/admin.bundle", "tenants/new.token"):
+        assert find_directory([Path("c", name)], text("admin.token")) == Path("c").absolute()
+    assert find_directory([Path("c/ca.pem")], "the-token-of-another-cluster") is None

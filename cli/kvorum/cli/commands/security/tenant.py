@@ -38,6 +38,9 @@ _SECOND_TENANT: Final = """\
 With a second tenant, nodes stop sharing their memory, unless share_arena_across_tenants is set:
 local engines keep running, and read through the slower socket. A node that has shared its memory
 first moves its blocks. Meanwhile it takes no stores, and evicts what it has no memory to copy."""
+_OWNER_ONLY: Final = """\
+Your own programs still act as the tenant default without a token. Once you admit other users,
+they need one: see `kvorum tenant rotate default`."""
 _NO_QUOTA: Final = """\
 {name} has no quota, so it can evict other tenants' blocks: see `kvorum quota set`."""
 
@@ -109,7 +112,7 @@ def add(  # click gives each flag as an argument
     directory = cluster_directory(connection, outputs)
     if directory is not None:
         open_bundles(directory).check_tenant(name)
-    others = [one.principal for one in run_admin(connection, _tenants)]
+    others = run_admin(connection, _tenants)
     issue(
         name,
         lambda admin, token: admin.credentials.add_tenant(name, token),
@@ -120,6 +123,8 @@ def add(  # click gives each flag as an argument
     )
     if directory is None and connection.tls_ca is not None:
         click.echo(_NO_BUNDLE.format(name=name), err=True)
+    if any(one.is_open for one in others):
+        click.echo(_OWNER_ONLY, err=True)
     if len(others) == 1:
         click.echo(_SECOND_TENANT, err=True)
     if quota_bytes:

@@ -29,11 +29,12 @@ from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.errors import ExitCode
 from kvorum.tools.health import (
     Health,
+    arena_problems,
     consensus_groups,
-    health,
     idle_shards,
     problems,
     state_of,
+    worst,
 )
 from kvorum.tools.text import Table, format_count, format_size, format_uptime
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
@@ -88,10 +89,14 @@ def report(
     total["lookup_hits"] += host_total["local_hit_blocks"] + host_total["remote_hit_blocks"]
     total["lookup_misses"] += host_total["missed_blocks"]
     total["hit_ratio"] = ratio(total["lookup_hits"], total["lookup_misses"])
+    counters = {node.info.name: node.counters for node in ordered}
+    counters |= {host.name: host.counters for host in hosts if not host.problem}
+    counters |= {edge.name: edge.status.counters for edge in edges}
+    found = [*problems(ordered, idle), *arena_problems(counters)]
     return {
         "cluster": topology.cluster,
-        "health": health(nodes, idle).value,
-        "problems": [text for _, text in problems(ordered, idle)],
+        "health": worst(found).value,
+        "problems": [text for _, text in found],
         "supplied": supply_status([*(node.counters for node in nodes), host_total]),
         "compression": compression_status(
             [

@@ -96,6 +96,7 @@ class ServerConnection:
         self._context = context
         self._socket = stream.socket
         self._on_close = on_close
+        self.copies = copies
         is_unix = self._socket.family == socket.AF_UNIX
         calls = None if relay is None else ConnectionCalls(context, relay, self._push)
         self._handler = RequestHandler(context, forwarder, calls, shares=is_unix and not copies)

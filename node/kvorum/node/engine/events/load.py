@@ -57,3 +57,21 @@ class MakeRoom(Event[int]):
 
     namespace: NamespaceId
     key: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class LimitWriters(Event[None]):
+    """Give arena memory only to these tenants, for any purpose; None for all."""
+
+    tenants: frozenset[str] | None
+
+
+@dataclass(frozen=True, slots=True)
+class EvictTo(Event[int]):
+    """Evict up to `blocks_max` blocks while more than `size_bytes` of memory are in use.
+
+    That includes the read buffers. Returns what is in use afterwards.
+    """
+
+    size_bytes: int
+    blocks_max: int

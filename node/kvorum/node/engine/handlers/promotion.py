@@ -150,6 +150,8 @@ class PromotionHandler:
 
     def _take_buffer(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> bool:
         buffers = self._buffers
+        if not self._reservations.may_write(grant.namespace):
+            return False
         # Half of the buffers are left to the reads that a caller is waiting for.
         if not event.is_ahead or buffers.used_bytes + sum(part_bytes) <= buffers.size_bytes // 2:
             grant.buffer = buffers.reserve(self._reads.buffer_name(grant.row), part_bytes)

@@ -349,6 +349,17 @@ class Allocator:
             self.free(target)
         self.copy(source, self.offset(run), size * GRANULE_BYTES)
 
+    def used_ranges(self) -> list[tuple[int, int]]:
+        """Return the (offset, bytes) of the allocated memory between the holes."""
+        runs = self.runs
+        holes = sorted((runs.start[hole], runs.size[hole]) for hole in self.holes())
+        ranges, start = [], 0
+        for hole_start, hole_size in (*holes, (self.capacity_bytes // GRANULE_BYTES, 0)):
+            if hole_start > start:
+                ranges.append((start * GRANULE_BYTES, (hole_start - start) * GRANULE_BYTES))
+            start = hole_start + hole_size
+        return ranges
+
     def extents(self) -> Iterator[tuple[int, int, bool]]:
         """Yield (offset, bytes, whether it is free) of every run, in order of offset."""
         runs, run = self.runs, self._lowest

@@ -43,6 +43,7 @@ _EVICT_AHEAD_FACTOR: Final = 16
 _COPY_FACTOR: Final = 4
 # Holes of up to 1/32 of the arena are tolerated, because parts that fit one need no copying.
 _SLACK_SHIFT: Final = 5
+_REPLACEMENT_RETRY_S: Final = 0.1
 
 
 def copied_first(
@@ -80,6 +81,7 @@ class Reservations:
     Attributes:
         staged_bytes: arena bytes of writes that are not visible yet.
         index_bytes: index memory of those writes.
+        writers: see `LimitWriters`.
     """
 
     def __init__(
@@ -105,6 +107,11 @@ class Reservations:
         self.quotas = Quotas(context.namespaces, settings.capacity_bytes)
         self.staged_bytes = 0
         self.index_bytes = 0
+        self.writers: frozenset[str] | None = None
+
+    def may_write(self, namespace: Namespace) -> bool:
+        """Return whether a namespace's bytes may enter the arena's memory now."""
+        return self.writers is None or namespace.record.id.tenant in self.writers
 
     @property
     def index_bytes_total(self) -> int:
@@ -150,6 +157,14 @@ class Reservations:
 
         `stored_bytes` is the size of a part that will be compressed.
         """
+        if not self.may_write(namespace):
+            self._counters.refused_overloaded += 1
+            raise OverloadedError(
+                "the node is replacing its arena, which clients of one tenant have mapped",
+                field="engine.capacity_bytes",
+                hint="retry; if this lasts, see `kvorum status`",
+                retry_after_s=_REPLACEMENT_RETRY_S,
+            )
         _, size_bytes, _, index_cost = self._parts.shapes[frame_sizes]
         need = granule_bytes(stored_bytes or size_bytes)
         self._check_staged(need)
@@ -195,6 +210,8 @@ class Reservations:
         _, _, sizes, costs = zip(*self._parts.shapes.of_many(frames), strict=True)
         need, index_cost = sum(sizes) * GRANULE_BYTES, sum(costs)
         if self.staged_bytes + need > self._settings.staged_bytes_max:
+            return None
+        if not self.may_write(namespace):
             return None
         for quota in self.quotas.of(namespace):
             if not quota.has_room(need):
@@ -279,6 +296,19 @@ class Reservations:
                 if freed >= enough_bytes or is_ready():
                     break
         return freed
+
+    def evict_to(self, size_bytes: int, blocks_max: int) -> None:
+        """Evict up to `blocks_max` blocks while more than `size_bytes` are allocated."""
+        allocator = self._allocator
+        if allocator.used_bytes <= size_bytes or self._sweeper.reclaim(_RECLAIM_STEP):
+            return
+        before = allocator.used_bytes
+        for victim in islice(self._victims(None), blocks_max):
+            self._store.evict(victim)
+            if allocator.used_bytes <= size_bytes:
+                break
+        if allocator.used_bytes == before:
+            self._evictor.spill(before - size_bytes)
 
     def unstage_many(self, namespace: Namespace, runs: Sequence[int]) -> None:
         """`unstage` for many runs."""

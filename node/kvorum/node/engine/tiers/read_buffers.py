@@ -110,6 +110,16 @@ class ReadBuffers:
             del self._idle[buffer]
             self._free(buffer)
 
+    def forget_idle(self) -> None:
+        """Free all buffers that have no user."""
+        for buffer in list(self._idle):
+            self.forget(buffer)
+
+    def used_ranges(self) -> list[tuple[int, int]]:
+        """Return the (offset, bytes) of all buffers, from the beginning of the arena."""
+        ranges = [] if self._allocator is None else self._allocator.used_ranges()
+        return [(self._offset + offset, size) for offset, size in ranges]
+
     def _free(self, buffer: Buffer) -> None:
         if self._allocator is not None:
             self._allocator.free(buffer.run)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvorum.core.errors import KvorumError
-from kvorum.node.control.auth import Authenticator
+from kvorum.node.control.auth import Audience, Authenticator
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.cluster.slot_map import ClusterMapStore, ServedSlots
 from kvorum.node.control.data_launcher import slot_runs
@@ -34,9 +34,10 @@ class Reconfigurer:
         channels: PeerChannels,
         driver: EngineClient,
         stop: Callable[[], None],
+        audience: Audience,
     ) -> None:
         self.served_slots = ServedSlots(store.member.shard, store.map, self._on_slots)
-        self.authenticator = Authenticator(store.state.bootstrap, driver.clock.unix_ms)
+        self.authenticator = Authenticator(store.state.bootstrap, driver.clock.unix_ms, audience)
         self.authenticator.update(store.state.credentials)
         self.on_tokens_changed: list[Callable[[], Awaitable[None]]] = []
         self.failure: KvorumError | None = None

@@ -20,6 +20,7 @@ from kvorum.client import (
 from kvorum.client.admin.hosts import HostInfo
 from kvorum.core.errors import UnauthenticatedError, UnavailableError
 from kvorum.core.status.host_status import NO_RESPONSE
+from kvorum.core.status.tenants import ARENA_WAITING, DEFAULT_EXPOSED
 from kvorum.tools.health import Health, health
 from kvorum.tools.text import Table, format_size, format_uptime
 
@@ -119,6 +120,7 @@ def test_json_report_sums_over_nodes_zones_and_namespaces() -> None:
         {
             "name": "files",
             "host_blocks": 0,
+            "disk_bytes": 0,
             "blocks": 40,
             "used_bytes": GIB,
             "lookup_hits": 12,
@@ -318,3 +320,27 @@ def test_the_table_shows_the_protocol_level_only_while_it_is_behind(level, other
     assert value["protocol_level"] == level
     assert [one["protocol_level_max"] for one in value["nodes"]] == [1, other_max, None]
     assert ("protocol level" in plain(value)) == (level == 0)
+
+
+def test_an_operator_sees_every_tenant_with_its_drives():
+    of_hosts = {"used_bytes": 10, "disk_bytes": 100}
+    uses = (NamespaceUse("red/kv", 1, 2, 0, 0, hosts=of_hosts, disk_bytes=3),)
+    nodes = [node(zone, 0, namespaces=uses, tenant_quotas={"red": 0, "new": 7}) for zone in "ab"]
+    value = report(topology(nodes), nodes)
+    shown = [
+        (x["name"], x["quota_bytes"], x["used_bytes"], x["disk_bytes"]) for x in value["tenants"]
+    ]
+    assert shown == [("new", 7, 0, 0), ("red", 0, 14, 106)]
+    assert "red/kv" in plain(value)
+    alone = [replace(one, tenant_quotas={"red": 0}) for one in nodes]
+    assert report(topology(alone), alone)["namespaces"][0]["name"] == "kv"
+
+
+@pytest.mark.parametrize(
+    ("counter", "remedy"), [(DEFAULT_EXPOSED, "tenant rotate default"), (ARENA_WAITING, "restart")]
+)
+def test_tenants_that_are_not_isolated_or_not_served_degrade_the_health(counter, remedy):
+    nodes = [node("a", 0, counters={counter: 1})]
+    value = report(topology(nodes), nodes)
+    assert value["health"] == "degraded"
+    assert remedy in value["problems"][0]
