@@ -14,6 +14,7 @@ from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
 from kvorum.client.prompts.chat.marks import team_salt
 from kvorum.client.prompts.chat.responses import CachedCall
+from kvorum.client.prompts.conversations import _Branch
 from tests.compat.stored_0_2 import (
     CENTURY_S,
     IMAGE,
@@ -138,7 +139,8 @@ def write_user_data(cluster):
         assert client.store(TOKENS, KV).stored == 2
         pins = prompts.PinnedPrefixes(store, client)
         index = prompts.ConversationIndex(pins, ttl_s=CENTURY_S)
-        index.record_keys(USER, "chat", pins.chains.keys(TOKENS, None), 1, tokens=40)
+        keys = pins.chains.keys(TOKENS, None)
+        index._add(USER, _Branch("chat", keys, 1, time.time(), tokens=40))
         _tool(store, TOOL_RESULT)(USER)
         images = prompts.ImageFeatures(store, "encoder", levels=LEVELS)
         assert all(images.put(IMAGE, "private", level, user=USER) for level in LEVELS)

@@ -57,6 +57,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "kvorum.cli.commands.admin.namespace",
         "List, change, invalidate and delete namespaces",
     ),
+    "erase": ("kvorum.cli.commands.data.erase", "Delete the data of a user or a cache salt"),
     "quota": ("kvorum.cli.commands.admin.quota", "Show and set tenant quotas"),
     "prices": (
         "kvorum.cli.commands.admin.prices",
@@ -97,7 +98,7 @@ _SECTIONS: Final = {
     "Set up a cluster": "init install uninstall certs node host edge tenant token",
     "Inspect": "status health selftest explain usage",
     "Read and write data": "put get lookup named",
-    "Administer": "namespace quota prices shards edges drain readmit backup restore",
+    "Administer": "namespace erase quota prices shards edges drain readmit backup restore",
     "Scale": "autoscale controller",
     "Test": "bench chaos check",
 }

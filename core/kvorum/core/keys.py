@@ -136,10 +136,14 @@ class OpaqueKeys:
 
 @dataclass(frozen=True, slots=True)
 class KnownKeys:
-    """A prompt whose block keys were computed earlier."""
+    """A prompt whose block keys were computed earlier.
+
+    With `slots`, one for each key, they are any blocks, which can be described or deleted.
+    """
 
     keys: tuple[bytes, ...]
     block_tokens: int
+    slots: tuple[int, ...] = ()
 
     @property
     def size(self) -> int:

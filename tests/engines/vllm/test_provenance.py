@@ -182,14 +182,13 @@ def test_a_user_is_deleted_with_the_blocks_of_both_adapters(cluster, tmp_path):
     model, prompt = save_family(tmp_path / "model", "llama", seed=85), tokens(300, "user")
     paths = [save_adapter(tmp_path / str(seed), seed) for seed in range(2)]
     lora, user = new_request(paths[0]), {"kv_transfer_params": {"kvorum": {"user": "swapped"}}}
-    with start(model, cluster, {"request_params": True}, enable_lora=True) as engine:
+    with start(model, cluster, enable_lora=True) as engine:
         submit(engine, prompt, lora, extra_args=user)
         engine.step_until(lambda: engine.core.scheduler.running)
         swap(engine, lora, paths[1])
         assert engine.llm.reset_prefix_cache(reset_running_requests=True)
         engine.settle()
         assert [shared(engine, prompt, path) for path in paths] == [HIT, HIT]
-        engine.scheduler.actions.filing.close()  # which waits for its queue
         with prompts.PromptStore(cluster.endpoints, timeout_s=20) as store:
             assert prompts.delete_user(store, "swapped")
         assert [shared(engine, prompt, path) for path in paths] == [0, 0]

@@ -12,6 +12,8 @@ from vllm.lora.request import LoRARequest
 
 from kvorum.client import prompts
 from kvorum.client.engines.shared import request_pins
+from kvorum.client.lowlevel import access
+from kvorum.core.keys import KnownKeys
 from tests.engines.vllm.engine import metric, sampling, start
 from tests.engines.vllm.models import FAMILIES, save_adapter, save_family, tokens
 from tests.engines.vllm.test_models import audio, listener
@@ -75,7 +77,8 @@ class TestFamilies:
         )
         saved = engine.scheduler.finder.block_keys().saved(first, extras)
         others = [key for key in saved if key not in keys]
-        assert engine.pins.chains.delete(keys + others, len(keys), set()) > 0
+        known = KnownKeys((*keys, *others), engine.pins.chains.block_tokens)
+        assert engine.client.run(access.delete(engine.client, known, len(keys))) > 0
         assert engine.generate(system + tokens(500, "second"), **salt).cached_tokens == 512
         send(engine, first, {"pin_tokens": 600, "name": "system", "ttl_s": 0.01}, **salt)
         eventually(lambda: not engine.pins.read(), "the expiry")
@@ -93,10 +96,10 @@ class TestFamilies:
     def test_a_deleted_users_blocks_and_pins_are_gone(self, engine):
         chats = {user: tokens(300, "shared") + tokens(300, user) for user in ("ann", "bob")}
         send(engine, chats["ann"], {"user": "ann", "conversation": 1, "ttl_s": 600})
-        send(engine, chats["bob"], {"user": "bob"})
+        send(engine, chats["bob"], {"user": "bob", "conversation": "b"})
         index = prompts.ConversationIndex(engine.pins)
         listed = [eventually(lambda x=user: index.conversations(x), "filing") for user in chats]
-        assert [(one.id, one.tokens) for (one,) in listed] == [("1", 606), ("default", 606)]
+        assert [(one.id, one.tokens) for (one,) in listed] == [("1", 606), ("b", 606)]
         pinned_keys(engine)
         assert prompts.delete_user(engine.store, "ann") > 0
         assert engine.pins.read() == {}
@@ -127,7 +130,7 @@ class TestFamilies:
         assert names == {"gen_ai.request.id", "kvorum.hit_tokens", "kvorum.bytes", "kvorum.ok"}
 
 
-def test_only_save_is_honoured_by_default(cluster, tmp_path):
+def test_pins_are_ignored_by_default(cluster, tmp_path):
     with start(save_family(tmp_path, "llama", seed=33), cluster) as engine:
         output = send(engine, tokens(300, "off"), {"ttl_s": 600, "save": False})
         assert "request_params is off" in output.kv_transfer_params["kvorum"]["error"]
@@ -173,3 +176,24 @@ def test_caps_have_the_same_effect_on_both_routes(cluster, tmp_path, family):
         assert cached_tokens() == 512
         assert cached_tokens(max_load_tokens=512) == 512
         assert cached_tokens() == 896
+
+
+@pytest.mark.parametrize(("family", "route"), [("llama", "direct"), ("gemma3_text", "tier")])
+def test_a_user_and_a_salt_are_erased_without_any_option(cluster, tmp_path, family, route):
+    model, system = save_family(tmp_path, family, seed=36), tokens(256, "system")
+    ann, bob = (system + tokens(300, user) for user in ("ann", "bob"))
+    with (
+        start(model, cluster, {"route": route}, **FAMILIES[family].arguments) as engine,
+        prompts.PromptStore(cluster.endpoints, timeout_s=20) as store,
+    ):
+
+        def cached(prompt, **fields):
+            return send(engine, prompt, {"save": False}, **fields).num_cached_tokens
+
+        send(engine, ann, {"user": f"ann-{route}"})
+        send(engine, bob, {"user": f"bob-{route}"})
+        send(engine, bob, {}, cache_salt=route)
+        assert [cached(ann), cached(bob), cached(bob, cache_salt=route)] == [512] * 3
+        assert prompts.delete_user(store, f"ann-{route}") > 0
+        assert prompts.delete_salt(store, route) > 0
+        assert [cached(ann), cached(bob), cached(bob, cache_salt=route)] == [256, 512, 0]

@@ -68,7 +68,8 @@ def test_the_tenth_similar_request_pins_all_that_a_hit_needs(start):
     ask(engine, 1)
     keys, chains = pinned_context(engine).keys, engine.side.actions.contexts._pins.chains
     others = set(engine.side.finder.block_keys().saved(SYSTEM, KeyExtras())) - set(keys)
-    chains.delete([*keys, *others], len(keys), set())
+    slots = dict(zip([*keys, *others], chains.slots([*keys, *others]), strict=True))
+    chains.delete_blocks({key: slots[key] for key in others}, set(), lambda: None)
     assert engine.serve(chat()) >= PINNED
 
 

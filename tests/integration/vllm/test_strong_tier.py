@@ -48,7 +48,6 @@ def test_a_request_pins_and_its_user_is_deleted(start, shared_cluster, caplog):
     with prompts.PromptStore(shared_cluster.endpoints, timeout_s=20) as store:
         pins = prompts.PinnedPrefixes(store, engine.side.client)
         eventually(lambda: [name[:8] for name in pins.read()] == ["request/"], "the pin")
-        eventually(lambda: prompts.ConversationIndex(pins).conversations("ann"), "the filing")
         assert engine.serve(PROMPT) == HIT
         assert prompts.delete_user(store, "ann") > 0
         assert pins.read() == {}

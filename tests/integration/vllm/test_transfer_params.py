@@ -90,7 +90,7 @@ def test_it_loads_but_is_never_audited_or_announced(start, monkeypatch):
 def test_it_neither_pins_nor_files(start, monkeypatch):
     engine, calls = start(request_params=True), []
     monkeypatch.setattr(engine.side.actions, "pin", lambda *_: calls.append("pin"))
-    monkeypatch.setattr(engine.side.actions, "file", lambda *_: calls.append("file"))
+    monkeypatch.setattr(engine.side.gate, "expect", lambda *_: calls.append("file"))
     params = {"kvorum": {"user": "ann", "pin_tokens": 512}}
     engine.serve(PROMPT, kv_transfer_params=params | SHIFTED)
     assert calls == []

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar
+from functools import partial
+from typing import Final, TypeAlias, TypeVar
 
 from kvorum.client.api.sync import Client
 from kvorum.client.cluster.usage_meter import unmetered
@@ -16,7 +17,7 @@ from kvorum.client.ops.blocks import pin_ttl_ms
 from kvorum.client.ops.calls import LookupCall
 from kvorum.client.types.results import BlockStat, Hit
 from kvorum.core import limits
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import DrainingError, InvalidArgumentError, KvorumError, UnavailableError
 from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.keys import KnownKeys
 from kvorum.core.tokens import Tokens, token_array
@@ -26,6 +27,10 @@ T = TypeVar("T")
 _LOG: Final = logging.getLogger(__name__)
 
 _WINDOW_BYTES: Final = 64 << 20
+_BATCH_BLOCKS: Final = 4 * limits.BATCH_ITEMS_MAX
+
+BlockSet: TypeAlias = dict[bytes, int]
+"""Blocks of any prompts: the slot of each key."""
 
 
 class ChainOps:
@@ -63,9 +68,7 @@ class ChainOps:
 
     def stat(self, keys: Sequence[bytes]) -> list[BlockStat]:
         """Describe the blocks."""
-        return self._run(
-            lambda driver: driver.stat(self._known(keys), None, Consistency.LINEARIZABLE)
-        )
+        return self._run(partial(_stat, self._known(keys)))
 
     def pin(self, keys: Sequence[bytes], first_block: int = 0, ttl_s: float = math.inf) -> int:
         """Pin the blocks from `first_block` on for `ttl_s`, and return how many are present."""
@@ -87,10 +90,43 @@ class ChainOps:
             )
         )
 
-    def delete(self, keys: Sequence[bytes], first_block: int, unconfirmed: set[str]) -> int:
-        """Delete the blocks from `first_block` on; see `BlockOps.delete`."""
-        known = self._known(keys)
-        return self._run(lambda driver: driver.delete(known, None, first_block, unconfirmed))
+    def slots(self, keys: Sequence[bytes]) -> list[int]:
+        """Return the slot of each block."""
+        return self._known(keys).chain(b"").slots()
+
+    def stat_blocks(self, blocks: BlockSet, on_batch: Callable[[], None]) -> dict[bytes, BlockStat]:
+        """Describe those of the blocks that are present."""
+        present = {}
+        for known in self._batches(blocks):
+            stats = self._run(partial(_stat, known))
+            present.update({stat.key: stat for stat in stats if stat.reason is None})
+            on_batch()
+        return present
+
+    def delete_blocks(
+        self, blocks: BlockSet, unconfirmed: set[str], on_batch: Callable[[], None]
+    ) -> None:
+        """Delete blocks; see `BlockOps.delete`. One without a replica keeps no other from it."""
+        errors: list[KvorumError] = []
+        for known in self._batches(blocks):
+            try:
+                self._run(partial(_delete, known, unconfirmed))
+            except (UnavailableError, DrainingError) as error:
+                errors.append(error)
+            on_batch()
+        if errors:
+            raise errors[0]
+
+    def logs_deletes(self) -> bool:
+        """Return whether every node that has missed a delete applies it before it serves."""
+        meta = self._client.core.operations.meta
+        return meta is not None and meta.home is not None
+
+    def _batches(self, blocks: BlockSet) -> Iterator[KnownKeys]:
+        keys, slots = tuple(blocks), tuple(blocks.values())
+        for first in range(0, len(keys), _BATCH_BLOCKS):
+            end = first + _BATCH_BLOCKS
+            yield KnownKeys(keys[first:end], self.block_tokens, slots[first:end])
 
     def _warn_of_idle_ttl(self) -> None:
         meta = self._client.core.operations.meta
@@ -110,3 +146,11 @@ class ChainOps:
 
     def _known(self, keys: Sequence[bytes]) -> KnownKeys:
         return KnownKeys(tuple(keys), self.block_tokens)
+
+
+def _stat(keys: KnownKeys, driver: AsyncDriver) -> Awaitable[list[BlockStat]]:
+    return driver.stat(keys, None, Consistency.LINEARIZABLE)
+
+
+def _delete(keys: KnownKeys, unconfirmed: set[str], driver: AsyncDriver) -> Awaitable[int]:
+    return driver.delete(keys, None, 0, unconfirmed, counts=False)

@@ -460,6 +460,8 @@ class AsyncDriver:
         extras: KeyExtras | None,
         first_block: int = 0,
         unconfirmed: set[str] | None = None,
+        *,
+        counts: bool = True,
     ) -> int:
         """Delete a prompt's blocks from `first_block` on; see `BlockOps.delete`."""
         with self.unless_deleted():
@@ -472,7 +474,11 @@ class AsyncDriver:
                     meta,
                     deadline,
                     lambda meta: self._block_ops.delete(
-                        meta, block_ids(meta, tokens, extras)[first_block:], deadline, unconfirmed
+                        meta,
+                        block_ids(meta, tokens, extras)[first_block:],
+                        deadline,
+                        unconfirmed,
+                        counts=counts,
                     ),
                 )
         return 0

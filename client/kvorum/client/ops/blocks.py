@@ -41,6 +41,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.extras import KeyExtras
+from kvorum.core.keys import KnownKeys
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2
@@ -71,6 +72,8 @@ def block_ids(
     meta: ClusterMetadata, tokens: Prompt, extras: KeyExtras | None = None
 ) -> list[BlockId]:
     """Return the full blocks of a prompt."""
+    if isinstance(tokens, KnownKeys) and tokens.slots:
+        return list(map(BlockId, range(len(tokens.keys)), tokens.keys, tokens.slots))
     chain = meta.chain(tokens, extras)
     return [BlockId(at, key, chain.slot(at)) for at, key in enumerate(chain.keys)]
 
@@ -193,15 +196,18 @@ class BlockOps:
         blocks: Sequence[BlockId],
         deadline: float,
         unconfirmed: set[str] | None = None,
+        *,
+        counts: bool = True,
     ) -> int:
         """Delete blocks and their descendants; raises if some block has no reachable replica.
 
         The names of the replicas and host nodes that did not confirm are added to `unconfirmed`.
+        Without `counts`, the result may be too low.
         """
         removal, present = _Removal(), 0
         # A zone without the blocks also sends tombstones, which may reach their holder first.
         # With host nodes, the members have no blocks to count.
-        if meta.local or meta.home is not None:
+        if counts and (meta.local or meta.home is not None):
             present = await self._count_present(meta, blocks, deadline)
         block_results = await removal.send(
             meta,

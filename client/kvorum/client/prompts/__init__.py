@@ -2,7 +2,12 @@
 
 from kvorum.client.prompts.chat.sdk import wrap_openai
 from kvorum.client.prompts.contexts import ContextMatch, ContextSettings, SharedContexts
-from kvorum.client.prompts.conversations import Conversation, ConversationIndex, delete_user
+from kvorum.client.prompts.conversations import (
+    Conversation,
+    ConversationIndex,
+    delete_salt,
+    delete_user,
+)
 from kvorum.client.prompts.delta import DeltaValues
 from kvorum.client.prompts.images import FeatureLevel, ImageFeatures, image_bytes, image_key
 from kvorum.client.prompts.pins import PinnedPrefixes
@@ -35,6 +40,7 @@ __all__ = [
     "Static",
     "ToolCache",
     "Verifier",
+    "delete_salt",
     "delete_user",
     "image_bytes",
     "image_key",

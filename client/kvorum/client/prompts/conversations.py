@@ -1,15 +1,17 @@
-"""The index from users and conversations to the KV blocks of their prompts.
+"""The index from users and conversations to their prompts, and the erasure of a user or a salt.
 
 Each branch of a conversation has two entries. `u/<namespace>/<user>/<conversation>/<last key>`
 holds its block keys. `p/<namespace>/<path>/<user>/<conversation>/<last key>` is empty; its path
 abbreviates the keys, so that listing a prefix of the path finds the branches that share blocks.
+
+Both expire, so the blocks are also filed in `saves`. Releases up to 0.7.0 wrote only branches.
 """
 
 from __future__ import annotations
 
 import time
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -18,15 +20,17 @@ from typing import Final
 import msgspec
 
 from kvorum.client.ops.calls import check_lease
-from kvorum.client.prompts.pins import PinnedPrefixes, is_automatic
+from kvorum.client.prompts.erasure import Erasure, Owner, Tally
+from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.records import Id, decode_record, hashed_name, short_name
+from kvorum.client.prompts.saves import SaveIndex, SaveRecord, salt_name
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.client.prompts.users import delete_values
 from kvorum.client.types.results import Deletion, Hit
 from kvorum.core import limits
 from kvorum.core.errors import DrainingError, KvorumError, UnavailableError
-from kvorum.core.extras import KeyExtras
+from kvorum.core.extras import KeyExtras, check_extras
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.tokens import Tokens
 from kvorum.core.validation import check_duration, check_range
@@ -55,6 +59,7 @@ class _Branch(msgspec.Struct, frozen=True, omit_defaults=True):
     shared_blocks: int
     updated_at: float
     tokens: int = 0  # if the keys are not one per block of tokens
+    is_label: bool = False  # an engine's, which has filed what it has stored, and so owns no block
 
 
 class ConversationIndex:
@@ -62,8 +67,7 @@ class ConversationIndex:
 
     Args:
         pins: the namespace's pinned prefixes, which deletions preserve.
-        ttl_s: seconds after which an entry expires. Its blocks can then no longer be deleted by
-            user, so the namespace's TTL should not be longer.
+        ttl_s: seconds after which a conversation is no longer listed. It can still be deleted.
     """
 
     def __init__(self, pins: PinnedPrefixes, *, ttl_s: float | timedelta = 7 * 86_400) -> None:
@@ -73,6 +77,11 @@ class ConversationIndex:
         self._table = pins.store.table("conversations", quota_bytes=QUOTA_BYTES)
         namespace = hashed_name(self._chains.namespace, "namespace")
         self._branches, self._paths = f"u/{namespace}/", f"p/{namespace}/"
+
+    @property
+    def namespace(self) -> str:
+        """Internal: the namespace of the blocks."""
+        return self._chains.namespace
 
     def record(
         self,
@@ -93,22 +102,30 @@ class ConversationIndex:
             extras: the key extras that the engine uses.
         """
         _owner(user, conversation)
+        checked = check_extras(extras)
+        salt = salt_name(checked.cache_salt) if checked and checked.cache_salt else ""
         check_range(shared_tokens, 0, limits.PROMPT_TOKENS_MAX, "shared_tokens")
         with self._store.best_effort():
             keys = self._chains.keys(tokens, extras)
-            self.record_keys(user, conversation, keys, shared_tokens // self._chains.block_tokens)
+            branch = _Branch(
+                str(conversation), keys, shared_tokens // self._chains.block_tokens, time.time()
+            )
+            names = hashed_name(user, "user"), hashed_name(conversation, "conversation")
+            SaveIndex(self._store).add(self._record_of(branch, Owner(*names, salt)))
+            self._add(user, branch)
             return True
         return False
 
-    def record_keys(
-        self, user: Id, conversation: Id, keys: list[bytes], shared_blocks: int, tokens: int = 0
-    ) -> None:
-        """Internal: record a turn by its block keys; raises `KvorumError`."""
-        owner = _owner(user, conversation)
-        branch = _Branch(str(conversation), keys, shared_blocks, time.time(), tokens)
+    def label(self, user: Id, conversation: Id, keys: list[bytes], tokens: int) -> None:
+        """Internal: list a turn whose blocks an engine has filed itself; raises `KvorumError`."""
+        self._add(user, _Branch(str(conversation), keys, 0, time.time(), tokens, is_label=True))
+
+    def _add(self, user: Id, branch: _Branch) -> None:
+        owner, keys = _owner(user, branch.conversation), branch.keys
         names = [owner + short_name(key) for key in (b"", *keys)]
         self._write(names[-1], branch)
-        self._table.put(self._path_entry(keys, names[-1]), b"", ttl_s=self._ttl_s)
+        if not branch.is_label:
+            self._table.put(self._path_entry(keys, names[-1]), b"", ttl_s=self._ttl_s)
         existing = set(self._names(owner))
         for blocks, name in enumerate(names[:-1]):
             if name in existing:  # an earlier turn of this branch
@@ -144,55 +161,53 @@ class ConversationIndex:
         return Hit(0, reason=MissReason.NODE_DOWN)
 
     def delete_user(self, user: Id) -> Deletion:
-        """Delete a user's conversations here, and then all that `prompts.delete_user` does."""
-        unconfirmed: set[str] = set()  # this namespace may be in another cluster than the store
-        owner, blocks, errors = _owner(user), 0, list[KvorumError]()
-        with _continuing(errors):
-            blocks = self.delete_branches(owner, unconfirmed)
-        rest = delete_user(self._store, user)
-        if errors:
-            raise errors[0]
-        return Deletion(blocks + rest, rest.values, unconfirmed.union(rest.unconfirmed))
+        """Do what `prompts.delete_user` does, also if this namespace is in another cluster."""
+        return _delete_user(self._store, user, self)
 
     def delete_conversation(self, user: Id, conversation: Id) -> Deletion:
         """Delete one conversation and the blocks that only it uses; raises like `delete_user`."""
-        unconfirmed: set[str] = set()
-        blocks = self.delete_branches(_owner(user, conversation), unconfirmed)
-        return Deletion(blocks, 0, unconfirmed)
+        _owner(user, conversation)
+        owner = Owner(hashed_name(user, "user"), hashed_name(conversation, "conversation"))
+        tally = Tally()
+        with _erasing(self._store, owner, tally) as erasure:
+            self.erase(erasure, owner)
+        return tally.result()
 
-    def delete_branches(self, owner: str, unconfirmed: set[str]) -> int:
-        """Internal: delete the branches whose names start with `owner`; see `BlockOps.delete`."""
-        branches, deleted, failed = self._read(owner), 0, set[str]()
-        # Paths go first, so that two concurrent deletions do not each keep blocks for the other.
+    def erase(self, erasure: Erasure, owner: Owner) -> None:
+        """Internal: erase an owner's blocks and branches in this namespace."""
+        branches = self._read(_prefix(owner)) if owner.user else {}
+        owning = {name: branch for name, branch in branches.items() if not branch.is_label}
+        # Paths go first, so that no branch keeps blocks for another one of the same owner.
         # A branch goes last, so that a repeated call finds it.
-        for name, branch in branches.items():
+        for name, branch in owning.items():
             self._table.delete(self._path_entry(branch.keys, name))
-        errors: list[KvorumError] = []
-        for branch in branches.values():
-            with _continuing(errors):
-                deleted += self._delete_blocks(branch, branches.values(), failed)
-        if errors:
-            raise errors[0]
+            erasure.renew()
+        in_use: list[bytes] = []
+        for branch in owning.values():
+            in_use += branch.keys[: self._blocks_in_use(branch.keys)][-1:]
+            erasure.renew()
+        records = [self._record_of(branch, owner) for branch in owning.values()]
+        is_confirmed = erasure.erase(self._pins, records, in_use)
         for name, branch in branches.items():
-            if failed:
-                self._write(name, msgspec.structs.replace(branch, conversation="", updated_at=0.0))
-            else:
+            if is_confirmed or branch.is_label:
                 self._table.delete(self._branches + name)
-        unconfirmed |= failed
-        return deleted
+            else:
+                self._write(name, msgspec.structs.replace(branch, conversation="", updated_at=0.0))
+            erasure.renew()
 
-    def _delete_blocks(self, branch: _Branch, branches: Iterable[_Branch], failed: set[str]) -> int:
-        """Delete the blocks that only the owner of `branches` uses."""
-        kept = max(
-            self._pins.permanent_blocks(branch.keys),
-            self._blocks_in_use(branch.keys),
-            *(common_prefix(branch.keys, x.keys[: x.shared_blocks]) for x in branches),
+    def _record_of(self, branch: _Branch, owner: Owner) -> SaveRecord:
+        size = self._chains.block_tokens
+        record = SaveRecord(
+            self._chains.namespace,
+            branch.updated_at,
+            user=owner.user,
+            conversation=owner.conversation,
+            salt=owner.salt,
+            shared_tokens=branch.shared_blocks * size,
+            prompt_tokens=len(branch.keys) * size,
         )
-        own = set(branch.keys[kept:])
-        for name, pin in self._pins.read().items():
-            if is_automatic(name, pin) and not own.isdisjoint(pin.keys):
-                self._pins.unpin(name)
-        return self._chains.delete(branch.keys, kept, failed)
+        blocks = dict(zip(branch.keys, self._chains.slots(branch.keys), strict=True))
+        return record.with_blocks(blocks, range(size, (len(blocks) + 1) * size, size))
 
     def _write(self, name: str, branch: _Branch) -> None:
         self._table.put(self._branches + name, msgspec.msgpack.encode(branch), ttl_s=self._ttl_s)
@@ -232,26 +247,76 @@ def delete_user(store: PromptStore, user: Id) -> Deletion:
     """Delete everything that was filed under a user, in all of the tenant's namespaces.
 
     That is the user's conversations with the blocks that only they use, tool results, semantic
-    entries and image features.
+    entries and image features. If nothing is filed, the result's `recorded` and `values` are 0.
 
     Raises:
         KvorumError: some data may remain; repeat the call.
     """
-    owner, blocks, unconfirmed = _owner(user), 0, set[str]()
-    namespaces = store.namespaces()
-    values, errors = 0, list[KvorumError]()
+    return _delete_user(store, user, None)
+
+
+def delete_salt(store: PromptStore, cache_salt: str | bytes) -> Deletion:
+    """Delete the KV that was filed under a cache salt, with its pins, in all namespaces.
+
+    Raises:
+        KvorumError: some data may remain; repeat the call.
+    """
+    owner, tally = Owner(salt=salt_name(cache_salt)), Tally()
+    _delete_blocks(store, owner, store.namespaces(), tally, None)
+    return tally.result()
+
+
+def _delete_user(store: PromptStore, user: Id, known: ConversationIndex | None) -> Deletion:
+    owner, tally = Owner(hashed_name(user, "user")), Tally()
+    namespaces, errors = store.namespaces(), list[KvorumError]()
     with _continuing(errors):
-        values = delete_values(store, user, namespaces, unconfirmed)
-    if f"{store.name}.conversations" in namespaces:
-        table = store.table("conversations", quota_bytes=QUOTA_BYTES)
-        for namespace in namespaces:
-            if table.list(f"u/{hashed_name(namespace, 'namespace')}/{owner}", limit=1):
-                with _continuing(errors), store.temporary_client(namespace) as client:
-                    index = ConversationIndex(PinnedPrefixes(store, client))
-                    blocks += index.delete_branches(owner, unconfirmed)
+        tally.values = delete_values(store, user, namespaces, tally.unconfirmed)
+    _delete_blocks(store, owner, namespaces, tally, known)
     if errors:
         raise errors[0]
-    return Deletion(blocks, values, unconfirmed)
+    return tally.result()
+
+
+def _delete_blocks(
+    store: PromptStore,
+    owner: Owner,
+    namespaces: Sequence[str],
+    tally: Tally,
+    known: ConversationIndex | None,
+) -> None:
+    """Erase an owner's KV in the namespace of `known`, and in those of the store's cluster."""
+    has_branches = bool(owner.user) and f"{store.name}.conversations" in namespaces
+    if not (has_branches or f"{store.name}.saves" in namespaces):
+        return
+
+    def has_branch(namespace: str) -> bool:
+        table = store.table("conversations", quota_bytes=QUOTA_BYTES)
+        prefix = f"u/{hashed_name(namespace, 'namespace')}/{_prefix(owner)}"
+        return bool(table.list(prefix, limit=1))
+
+    errors: list[KvorumError] = []
+    with _erasing(store, owner, tally) as erasure:
+        filed = erasure.namespaces()
+        if known is not None:
+            with _continuing(errors):
+                known.erase(erasure, owner)
+        for namespace in namespaces:
+            erasure.renew()
+            is_done = known is not None and namespace == known.namespace
+            if not is_done and (namespace in filed or (has_branches and has_branch(namespace))):
+                with _continuing(errors), store.temporary_client(namespace) as client:
+                    ConversationIndex(PinnedPrefixes(store, client)).erase(erasure, owner)
+    if errors:
+        raise errors[0]
+
+
+@contextmanager
+def _erasing(store: PromptStore, owner: Owner, tally: Tally) -> Iterator[Erasure]:
+    index = SaveIndex(store)
+    with index.locked() as lock:
+        erasure = Erasure(index, lock, owner, tally)
+        yield erasure
+        erasure.finish()
 
 
 @contextmanager
@@ -268,6 +333,11 @@ def _owner(user: Id, *conversation: Id) -> str:
     for one in conversation:
         check_range(len(str(one)), 1, _ID_CHARS_MAX, "len(conversation)")
     return "/".join(names) + "/"
+
+
+def _prefix(owner: Owner) -> str:
+    """Return how the names of a user's or a conversation's branches start."""
+    return f"{owner.user}/{owner.conversation}/" if owner.conversation else f"{owner.user}/"
 
 
 def _path(keys: Sequence[bytes]) -> str:

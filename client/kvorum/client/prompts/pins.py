@@ -42,6 +42,8 @@ QUOTA_BYTES: Final = 16 << 20
 """Size of the registries of all namespaces."""
 REQUEST_PREFIX: Final = "request/"
 """How the names of the pins that requests to an engine made start."""
+UNNAMED: Final = "#"
+"""Precedes the generated name of such a pin. No given name has it."""
 _STAGED_PREFIX: Final = "staged/"
 _STORED_WAIT_S: Final = 10.0
 _STAGED_S: Final = 600.0
@@ -57,6 +59,7 @@ class Pin(msgspec.Struct, frozen=True):
         used_at: Unix time of a shared context's last use; None for a permanent pin.
         terms: a shared context's hashed terms.
         staged_at: `_STAGED_S` before the entry expires, as a Unix time; 0 for never.
+        names_no_user: whether a request without a user has made or renewed it.
     """
 
     keys: list[bytes]
@@ -64,6 +67,7 @@ class Pin(msgspec.Struct, frozen=True):
     used_at: float | None = None
     terms: bytes = b""
     staged_at: float = 0.0
+    names_no_user: bool = False
 
     @property
     def expires_at(self) -> float:
@@ -137,14 +141,17 @@ class PinnedPrefixes:
         keys: list[bytes],
         expires_at: float,
         admit: Callable[[Pins], Pins] = lambda pins: pins,
+        *,
+        names_no_user: bool = False,
     ) -> Pins:
         """Internal: pin stored blocks or renew their pin, and return the registry.
 
         `admit` gets the registry as it would become, and may raise `QuotaError` to refuse the pin.
         If the pin does not fit, shared contexts make way for it.
         """
+        wanted = Pin(keys, names_no_user=names_no_user)
         try:
-            return self._hold(name, keys, expires_at, admit)
+            return self._hold(name, wanted, expires_at, admit)
         except OverloadedError as error:
             if not is_out_of_room(error):
                 raise
@@ -157,7 +164,7 @@ class PinnedPrefixes:
         try:
             for other in contexts:
                 self.release(other, lambda _: True)
-            return self._hold(name, keys, expires_at, admit)
+            return self._hold(name, wanted, expires_at, admit)
         finally:
             self._restore_contexts(contexts, admit)
 
@@ -210,15 +217,17 @@ class PinnedPrefixes:
         return next((stat.index for stat in stats if stat.pin_s < math.inf), len(stats))
 
     def _hold(
-        self, name: str, keys: list[bytes], expires_at: float, admit: Callable[[Pins], Pins]
+        self, name: str, wanted: Pin, expires_at: float, admit: Callable[[Pins], Pins]
     ) -> Pins:
-        was_current = False
+        keys, was_current = wanted.keys, False
 
         def renew(pins: Pins) -> Pins:
             nonlocal was_current
             if name not in pins or pins[name].keys != keys:
                 return pins
             renewed = pins[name].until(expires_at)
+            if wanted.names_no_user:
+                renewed = msgspec.structs.replace(renewed, names_no_user=True)
             was_current = renewed == pins[name]
             return pins | {name: renewed}
 
@@ -230,7 +239,7 @@ class PinnedPrefixes:
                 self.reconcile(keys, pins)
             return pins
         # Pin under a temporary name, swap the two entries, and release the temporary name.
-        pin = Pin(keys, self.external_blocks(keys)).until(expires_at)
+        pin = msgspec.structs.replace(wanted, external=self.external_blocks(keys)).until(expires_at)
         staged = f"{_STAGED_PREFIX}{secrets.token_hex(8)}"
 
         def stage(entry: Pin) -> Pins:
@@ -347,11 +356,6 @@ class PinnedPrefixes:
             return pinned
         return max((common_prefix(keys, pin.keys[: pin.external]) for pin in pins), default=0)
 
-    def permanent_blocks(self, keys: Sequence[bytes]) -> int:
-        """Internal: return how many leading blocks are pinned by the application itself."""
-        named = [pin for name, pin in self.read().items() if not is_automatic(name, pin)]
-        return max(_held(keys, named), self.external_blocks(keys))
-
     def _is_stored(self, keys: Sequence[bytes], wait_s: float) -> bool:
         """Return whether all blocks are present, waiting for an engine's background store."""
         deadline = time.monotonic() + wait_s
@@ -379,6 +383,11 @@ def contexts_of(pins: Pins) -> Pins:
 def is_automatic(name: str, pin: Pin) -> bool:
     """Return whether requests caused an entry, so that it may hold a user's data."""
     return pin.used_at is not None or name.startswith((REQUEST_PREFIX, _STAGED_PREFIX))
+
+
+def is_named(name: str) -> bool:
+    """Return whether the request that made a pin has given it a name."""
+    return name.startswith(REQUEST_PREFIX) and UNNAMED not in name
 
 
 def _entry_name(name: str, owner: Id | None) -> str:

@@ -8,7 +8,7 @@ import random
 import struct
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -49,6 +49,7 @@ _WRITE_BYTES_PER_S: Final = 16 << 20
 _PROBE_INTERVAL_S: Final = 0.25
 _WARN_INTERVAL_S: Final = 10.0
 _THREADS_MAX: Final = 32
+_CALLS_MAX: Final = 64
 _OUTAGES: Final = (DeadlineError, OutcomeUnknownError, UnavailableError)
 
 
@@ -176,6 +177,11 @@ class PromptStore:
         """Internal: see `AsyncAdmin.key_salt`."""
         return self._call_admin(AsyncAdmin.key_salt)
 
+    def quota_bytes(self, table: Table) -> int:
+        """Internal: return a table's present quota, which an operator may have changed."""
+        name = table.client.namespace
+        return self._call_admin(lambda admin: admin.namespace(name)).policy.quota_bytes
+
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `asyncio.to_thread`, but a slow cluster cannot fill the loop's default executor."""
         with self._lock:
@@ -275,6 +281,22 @@ class Table:
             return None
         return replace(found, value=found.value[_EXPIRY.size :])
 
+    def get_all(self, names: Sequence[str]) -> dict[str, NamedValue]:
+        """Return those of the values that exist. Only for the strong tier."""
+        found = self._call_each(names, lambda values, name: values.get(name))
+        return {name: value for name, value in zip(names, found, strict=True) if value is not None}
+
+    def replace_all(self, changes: Mapping[str, tuple[int, bytes | None]]) -> None:
+        """Replace each value that is at its version; None deletes it. Only for the strong tier."""
+
+        def change(values: AsyncNamedValues, name: str) -> Awaitable[NamedWrite]:
+            version, value = changes[name]
+            if value is None:
+                return values.delete(name, if_version=version)
+            return values.put(name, value, if_version=version)
+
+        self._call_each([*changes], change)
+
     def put(
         self,
         name: str,
@@ -341,6 +363,26 @@ class Table:
             return await call(self._values)
 
         return self.client.submit(run())
+
+    def _call_each(
+        self, names: Sequence[str], call: Callable[[AsyncNamedValues, str], Awaitable[T]]
+    ) -> Sequence[T]:
+        """Make concurrent calls, which share their messages and their rounds of the log."""
+
+        async def run(some: Sequence[str], values: AsyncNamedValues) -> Sequence[T]:
+            results = await asyncio.gather(*(call(values, x) for x in some), return_exceptions=True)
+            checked = []
+            for result in results:
+                if isinstance(result, BaseException):
+                    raise result
+                checked.append(result)
+            return checked
+
+        found: Sequence[T] = ()
+        for first in range(0, len(names), _CALLS_MAX):
+            some = names[first : first + _CALLS_MAX]
+            found = [*found, *self._call(some[0], partial(run, some), self._timeout_s)]
+        return found
 
     def _call(
         self, name: str, call: Callable[[AsyncNamedValues], Awaitable[T]], timeout_s: float

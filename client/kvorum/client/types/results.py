@@ -546,15 +546,28 @@ class Deletion(int):
         values: the tool results, semantic entries and image features deleted.
         unconfirmed: nodes that did not confirm and may still hold data. Repeat the call until
             this has no members. Host nodes apply the deletion by themselves.
+        recorded: the blocks that the index had for deletion, also if they had been evicted. If
+            this and `values` are 0, nothing was erased.
+        kept: the user's blocks that stay, because they are shared.
     """
 
     values: int
     unconfirmed: tuple[str, ...]
+    recorded: int
+    kept: int
 
-    def __new__(cls, blocks: int, values: int = 0, unconfirmed: Iterable[str] = ()) -> Self:
-        """Return `blocks` with the other two as attributes."""
+    def __new__(
+        cls,
+        blocks: int,
+        values: int = 0,
+        unconfirmed: Iterable[str] = (),
+        recorded: int = 0,
+        kept: int = 0,
+    ) -> Self:
+        """Return `blocks` with the others as attributes."""
         deletion = super().__new__(cls, blocks)
         deletion.values, deletion.unconfirmed = values, tuple(sorted(unconfirmed))
+        deletion.recorded, deletion.kept = recorded, kept
         return deletion
 
     def __repr__(self) -> str:

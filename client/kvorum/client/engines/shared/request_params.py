@@ -39,8 +39,13 @@ class RequestParams(PinParams, frozen=True):
     owner: _Id | None = None
     save: bool = True
     user: _Id | None = None
-    conversation: _Id = "default"
+    conversation: _Id | None = None
     shared_tokens: _Tokens = 0
+
+    @property
+    def conversation_id(self) -> str:
+        """The conversation that the request's blocks are filed under."""
+        return "default" if self.conversation is None else str(self.conversation)
 
     @classmethod
     def parse(cls, value: object) -> Self:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvorum.client.engines.shared.request_params import RequestParams
-from kvorum.client.prompts.pins import REQUEST_PREFIX, PinnedPrefixes, Pins, is_out_of_room
+from kvorum.client.prompts.pins import REQUEST_PREFIX, UNNAMED, PinnedPrefixes, Pins, is_out_of_room
 from kvorum.client.prompts.records import hashed_name, short_name
 from kvorum.core.errors import KvorumError, OverloadedError, QuotaError, UnavailableError
 
@@ -30,7 +30,6 @@ _POLL_S_MAX: Final = 2.0
 _SWEEP_S: Final = 5.0
 _ABANDONED_S: Final = 60.0
 _WARN_INTERVAL_S: Final = 10.0
-_UNNAMED: Final = "#"  # no name has it
 
 
 class PinLimits(NamedTuple):
@@ -52,6 +51,7 @@ class _Job:
     ttl_s: float
     siblings: frozenset[str]
     started_s: float
+    names_no_user: bool
     due_s: float = 0.0
     is_done: bool = False
 
@@ -155,14 +155,17 @@ class RequestPins:
             if not (ttl_s := min(pin.lifetime_s, self._limits.ttl_s)):
                 wanted[f"{scope}{pin.name}"] = list[bytes](), ttl_s
             elif blocks:
-                name = pin.name or f"{_UNNAMED}{short_name(blocks[-1])}-{ttl_s:g}"
+                name = pin.name or f"{UNNAMED}{short_name(blocks[-1])}-{ttl_s:g}"
                 wanted[scope + name] = blocks, ttl_s
         for name, (blocks, ttl_s) in wanted.items():
             known = self._jobs.get(name)
             if known is None and len(self._jobs) >= _QUEUE_MAX:
                 raise QuotaError("too many pins are waiting", limit=f"{_QUEUE_MAX} pins")
-            if known is None or (known.keys, known.ttl_s) != (blocks, ttl_s):
-                self._jobs[name] = _Job(blocks, ttl_s, frozenset(wanted), time.monotonic())
+            names_no_user = params.user is None
+            is_repeat = known is not None and (known.keys, known.ttl_s) == (blocks, ttl_s)
+            if known is None or not is_repeat or (names_no_user and not known.names_no_user):
+                siblings, now = frozenset(wanted), time.monotonic()
+                self._jobs[name] = _Job(blocks, ttl_s, siblings, now, names_no_user)
 
     def _advance(self, *, is_last: bool) -> None:
         for name, job in list(self._jobs.items()):
@@ -194,13 +197,15 @@ class RequestPins:
         step_s = max(job.ttl_s / 20, 0.001)  # so that most renewals change nothing
         expires_at = ((time.time() + job.ttl_s) // step_s + 2) * step_s
         try:
-            pins = self._pins.hold(name, keys, expires_at, self._budget.admit)
+            pins = self._pins.hold(
+                name, keys, expires_at, self._budget.admit, names_no_user=job.names_no_user
+            )
         except OverloadedError as error:
             job.is_done |= is_out_of_room(error)  # each attempt would displace the contexts again
             raise
         job.is_done = True
         # A conversation marks a longer prefix in each turn, which makes the last one redundant.
-        unnamed = name.rpartition("/")[0] + "/" + _UNNAMED
+        unnamed = name.rpartition("/")[0] + "/" + UNNAMED
         for other, pin in pins.items():
             is_covered = pin.expires_at <= expires_at and keys[: len(pin.keys)] == pin.keys
             if is_covered and other.startswith(unnamed) and other not in job.siblings:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
@@ -56,6 +56,30 @@ class Lookup(NamedTuple, Generic[Found]):
         """Return whether to prefer it to an earlier one. A timeout is no proof of an eviction."""
         is_comparable = self.extras == earlier.extras and self.epoch == earlier.epoch
         return not (self.is_late and is_comparable and self.found.tokens < earlier.found.tokens)
+
+
+@dataclass(slots=True, eq=False)
+class Filing(Generic[Found]):
+    """A request's record in the users' index; see `SaveGate`.
+
+    Attributes:
+        lookup: has the extras of the keys, and the hit that they follow.
+        wanted: the units of all its saves so far.
+        writing: those of the latest write, which has started at `started_s`.
+        durable: those of the latest successful one, which had started at `durable_s`.
+        deferred_s: since when a save has waited for the next write to start; or 0.
+    """
+
+    lookup: Lookup[Found]
+    record_id: str = ""
+    wanted: set[Hashable] = field(default_factory=set)
+    writing: frozenset[Hashable] = frozenset()
+    durable: frozenset[Hashable] = frozenset()
+    running: futures.Future[str | None] | None = None
+    started_s: float = 0.0
+    durable_s: float = 0.0
+    deferred_s: float = 0.0
+    has_failed: bool = False
 
 
 class Phase(IntEnum):
@@ -173,6 +197,7 @@ class RequestState(Generic[Found]):
         unknown_param: a key of its `kv_transfer_params` that may change its KV. It then only loads.
         pending: the lookup in progress. Its result is None if the request bypasses the cache.
         lookup: the latest finished lookup.
+        filing: its record in the users' index, once it needs one.
         audit: set from the choice of its hit until its last comparison starts.
         audit_wait_s: when it first waited for the audit of another request; 0 until then.
         unloaded: why it computes tokens that could be loaded, unless its load has failed.
@@ -211,6 +236,7 @@ class RequestState(Generic[Found]):
     unknown_param: str | None = None
     pending: futures.Future[Lookup[Found] | None] | None = None
     lookup: Lookup[Found] | None = None
+    filing: Filing[Found] | None = None
     audit: Audit | None = None
     audit_wait_s: float = 0.0
     unloaded: Unloaded = Unloaded.NOT_REQUESTED
@@ -234,6 +260,11 @@ class RequestState(Generic[Found]):
     def save_tokens_max(self) -> int:
         """The leading tokens that its caller allows to be saved."""
         return self.limits.save_tokens if self.params.save else 0
+
+    @property
+    def must_file(self) -> bool:
+        """Whether its KV has to be erasable, by its user or its salt."""
+        return self.params.user is not None or bool(self.request.cache_salt)
 
     def advance(self, phase: Phase) -> None:
         """Enter a phase unless it has passed: vLLM allocates again after a load, for example."""

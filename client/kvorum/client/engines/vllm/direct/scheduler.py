@@ -4,7 +4,8 @@ In each step vLLM calls `match` and `allocated` for the requests that it admits,
 after the forward pass `apply` and `finished`. The next step may be planned before those two.
 
 A save is planned with the step that completes its pages, but sent only once the scheduler has that
-step's output: with the next step, or by `send_saves` if none may follow.
+step's output: with the next step, or by `send_saves` if none may follow. That of a request with a
+user or a salt also waits until it is filed.
 
 A save takes a reference to its pages in vLLM's block pool until every worker has read them, so
 finishing, preempting or aborting the request cannot overwrite them. That costs nothing until other
@@ -16,9 +17,9 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -29,6 +30,7 @@ from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks, Placed
 from kvorum.client.engines.shared.audit.kv_distance import merge_ranks
 from kvorum.client.engines.shared.load_queue import BYTES_PER_S_MIN
 from kvorum.client.engines.shared.request_contexts import ContextBlocks, StoredPrefix
+from kvorum.client.engines.shared.request_filing import Filed
 from kvorum.client.engines.shared.sources import prompt_runs
 from kvorum.client.engines.vllm.direct.messages import (
     Load,
@@ -40,13 +42,14 @@ from kvorum.client.engines.vllm.direct.messages import (
     part_of,
 )
 from kvorum.client.engines.vllm.direct.worker import finish_saves, start_saves
-from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.interfaces import Request, TokenIds
 from kvorum.client.engines.vllm.messages import Session
-from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
 from kvorum.client.engines.vllm.planning.planner import EngineContext, Planner
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
+    Filing,
     LoadPhase,
     Lookup,
     Phase,
@@ -90,6 +93,15 @@ class _RunningSave:
     started_s: float = field(default_factory=time.monotonic)
 
 
+class _UnfiledSave(NamedTuple):
+    """A save of the step with this number, which waits until `filing` has its `blocks`."""
+
+    step: int
+    save: Save
+    filing: Filing[Hit]
+    blocks: range
+
+
 class _BlockFinder:
     """The direct route's `HitFinder`. No hit is loaded up to its last `dropped_tokens`."""
 
@@ -131,6 +143,21 @@ class _BlockFinder:
     def block_keys(self) -> BlockKeys:
         contexts = ContextBlocks(self._block_tokens, self._stored_prefix)
         return BlockKeys(self._keys_of, self._keys_of, self._block_bytes, contexts)
+
+    def expected_units(self, found: Hit, tokens: int) -> range:
+        return range(found.tokens // self._block_tokens, tokens // self._block_tokens)
+
+    def describe(
+        self, found: Hit, tokens: TokenIds, extras: KeyExtras, units: Collection[int]
+    ) -> UnitBlocks:
+        size, indices = self._block_tokens, sorted(units)
+        keys = self._keys_of(tokens[: (indices[-1] + 1) * size], extras) if indices else []
+        slots = ChainOps(self.client).slots(keys)
+        return UnitBlocks(
+            {keys[at]: slots[at] for at in indices},
+            [(at + 1) * size for at in indices],
+            found.blocks[-1].key if found.blocks else b"",
+        )
 
     def spans(self) -> Spans:
         return Spans(0, self._block_tokens, self._keys_of)
@@ -187,6 +214,8 @@ class Scheduler(Planner[Hit]):
         self._saves: dict[int, _RunningSave] = {}
         self._unsent: dict[int, tuple[int, Save]] = {}
         """By id, the saves that the workers lack, each after the number of its step."""
+        self._unfiled: dict[int, _UnfiledSave] = {}
+        """By id, the saves that are not yet among those."""
         self._last_sent_id = -1
         self._save_ids = itertools.count()
         self._held_pages = 0
@@ -253,6 +282,8 @@ class Scheduler(Planner[Hit]):
                 saves.append(audit)
             saves += self._plan_saves(state, output)
         self._unsent.update({save.save_id: (self.provenance.steps.planned, save) for save in saves})
+        if self._unfiled:
+            self._admit_filed(may_defer=not self.is_paused())
         loads, self._new_loads = self._new_loads, []
         late = self.load_policy.queue.step(time.monotonic(), output.total_num_scheduled_tokens)
         given_up = [*self._aborted_loads, *map(str, late)]
@@ -265,12 +296,15 @@ class Scheduler(Planner[Hit]):
 
     def send_saves(self, call_workers: Callable[..., list[Any]]) -> None:
         """Start the confirmed saves without a step."""
+        if self._unfiled:
+            self.gate.flush(self._waiting_filings)
         if saves := self._take_confirmed():
             call_workers(start_saves, args=(self._session.writer, saves))
 
     def recover_saves(self, call_workers: Callable[..., list[Any]]) -> None:
         """End the saves that were sent: a failed step may have lost them or their results."""
-        if sent := [save_id for save_id in self._saves if save_id not in self._unsent]:
+        unsent = self._unsent.keys() | self._unfiled.keys()
+        if sent := [save_id for save_id in self._saves if save_id not in unsent]:
             call_workers(finish_saves, args=(self._session.writer, sent))
             for save_id in sent:
                 self._abandon(save_id)
@@ -324,10 +358,11 @@ class Scheduler(Planner[Hit]):
         if self._held_pages:
             dropped = self._cancelled_saves + self._drop_saves({}, is_engine_waiting=True)
             last_id = min(call_workers(finish_saves, args=(self._session.writer, dropped)))
-            if self._unsent and last_id >= self._last_sent_id:  # else a step has earlier ones
+            is_waiting = self._unsent or self._unfiled
+            if is_waiting and last_id >= self._last_sent_id:  # else a step has earlier ones
                 self.send_saves(call_workers)
                 last_id = min(call_workers(finish_saves, args=(self._session.writer, [])))
-            for save_id in list(self._unsent):
+            for save_id in [*self._unsent, *self._unfiled]:
                 self._abandon(save_id)
             for save_id, save in self._saves.items():
                 if save_id <= last_id:
@@ -436,12 +471,53 @@ class Scheduler(Planner[Hit]):
         state.saved_tokens = tokens
         saves = []
         for blocks, writer in self.auditor.writers(lookup, range(first, end)):
-            earlier = (at for at, x in self._saves.items() if x.state is state and not x.audit)
-            previous_id = max(earlier, default=-1)
+            previous_id = self._previous_id(state)
             save = self._hold(state, lookup, table, blocks)
             self._mark_saved(self._saves[save.save_id].pages, float("inf"))
-            saves.append(save._replace(previous_id=previous_id, writer=writer))
+            save = save._replace(previous_id=previous_id, writer=writer)
+            if state.must_file:
+                filing, step = self.gate.want(state, lookup, blocks), self.provenance.steps.planned
+                self._unfiled[save.save_id] = _UnfiledSave(step, save, filing, blocks)
+            else:
+                saves.append(save)
         return saves
+
+    def _previous_id(self, state: RequestState[Hit]) -> int:
+        """Return the id of a request's latest save that is filed, and has not ended; or -1."""
+        earlier = (at for at, x in self._saves.items() if x.state is state and not x.audit)
+        return max((at for at in earlier if at not in self._unfiled), default=-1)
+
+    def _admit_filed(self, *, may_defer: bool) -> None:
+        """Move the saves that are filed to `_unsent`, those of each request in their order."""
+        waiting: set[Filing[Hit]] = set()
+        for save_id, (step, save, filing, blocks) in list(self._unfiled.items()):
+            running = self._saves[save_id]
+            state = running.state
+            is_only_holder = running.pages[-1].ref_cnt == 1
+            filed = Filed.NOT_YET
+            if running.is_dropped or not self.provenance.is_known(state):
+                filed = Filed.NEVER
+            elif filing not in waiting:
+                filed = self.gate.check(
+                    state, filing, blocks, may_defer=may_defer and not is_only_holder
+                )
+            is_late = filed is Filed.NOT_YET and is_only_holder and self.gate.is_late(filing)
+            if filed is Filed.NEVER or (is_late and self._missing_pages({}) > 0):
+                self._abandon(save_id)
+            elif filed is Filed.NOT_YET:
+                waiting.add(filing)
+            else:
+                # The workers get saves in the order of their ids, so it needs a new one.
+                new_id, previous_id = next(self._save_ids), self._previous_id(state)
+                del self._unfiled[save_id]
+                self._saves[new_id] = self._saves.pop(save_id)
+                last_step, _ = next(reversed(self._unsent.values()), (step, None))
+                renumbered = save._replace(save_id=new_id, previous_id=previous_id)
+                self._unsent[new_id] = max(step, last_step), renumbered
+
+    def _waiting_filings(self) -> list[Filing[Hit]]:
+        self._admit_filed(may_defer=False)
+        return [unfiled.filing for unfiled in self._unfiled.values()]
 
     def _hold(
         self,
@@ -468,6 +544,8 @@ class Scheduler(Planner[Hit]):
 
     def _take_confirmed(self) -> list[Save]:
         """Return the unsent saves whose steps have succeeded, with the expected adapters."""
+        if self._unfiled:
+            self._admit_filed(may_defer=True)
         ended, confirmed = self.provenance.steps.ended, []
         for save in [save for step, save in self._unsent.values() if step <= ended]:
             self.provenance.adapters.confirm()
@@ -483,6 +561,7 @@ class Scheduler(Planner[Hit]):
     def _abandon(self, save_id: int) -> None:
         """End a save or an audit whose pages no worker reads."""
         self._unsent.pop(save_id, None)
+        self._unfiled.pop(save_id, None)
         save = self._saves.pop(save_id)
         if not save.audit:
             self._record_failure(save.state, save.pages)

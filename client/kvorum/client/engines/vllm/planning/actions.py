@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
+import msgspec
+
 from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.request_contexts import ContextBlocks, RequestContexts
-from kvorum.client.engines.shared.request_filing import RequestFiling
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.request_pins import PinBudget, PinLimits, RequestPins
 from kvorum.client.engines.vllm.interfaces import Request
@@ -18,8 +19,8 @@ from kvorum.client.engines.vllm.provenance.transfer_params import (
     unknown_param,
 )
 from kvorum.client.engines.vllm.request_state import RequestState
-from kvorum.client.prompts import ConversationIndex, PinnedPrefixes, PromptStore
-from kvorum.client.prompts.tokenization import common_prefix
+from kvorum.client.lowlevel.chains import BlockSet
+from kvorum.client.prompts import PinnedPrefixes, PromptStore
 from kvorum.core.errors import InvalidArgumentError
 
 KeysOf: TypeAlias = Callable[[Sequence[int], KeyExtras], list[bytes]]
@@ -63,18 +64,27 @@ class Spans(NamedTuple):
     keys: KeysOf
 
 
+class UnitBlocks(NamedTuple):
+    """The blocks of some units of saves, each with the position after its last token, in order.
+
+    `parent` is the key of the last block of full attention in the request's hit, if any.
+    """
+
+    blocks: BlockSet
+    ends: Sequence[int]
+    parent: bytes
+
+
 class RequestActions:
-    """Pins and files the blocks of requests. It owns `store`, and only `close` blocks."""
+    """Pins the blocks of requests. It owns `store`, and only `close` blocks."""
 
     def __init__(
         self, store: PromptStore, client: Client, keys: BlockKeys, limits: PinLimits
     ) -> None:
         prefixes = PinnedPrefixes(store, client)
-        self.filing = RequestFiling()
         self._store = store
         self._keys = keys
         self._pins = RequestPins(prefixes, limits, keys.block_bytes)
-        self._conversations = ConversationIndex(prefixes)
         self.contexts: RequestContexts | None = None
         if limits.has_contexts:
             budget = PinBudget(prefixes, limits, keys.block_bytes)
@@ -92,30 +102,11 @@ class RequestActions:
 
         self._pins.submit(params, request.cache_salt, keys)
 
-    def file(
-        self, request: Request, params: RequestParams, extras: Callable[[], KeyExtras]
-    ) -> None:
-        """File the blocks of a finished request under its user."""
-        tokens, user = request.all_token_ids[:], str(params.user)
-
-        def record() -> None:
-            found = extras()
-            if keys := self._keys.saved(tokens, found):
-                shared = common_prefix(
-                    keys, self._keys.saved(tokens[: params.shared_tokens], found)
-                )
-                self._conversations.record_keys(
-                    user, params.conversation, keys, shared, len(tokens)
-                )
-
-        self.filing.submit(record)
-
     def close(self) -> None:
         """Finish the queued work and close the store."""
         if self.contexts:
             self.contexts.close()
         self._pins.close()
-        self.filing.close()
         self._store.close()
 
 
@@ -162,13 +153,8 @@ class ParamsReader:
             message = "Kvorum does not save a request with an invalid %s"
             self._warnings.warn(message, str(invalid.field))
             return _UNSAVED, str(invalid)
-        if actions is None or not self._is_enabled:
-            honoured = RequestParams(save=params.save)
-            if params == honoured:
-                return params, None
+        if params.pins and not (actions and self._is_enabled):
             error = "the connector's option request_params is off"
-            self._warnings.warn("Kvorum ignores a request's parameters other than save: %s", error)
-            return honoured, error
-        if params.user is not None and not actions.filing.is_working:
-            return _UNSAVED, "not saved, because the conversation index is unavailable"
+            self._warnings.warn("Kvorum ignores a request's pins: %s", error)
+            return msgspec.structs.replace(params, pins=()), error
         return params, None

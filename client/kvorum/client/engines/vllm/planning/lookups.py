@@ -6,7 +6,7 @@ import contextlib
 import functools
 import logging
 import time
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Callable, Collection, Hashable, Sequence, Sized
 from concurrent import futures
 from typing import Any, Final, Generic, Protocol
 
@@ -14,8 +14,8 @@ from kvorum.client import Client, KeyExtras
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
-from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
+from kvorum.client.engines.vllm.interfaces import Request, TokenIds
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy
 from kvorum.client.engines.vllm.planning.reports import OnceLog, Tracer
 from kvorum.client.engines.vllm.provenance.request_keys import RequestKeys
@@ -71,6 +71,14 @@ class HitFinder(Protocol[Found]):
 
     def block_keys(self) -> BlockKeys:
         """Return how tokens map to blocks."""
+
+    def expected_units(self, found: Found, tokens: int) -> Collection[Hashable]:
+        """Return what a prompt of this length normally saves after its hit; see `SaveGate`."""
+
+    def describe(
+        self, found: Found, tokens: TokenIds, extras: KeyExtras, units: Collection[Any]
+    ) -> UnitBlocks:
+        """Return the blocks of such units. It blocks, and raises `KvorumError`."""
 
     def spans(self) -> Spans | None:
         """Return how full attention is stored; None if the model has none."""

@@ -27,6 +27,7 @@ from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.interfaces import Request
 from kvorum.client.engines.vllm.planning.actions import ParamsReader, RequestActions
 from kvorum.client.engines.vllm.planning.deletions import Deletions
+from kvorum.client.engines.vllm.planning.filing import SaveGate
 from kvorum.client.engines.vllm.planning.inputs import RequestInputs
 from kvorum.client.engines.vllm.planning.lookups import BackgroundLookups, HitFinder
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy, SavePolicy
@@ -84,7 +85,8 @@ class Planner(ABC, Generic[Found]):
         deletions: keeps KV that was deleted from being saved again.
         meter: counts the tokens that the cluster has supplied, and times the requests.
         token_report: counts the tokens that were not loaded or not saved.
-        actions: set if requests may have parameters for Kvorum, or shared contexts are pinned.
+        gate: holds back the saves of requests with a user or a salt until they are filed.
+        actions: set if requests may pin, or shared contexts are pinned.
         announcers: each adds itself, if the engine publishes KV events.
     """
 
@@ -124,6 +126,7 @@ class Planner(ABC, Generic[Found]):
         self.announcers: list[Announcer] = []
         self._params = ParamsReader(is_enabled=options.request_params)
         self.actions = self._open_actions()
+        self.gate = SaveGate(finder, options.open_store, self.idle.wake)
 
     @abstractmethod
     def connect(self, fingerprint: Fingerprint) -> None:
@@ -273,6 +276,7 @@ class Planner(ABC, Generic[Found]):
             announcer.close()
         if self.actions:
             self.actions.close()
+        self.gate.writes.close()
         self.auditor.close()
         self.client.close()
         self.idle.close()
@@ -335,6 +339,8 @@ class Planner(ABC, Generic[Found]):
         self.load_policy.prefetcher.release(state.prefetch)
         if external_tokens:
             self.provenance.foreign.claim_load(request.request_id)
+        if state.must_file and state.lookup and self.save_policy.allows(state):
+            self.gate.expect(state, state.lookup)
         return state
 
     def end_audit(self, state: RequestState[Found], audit: Audit) -> None:
@@ -345,8 +351,7 @@ class Planner(ABC, Generic[Found]):
     def drop_lookups(self) -> None:
         """Discard the keys of all requests. Those without pages start again."""
         for state in self.states.values():
-            if self.lookups.poll(state):  # without a lookup it has saved nothing
-                self._file(state)
+            self.lookups.poll(state)
             state.drop_lookup()
             self.load_policy.prefetcher.release(state.prefetch)
             if state.phase is Phase.WAITING:
@@ -365,8 +370,6 @@ class Planner(ABC, Generic[Found]):
         """Create the state of a request that has no pages."""
         if earlier is not None:
             self._retire(earlier)
-            if request.lora_request and earlier.start_tokens is not None:  # its keys may change
-                self._file(earlier)
         state: RequestState[Found] = RequestState(
             request,
             request.num_preemptions,
@@ -424,11 +427,13 @@ class Planner(ABC, Generic[Found]):
         return RequestActions(options.open_store(), self.client, keys, options.pin_limits)
 
     def _file(self, state: RequestState[Found]) -> None:
-        """File the blocks that a request may have saved under its user."""
-        has_run = self.meter.has_run(state.request.request_id)
-        is_filed = state.params.user is not None and state.params.save
-        if self.actions and is_filed and has_run and (extras := self.lookups.extras(state)):
-            self.actions.file(state.request, state.params, extras)
+        """File a user's finished request if its lookup was late, and list its conversation."""
+        if state.params.user is None or not self.save_policy.allows(state):
+            return
+        if self.meter.has_run(state.request.request_id) and (lookup := self.lookups.poll(state)):
+            self.gate.expect(state, lookup)
+            if state.params.conversation is not None:
+                self.gate.label(state, lookup)
 
     def _observe_first_token(self, request: Request) -> None:
         """Once a request has a token, time its prefill and pin its prefixes."""

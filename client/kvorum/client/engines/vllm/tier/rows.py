@@ -180,6 +180,14 @@ class StoredRows:
                 yield from blocks[at : at + pieces]
         yield from self.sparse_blocks.get(row, ())
 
+    def last_key(self) -> bytes:
+        """Return the key of a block of the last pack that all full-attention groups have."""
+        for (group, first, size), pieces, blocks in self.chains[:1]:
+            runs = (self.tokens // self.groups[group].tokens - first) // size
+            for block in blocks[: runs * pieces][-1:]:
+                return block.key
+        return b""
+
     def tokens_before(self, is_selected: Callable[[LocatedBlock], bool]) -> int:
         """Return the prefix in which no block of full attention is selected."""
         return min([self.tokens, *map(self.start_of, self.rows_with(is_selected))])
@@ -365,6 +373,27 @@ class RowStore:
                 runs += [Run(index, first, size) for first in firsts]
         return self._block_keys(names, sorted(runs, key=self._position))
 
+    def expected_runs(self, found: StoredRows, tokens: int) -> list[Run]:
+        """Return the values that a prompt of this length adds to a hit, but for its boundaries."""
+        runs = []
+        for index, size in self.pack_rows.items():
+            count = min(len(found.names[index]), tokens // self.groups[index].tokens)
+            if not self.groups[index].is_sparse:
+                firsts = range(found.packed(index), count - size + 1, size)
+                runs += [Run(index, first, size) for first in firsts]
+        for end in {self.hit_end(tokens - 1), self.hit_end(tokens)} - {0}:
+            rows = self.tail(end)
+            for index, group in self.groups.items():
+                if group.is_sparse:
+                    rows += [Row(index, number) for number in self._numbers(index, 0, end)]
+            named = (row for row in rows if row.number < len(found.names[row.group]))
+            runs += [Run(*row, 1) for row in named if row not in found]
+        return runs
+
+    def blocks_by_run(self, names: Names, runs: Iterable[Run]) -> dict[Run, list[bytes]]:
+        """Return the block keys of each value, by position."""
+        return self._keys_by_run(names, sorted(runs, key=self._position))
+
     def restored_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
         """Return the block keys of the values that the longest hit needs, the sparse ones last."""
         if not (end := self.hit_end(len(tokens))):
@@ -400,13 +429,16 @@ class RowStore:
         return self.end_of(run.last), run.group, run.size
 
     def _block_keys(self, names: Names, runs: Sequence[Run]) -> list[bytes]:
+        return [key for keys in self._keys_by_run(names, runs).values() for key in keys]
+
+    def _keys_by_run(self, names: Names, runs: Sequence[Run]) -> dict[Run, list[bytes]]:
         by_run: dict[Run, list[bytes]] = {run: [] for run in runs}
         for part, size in itertools.product(range(len(self.part_bytes)), {x.size for x in runs}):
             equal, value_bytes = [x for x in runs if x.size == size], size * self.part_bytes[part]
             keys = iter(self.store.block_keys([_name(names, x, part) for x in equal], value_bytes))
             for run in equal:
                 by_run[run].extend(itertools.islice(keys, count_pieces(value_bytes)))
-        return [key for run_keys in by_run.values() for key in run_keys]
+        return by_run
 
     def find(
         self,

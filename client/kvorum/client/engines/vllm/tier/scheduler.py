@@ -18,7 +18,7 @@ import functools
 import itertools
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
@@ -28,10 +28,11 @@ from kvorum.client.engines.shared.audit.evidence import Part
 from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.shared.request_contexts import ContextBlocks
+from kvorum.client.engines.shared.request_filing import Filed
 from kvorum.client.engines.shared.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
-from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans
+from kvorum.client.engines.vllm.interfaces import Request, TokenIds
+from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
 from kvorum.client.engines.vllm.planning.planner import (
     RETRY_STEPS,
     EngineContext,
@@ -41,6 +42,7 @@ from kvorum.client.engines.vllm.planning.policies import SAVE_QUEUE_S_MAX
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
+    Filing,
     LoadPhase,
     Lookup,
     Phase,
@@ -53,10 +55,11 @@ from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
 from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
-from kvorum.client.engines.vllm.tier.rows import Row, RowStore, StoredRows
+from kvorum.client.engines.vllm.tier.rows import Row, RowStore, Run, StoredRows
 from kvorum.client.lowlevel import access
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
+from kvorum.core.keys import slot_of
 from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
@@ -95,6 +98,7 @@ class _Job:
         offered: the rows of a save, while it is unknown which of them the cluster lacks.
         selection: what is saved of those.
         resets: the value of `Deletions.resets` when that was decided.
+        filing: the record that the save waits for.
         move_id: the load or save, once it is queued.
         unfinished: the moves that still read or write its rows, including an audit.
         audit: the audit that compares its `parts`, which have these `contents`.
@@ -108,6 +112,7 @@ class _Job:
     selection: Selection = field(default_factory=Selection)
     resets: int = 0
     key_count: int = 0
+    filing: Filing[StoredRows] | None = None
     move_id: int | None = None
     result: MoveResult | None = None
     unfinished: int = 0
@@ -162,6 +167,21 @@ class _RowFinder:
         contexts = ContextBlocks(rows.round_up(1), rows.stored_prefix)
         block_bytes = rows.block_bytes_max()
         return BlockKeys(rows.saved_keys, rows.restored_keys, block_bytes, contexts, last_tokens=1)
+
+    def expected_units(self, found: StoredRows, tokens: int) -> list[Run]:
+        return self._rows.expected_runs(found, tokens)
+
+    def describe(
+        self, found: StoredRows, tokens: TokenIds, extras: KeyExtras, units: Collection[Run]
+    ) -> UnitBlocks:
+        names = found.names
+        if any(run.last.number >= len(names[run.group]) for run in units):
+            names = self._rows.names(tokens[:], extras)
+        blocks, ends = {}, []
+        for run, keys in self._rows.blocks_by_run(names, units).items():
+            blocks.update({key: slot_of(key) for key in keys})
+            ends += [self._rows.end_of(run.last)] * len(keys)
+        return UnitBlocks(blocks, ends, found.last_key())
 
     def spans(self) -> Spans | None:
         for index, group in self._rows.groups.items():
@@ -397,7 +417,7 @@ class TierScheduler(Planner[StoredRows]):
             self.load(job)
         self._give_up_loads(output.total_num_scheduled_tokens)
         self._host.end_step()
-        if any(not running.unfinished for running in self._jobs):
+        if any(not (running.unfinished or running.filing) for running in self._jobs):
             self.idle.stay_awake()  # vLLM has yet to take their results
         if self._host.wanted_rows or self.is_paused():
             self._drop_saves()
@@ -467,6 +487,38 @@ class TierScheduler(Planner[StoredRows]):
                 continue
             if not (may_wait and self.lookups.is_expected(state)):
                 self._start_save(running, state)
+        self._start_filed(may_defer=may_wait and not self.is_paused())
+
+    def _start_filed(self, *, may_defer: bool = False) -> list[Filing[StoredRows]]:
+        """Start the saves that are filed, each request's in order; return what the others await."""
+        waiting: list[Filing[StoredRows]] = []
+        for running in self._jobs:
+            state, filing = running.state, running.filing
+            if state is None or filing is None:
+                continue
+            filed = Filed.NOT_YET
+            has_keys = state.lookup and state.lookup.extras == filing.lookup.extras
+            if not (has_keys and self.provenance.is_known(state)):
+                filed = Filed.NEVER
+            elif filing not in waiting:
+                filed = self.gate.check(state, filing, running.selection.runs, may_defer=may_defer)
+            if filed is Filed.NOT_YET and not (
+                self._host.wanted_rows and self.gate.is_late(filing)
+            ):
+                waiting.append(filing)
+                continue
+            running.filing = None
+            if filed is Filed.YES and state.lookup:
+                running.move_id = self._move(
+                    running, MoveKind.SAVE, running.rows, state.lookup, SAVE_QUEUE_S_MAX
+                )
+            self.idle.stay_awake()
+        return waiting
+
+    def flush_filings(self) -> None:
+        """Start the saves that wait for their records, in an engine that may take no more steps."""
+        self._start_saves(may_wait=False)
+        self.gate.flush(self._start_filed)
 
     def _start_save(self, running: _Job, state: RequestState[StoredRows]) -> None:
         offered, running.offered = running.offered, {}
@@ -495,7 +547,10 @@ class TierScheduler(Planner[StoredRows]):
         running.resets = self.deletions.resets
         self._held_rows += len(rows)
         self._packer.start(running.selection)
-        running.move_id = self._move(running, MoveKind.SAVE, rows, lookup, SAVE_QUEUE_S_MAX)
+        if state.must_file:
+            running.filing = self.gate.want(state, lookup, running.selection.runs)
+        else:
+            running.move_id = self._move(running, MoveKind.SAVE, rows, lookup, SAVE_QUEUE_S_MAX)
 
     def take_results(self) -> Iterator[JobEnd]:
         """Yield the results of the jobs that have ended."""
@@ -506,7 +561,7 @@ class TierScheduler(Planner[StoredRows]):
         self._end_moves()
         jobs, self._jobs = self._jobs, []
         for running in jobs:
-            if running.offered or running.unfinished:
+            if running.offered or running.filing or running.unfinished:
                 self._jobs.append(running)
             elif running.job.is_promotion:
                 yield self._end_load(running)
@@ -515,7 +570,8 @@ class TierScheduler(Planner[StoredRows]):
 
     def drain(self) -> None:
         """Wait for the jobs that have started, and for a few more saves."""
-        self._start_saves(may_wait=False)
+        self.flush_filings()
+        self._drop_unfiled()
         self._drop_saves()
         self._packer.release_all()
         self._jobs += [_Job(job, None) for job in self._unallocated]
@@ -538,7 +594,8 @@ class TierScheduler(Planner[StoredRows]):
 
     def close(self) -> None:
         """Drop queued loads, finish the saves and close the client."""
-        self._start_saves(may_wait=False)
+        self.flush_filings()
+        self._drop_unfiled()
         self._movers.close()
         list(self.take_results())
         super().close()
@@ -565,10 +622,15 @@ class TierScheduler(Planner[StoredRows]):
         self._packer.release_all()
         for running in self._jobs:
             running.offered = {}
+        self._drop_unfiled()
+
+    def _drop_unfiled(self) -> None:
+        for running in self._jobs:
+            running.filing = None
 
     def has_transfers(self) -> bool:
-        """Return whether any move is running."""
-        return bool(self._moves)
+        """Return whether any move is running, or waits for its record."""
+        return bool(self._moves) or any(running.filing for running in self._jobs)
 
     def _prefers_host_cache(self, state: RequestState[StoredRows]) -> bool:
         """Return whether to use a hit in the host cache, although the lookup has not ended.
@@ -737,6 +799,7 @@ class TierScheduler(Planner[StoredRows]):
         return self.auditor.writer(lookup.epoch)
 
     def _cancel(self, running: _Job) -> None:
+        running.filing = None
         if running.move_id is not None:
             self._movers.cancel(running.move_id)
 

@@ -1,0 +1,109 @@
+"""`kvorum erase`: deletes what was stored for a user, or under a cache salt."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Final
+
+import click
+
+from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.output import print_result
+from kvorum.client import prompts
+from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.errors import FileError, NotFoundError, UsageError
+from kvorum.tools.removals import confirm_removal, stopped_text
+
+_SALT_BYTES_MAX: Final = 4_096
+_UNRECORDED: Final = (
+    "KV without a record is not erased: engines of 0.7.0 and earlier recorded no salt, and a user "
+    "only with the option request_params and for seven days. To remove that KV, run "
+    "`kvorum namespace invalidate NAME` for each model, which empties its cache"
+)
+
+
+@click.command("erase")
+@click.option("--user", metavar="ID", help="The user that requests have named.")
+@click.option(
+    "--cache-salt-file",
+    metavar="FILE",
+    help='A file with the cache salt, or "-" for stdin. A final newline is ignored.',
+)
+@click.option(
+    "--store", default="prompts", show_default=True, help="Name of the application's PromptStore."
+)
+@connection_options
+@acting_options
+@common_options
+def command(
+    *,
+    user: str | None,
+    cache_salt_file: str | None,
+    store: str,
+    connection: ConnectionOptions,
+    as_json: bool,
+) -> None:
+    """Delete a user's KV and cached values, or all KV under a cache salt, in every namespace.
+
+    KV that other users share or an operator has pinned stays. The command fails if nothing is
+    recorded for the user or salt, or if a node may still serve it.
+    """
+    if (user is None) == (cache_salt_file is None):
+        raise UsageError(
+            "exactly one user or cache salt is required",
+            field="--user",
+            limit="--user or --cache-salt-file",
+        )
+    salt = b"" if cache_salt_file is None else _read_salt(cache_salt_file)
+    with prompts.PromptStore(
+        connection.endpoints,
+        name=store,
+        zone=connection.zone,
+        token=connection.token,
+        tls=connection.tls(),
+        timeout_s=connection.timeout_s,
+    ) as opened:
+        done = (
+            prompts.delete_salt(opened, salt) if user is None else prompts.delete_user(opened, user)
+        )
+    subject = "salt" if user is None else "user"
+    if not (done.recorded or done.values or done.unconfirmed):
+        found = f"all {done.kept} blocks of this user are shared"
+        found = found if done.kept else f"nothing is recorded for this {subject}"
+        raise NotFoundError(f"nothing was erased: {found}. {_UNRECORDED}")
+    summary = f"erased {int(done)} blocks and {done.values} values"
+    stopped = []
+    if done.unconfirmed:
+        stopped = confirm_removal(connection, summary, replicas=done.unconfirmed)
+    value = {
+        "blocks": int(done),
+        "values": done.values,
+        "recorded_blocks": done.recorded,
+        "kept_blocks": done.kept,
+        "stopped_hosts": stopped,
+        "note": _UNRECORDED,
+    }
+    kept = f"; kept {done.kept} shared blocks" if done.kept else ""
+    print_result(as_json, value, f"{summary}{kept}{stopped_text(stopped)}\n{_UNRECORDED}")
+
+
+def _read_salt(file: str) -> bytes:
+    """Return the salt. No error shows it, or the flag's value, which may be the salt by mistake."""
+    try:
+        if file == "-":
+            data = sys.stdin.buffer.read(_SALT_BYTES_MAX + 1)
+        else:
+            with Path(file).open("rb") as source:
+                data = source.read(_SALT_BYTES_MAX + 1)
+    except OSError as error:
+        message = f"cannot read the file of the cache salt: {error.strerror}"
+        raise FileError(message, field="--cache-salt-file") from None
+    salt = data.removesuffix(b"\n").removesuffix(b"\r")
+    if not salt or len(data) > _SALT_BYTES_MAX:
+        raise UsageError(
+            "the cache salt is empty or too long",
+            field="--cache-salt-file",
+            limit=f"1 to {_SALT_BYTES_MAX} bytes",
+        )
+    return salt
