@@ -357,6 +357,19 @@ def test_existing_secrets_replace_the_generated_ones():
         assert generated not in text
 
 
+@pytest.mark.parametrize("mode", ["generated", "certManager", "existing"])
+def test_the_controller_may_add_the_token_to_the_client_secret(mode):
+    existing = {"nodeSecret": "my-node", "clientSecret": "kv-kvorum-client"}
+    objects = render({"tls.mode": mode, "tls.existing": existing})
+    patched = [
+        name
+        for rule in objects["Role/kv-kvorum-controller"]["rules"]
+        if rule["resources"] == ["secrets"] and "patch" in rule["verbs"]
+        for name in rule["resourceNames"]
+    ]
+    assert patched == ["kv-kvorum-client"]
+
+
 def test_the_alerts_and_dashboards_are_those_of_the_repository(everything):
     alerts = (DEPLOY / "prometheus/alerts.yml").read_text()
     alerts = alerts.replace("docs/guides/runbooks.md", "https://example.com/runbooks")

@@ -204,9 +204,12 @@ def test_a_second_tenant_ends_one_sided_reads(tmp_path):
     async def add_tenant(node):
         token = ClusterFile.parse(node.cluster.cluster_file.read_text()).admin_token
         async with AsyncAdmin(node.cluster.endpoints, token=token, tls=node.tls) as admin:
-            await admin.credentials.add_tenant("red")
+            await admin.credentials.add_tenant("blue")
 
-    with running(tmp_path, "tiny") as node, node.client("tiny") as client:
+    with (
+        running(tmp_path, "tiny", {"red": TENANTS["red"]}) as node,
+        node.client("tiny", token=TENANTS["red"]) as client,
+    ):
         connect(client, "tiny")
         asyncio.run(add_tenant(node))
         eventually(lambda: not client.status()[0].counters["bulk_one_sided"], "the offer ends")

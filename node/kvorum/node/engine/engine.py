@@ -280,6 +280,10 @@ class Engine:
         """Arena bytes that are not allocated."""
         return self._state.parts.allocator.free_bytes
 
+    def may_write(self, tenant: str) -> bool:
+        """Return whether `LimitWriters` lets a tenant's bytes enter the arena's memory."""
+        return self._state.reservations.may_write(tenant)
+
     def used_ranges(self) -> list[tuple[int, int]]:
         """Return the (offset, bytes) of all memory in use, with the read buffers."""
         return self._state.parts.allocator.used_ranges() + self._state.read_buffers.used_ranges()

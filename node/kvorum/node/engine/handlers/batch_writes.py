@@ -148,7 +148,7 @@ class BatchWriteHandler:
     def make_room(self, event: EvictAhead) -> int | None:
         """Evict one step ahead of a large write."""
         namespace = self._namespaces.find(event.namespace)
-        if namespace is None or not self._reservations.may_write(namespace):
+        if namespace is None or not self._reservations.may_write(event.namespace.tenant):
             return None
         sizes = [size for key, size in event.parts if key not in namespace.rows]
         if not sizes or self._parts.allocator.fits(sum(map(granule_bytes, sizes))):

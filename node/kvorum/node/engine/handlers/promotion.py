@@ -150,7 +150,7 @@ class PromotionHandler:
 
     def _take_buffer(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> bool:
         buffers = self._buffers
-        if not self._reservations.may_write(grant.namespace):
+        if not self._reservations.may_write(event.namespace.tenant):
             return False
         # Half of the buffers are left to the reads that a caller is waiting for.
         if not event.is_ahead or buffers.used_bytes + sum(part_bytes) <= buffers.size_bytes // 2:

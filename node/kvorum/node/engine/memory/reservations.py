@@ -109,9 +109,9 @@ class Reservations:
         self.index_bytes = 0
         self.writers: frozenset[str] | None = None
 
-    def may_write(self, namespace: Namespace) -> bool:
-        """Return whether a namespace's bytes may enter the arena's memory now."""
-        return self.writers is None or namespace.record.id.tenant in self.writers
+    def may_write(self, tenant: str) -> bool:
+        """Return whether a tenant's bytes may enter the arena's memory now."""
+        return self.writers is None or tenant in self.writers
 
     @property
     def index_bytes_total(self) -> int:
@@ -157,7 +157,7 @@ class Reservations:
 
         `stored_bytes` is the size of a part that will be compressed.
         """
-        if not self.may_write(namespace):
+        if not self.may_write(namespace.record.id.tenant):
             self._counters.refused_overloaded += 1
             raise OverloadedError(
                 "the node is replacing its arena, which clients of one tenant have mapped",
@@ -211,7 +211,7 @@ class Reservations:
         need, index_cost = sum(sizes) * GRANULE_BYTES, sum(costs)
         if self.staged_bytes + need > self._settings.staged_bytes_max:
             return None
-        if not self.may_write(namespace):
+        if not self.may_write(namespace.record.id.tenant):
             return None
         for quota in self.quotas.of(namespace):
             if not quota.has_room(need):

@@ -221,6 +221,8 @@ class Promoter:
         size, has_memory = 0, True
         source = self._source_of(namespace, keys[0]) if keys else None
         is_readable = source.health.is_responsive if isinstance(source, Drive) else bool(source)
+        # Replacing the arena may take minutes, so a miss is better than waiting for memory.
+        is_readable = is_readable and self._driver.engine.may_write(namespace.tenant)
         size_max = _LOOKUP_READ_BYTES if purpose is Purpose.LOOKUP else _READ_BYTES
         while keys and size < size_max and len(grants) < _READ_BLOCKS:
             if self._source_of(namespace, keys[0]) is not source:

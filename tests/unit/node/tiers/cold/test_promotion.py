@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from kvorum.core.errors import OverloadedError
 from kvorum.core.keys import slot_of
 from kvorum.node.engine.events.base import Condition, Miss, Policy
 from kvorum.node.engine.events.blocks import (
@@ -19,7 +20,8 @@ from kvorum.node.engine.events.blocks import (
     Snapshot,
     Tick,
 )
-from kvorum.node.engine.events.tiers import Cold, Purpose
+from kvorum.node.engine.events.load import LimitWriters
+from kvorum.node.engine.events.tiers import BeginPromote, Cold, Purpose
 from kvorum.node.engine.eviction.evictor import NEW_MS
 from kvorum.node.engine.tiers.read_buffers import UNREAD_MS
 from tests.integration.support.settling import eventually_async
@@ -57,6 +59,17 @@ async def test_blocks_are_read_through_buffers_when_nothing_can_be_evicted(tiere
         assert await tiered.get(number) == payload(number, SIZE)
     assert tiered.count("buffered_blocks") == 50
     assert tiered.count("promoted_blocks") == tiered.count("refused_arena_full") == 0
+
+
+async def test_nothing_is_read_into_an_arena_that_is_being_replaced(tiered):
+    tiered.driver.apply(LimitWriters(frozenset()))
+    for purpose in (Purpose.READ, Purpose.COPY):
+        with pytest.raises(OverloadedError, match="replacing"):
+            tiered.driver.apply(BeginPromote(SPACE, key(0), purpose, False))
+    await tiered.tiers.promote(SPACE, [key(0)])
+    assert isinstance(tiered.ask(0), Cold)
+    tiered.driver.apply(LimitWriters(None))
+    assert await tiered.get(0) == payload(0, SIZE)
 
 
 async def test_namespace_at_its_quota_is_read_through_buffers(tmp_path):
