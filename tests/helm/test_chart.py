@@ -360,7 +360,9 @@ def test_existing_secrets_replace_the_generated_ones():
 @pytest.mark.parametrize("mode", ["generated", "certManager", "existing"])
 def test_the_controller_may_add_the_token_to_the_client_secret(mode):
     existing = {"nodeSecret": "my-node", "clientSecret": "kv-kvorum-client"}
-    objects = render({"tls.mode": mode, "tls.existing": existing})
+    objects = render(
+        {"tls.mode": mode} | ({"tls.existing": existing} if mode == "existing" else {})
+    )
     patched = [
         name
         for rule in objects["Role/kv-kvorum-controller"]["rules"]

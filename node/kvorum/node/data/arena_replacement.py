@@ -81,16 +81,7 @@ class ArenaReplacement:
             await asyncio.wait({self._task})
 
     async def _replace(self, owner: str) -> bool:
-        while True:
-            try:
-                copied_bytes = await self._copy()
-                break
-            except (MemoryError, OSError) as error:  # TimeoutError too
-                self._driver.apply(LimitWriters(frozenset({owner})))
-                if not self.is_waiting:
-                    _LOG.warning("cannot replace the arena, so only %s may store: %s", owner, error)
-                self.is_waiting = True
-                await asyncio.sleep(_RETRY_S)
+        copied_bytes = await self._copy_until_done(owner)
         self._copied.set()
         await asyncio.to_thread(self._arena.switch_to_spare)
         await self._switched.wait()
@@ -101,6 +92,17 @@ class ArenaReplacement:
         self.is_waiting = False
         _LOG.info("arena replaced: copied_bytes=%d", copied_bytes)
         return has_memory
+
+    async def _copy_until_done(self, owner: str) -> int:
+        while True:
+            try:
+                return await self._copy()
+            except (MemoryError, OSError) as error:  # TimeoutError too
+                self._driver.apply(LimitWriters(frozenset({owner})))
+                if not self.is_waiting:
+                    _LOG.warning("cannot replace the arena, so only %s may store: %s", owner, error)
+                self.is_waiting = True
+                await asyncio.sleep(_RETRY_S)
 
     async def _copy(self) -> int:
         """Stop all writes, copy what is in use, and return its size."""
