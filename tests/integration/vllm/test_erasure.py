@@ -148,6 +148,17 @@ def test_a_full_index_deletes_blocks_before_their_records(start, store, monkeypa
     assert index.tags() == {}
 
 
+@direct_route
+def test_a_recorded_turn_is_erased_after_its_conversation_has_expired(start, store):
+    engine = start()
+    engine.serve(chat(1))
+    index = prompts.ConversationIndex(prompts.PinnedPrefixes(store, engine.side.client))
+    assert index.record("ann", "1", chat(1))
+    table = store.table("conversations", quota_bytes=1)
+    table.replace_all({entry.name: (entry.version, None) for entry in table.list()})
+    assert prompts.delete_user(store, "ann") == 4
+
+
 @pytest.mark.slow
 def test_requests_without_a_user_or_a_salt_do_not_open_the_index(start, store):
     engine = start()

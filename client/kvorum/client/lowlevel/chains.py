@@ -106,9 +106,12 @@ class ChainOps:
     def delete_blocks(
         self, blocks: BlockSet, unconfirmed: set[str], on_batch: Callable[[], None]
     ) -> None:
-        """Delete blocks; see `BlockOps.delete`. One without a replica keeps no other from it."""
+        """Delete blocks; see `BlockOps.delete`. It tries every batch before it raises."""
         errors: list[KvorumError] = []
         for known in self._batches(blocks):
+            # A host applies deletes in order, so only the last batch shows which are behind.
+            if (meta := self._client.core.operations.meta) and not errors:
+                unconfirmed -= {x for x in unconfirmed if not meta.map.has_member(x)}
             try:
                 self._run(partial(_delete, known, unconfirmed))
             except (UnavailableError, DrainingError) as error:
@@ -153,4 +156,4 @@ def _stat(keys: KnownKeys, driver: AsyncDriver) -> Awaitable[list[BlockStat]]:
 
 
 def _delete(keys: KnownKeys, unconfirmed: set[str], driver: AsyncDriver) -> Awaitable[int]:
-    return driver.delete(keys, None, 0, unconfirmed, counts=False)
+    return driver.delete(keys, None, 0, unconfirmed, in_bulk=True)

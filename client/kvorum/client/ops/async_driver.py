@@ -461,7 +461,7 @@ class AsyncDriver:
         first_block: int = 0,
         unconfirmed: set[str] | None = None,
         *,
-        counts: bool = True,
+        in_bulk: bool = False,
     ) -> int:
         """Delete a prompt's blocks from `first_block` on; see `BlockOps.delete`."""
         with self.unless_deleted():
@@ -478,7 +478,7 @@ class AsyncDriver:
                         block_ids(meta, tokens, extras)[first_block:],
                         deadline,
                         unconfirmed,
-                        counts=counts,
+                        in_bulk=in_bulk,
                     ),
                 )
         return 0

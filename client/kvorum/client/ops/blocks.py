@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -54,6 +55,7 @@ _LEASE_MS: Final = round(limits.LEASE_S_DEFAULT * 1000)
 _BATCHES_MAX: Final = 2
 """Batches of one call that a node has at once. More would wait there, and run into its timeouts."""
 _MISSES: Final = attrgetter("misses")
+_DELETED: Final = attrgetter("deleted_blocks")
 
 BuildRequest: TypeAlias = "Callable[[NodeStubs, dict[str, Any]], tuple[Any, Any]]"
 """Builds (method, request) from a node's stubs and the common request fields."""
@@ -197,24 +199,26 @@ class BlockOps:
         deadline: float,
         unconfirmed: set[str] | None = None,
         *,
-        counts: bool = True,
+        in_bulk: bool = False,
     ) -> int:
         """Delete blocks and their descendants; raises if some block has no reachable replica.
 
         The names of the replicas and host nodes that did not confirm are added to `unconfirmed`.
-        Without `counts`, the result may be too low.
+        With `in_bulk` they are of many prompts, each in its order, and the result may be too low.
         """
         removal, present = _Removal(), 0
         # A zone without the blocks also sends tombstones, which may reach their holder first.
         # With host nodes, the members have no blocks to count.
-        if counts and (meta.local or meta.home is not None):
+        if not in_bulk and (meta.local or meta.home is not None):
             present = await self._count_present(meta, blocks, deadline)
+        if in_bulk and meta.home is not None:
+            blocks = await self._delete_descendants(meta, blocks, deadline)
         block_results = await removal.send(
             meta,
             lambda meta: self._call_replicas(
                 meta,
                 blocks,
-                lambda link, common: (link.cache.Delete, cache_pb2.DeleteRequest(**common)),
+                _build_delete,
                 removal.deleted,
                 deadline,
                 writes=True,
@@ -226,6 +230,25 @@ class BlockOps:
             unconfirmed.update(removal.hosts, doubtful, *(one.failed for one in block_results))
         deleted = sum(max(count for _, count in one.responses) for one in block_results)
         return max(deleted, present)
+
+    async def _delete_descendants(
+        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
+    ) -> list[BlockId]:
+        """Delete all but the first block of each segment through one replica; return the others.
+
+        Each replica would pass every tombstone on to its peers, which is most of a delete's cost.
+        One suffices for the hosts' log, and the first blocks take their descendants with them.
+        """
+        heads, rest = [], list[BlockId]()
+        for _, segment in groupby(blocks, attrgetter("slot")):
+            heads.append(next(segment))
+            rest += segment  # noqa: B031  # it continues after the head
+        results = await self._call_first_replica(
+            meta.without_home(), rest, _build_delete, _DELETED, deadline, writes=False
+        )
+        for result in results:
+            result.require()
+        return heads
 
     async def _count_present(
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
@@ -583,6 +606,10 @@ class BlockOps:
                 f"response from {member.name}: expected {len(blocks)} items, got {len(items)}"
             )
         return items
+
+
+def _build_delete(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
+    return link.cache.Delete, cache_pb2.DeleteRequest(**common)
 
 
 async def _in_turn(turns: asyncio.Semaphore, call: Callable[[], Awaitable[T]]) -> T:

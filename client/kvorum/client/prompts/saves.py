@@ -40,7 +40,7 @@ from kvorum.core.errors import InvalidArgumentError, KvorumError, OverloadedErro
 LATEST_QUOTA_BYTES: Final = 32 << 20
 """Size of the records that are not yet in a segment, on each shard."""
 ARCHIVE_QUOTA_BYTES: Final = 1 << 30
-"""Size of all segments: about 14 million blocks."""
+"""Size of all segments: about 13 million blocks."""
 SEGMENT_RECORDS: Final = 1_024
 SEGMENT_BYTES: Final = 4 << 20
 """A segment is written once it has this many records, or bytes."""
@@ -393,12 +393,12 @@ def _delete_unused(
     kept: list[SaveRecord] = []
     room = len(blocks) // 2 if may_keep else 0
     for idle, record in sorted(((idle_s(x), x) for x in records), key=lambda pair: pair[0]):
-        keys = record.key_list()
+        keys = [key for key in record.key_list() if key in blocks]
         if idle == -math.inf or (idle < math.inf and len(keys) <= room):
             kept.append(record)
             room -= len(keys)
             for key in keys:
-                blocks.pop(key, None)
+                del blocks[key]
     # Those that seem absent are deleted too: a host that is away may have them on its drives.
     unconfirmed: set[str] = set()
     chains.delete_blocks(blocks, unconfirmed, lock.renew)

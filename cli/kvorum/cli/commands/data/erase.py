@@ -73,9 +73,7 @@ def command(
         found = found if done.kept else f"nothing is recorded for this {subject}"
         raise NotFoundError(f"nothing was erased: {found}. {_UNRECORDED}")
     summary = f"erased {int(done)} blocks and {done.values} values"
-    stopped = []
-    if done.unconfirmed:
-        stopped = confirm_removal(connection, summary, replicas=done.unconfirmed)
+    stopped = confirm_removal(connection, summary, replicas=done.unconfirmed)
     value = {
         "blocks": int(done),
         "values": done.values,
