@@ -47,7 +47,7 @@ class Release:
         container = self.worker(f"{NAME}-{ZONES[0]}-0").container
         code, output = container.execute(["kvorum", *arguments, "--json"], WAIT_S)
         check(code == 0, f"`kvorum {' '.join(arguments)}` exited with {code}: {output}")
-        return json.loads(output.splitlines()[-1])
+        return json.loads([line for line in output.splitlines() if line.startswith("{")][-1])
 
     def resource(self) -> Object:
         return self._cluster.api.get(f"{_RESOURCES}/{NAME}")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import json
 import signal
 import sys
 from collections.abc import Iterator
@@ -39,6 +41,7 @@ class ThreeZones(Scenario):
         "autoscale",
         "backup",
         "restore",
+        "add-team",
         "uninstall",
     )
     NEEDS: ClassVar[dict[str, str]] = {
@@ -182,6 +185,22 @@ class ThreeZones(Scenario):
         ]
         check(through == ["scale"], f"spec.shards was not written through /scale: {writers}")
         check(uids(self._release.objects("persistentvolumeclaims")) == claims, "volumes changed")
+
+    def add_team(self) -> None:
+        """Rotate the first team's token as the reference says, and add a team beside it."""
+        token = self._release.kvorum("tenant", "rotate", "default", "--overlap=30d")["token"]
+        patch = json.dumps({"stringData": {"kvorum.token": token}})
+        self._kubectl("patch", "secret", f"{NAME}-cluster", "--patch", patch)
+
+        def is_copied() -> bool:
+            data = self._release.objects("secrets")[f"{NAME}-client"]["data"]
+            return base64.b64decode(data["kvorum.token"]).decode() == token
+
+        self._cluster.until("the client Secret has the new token", is_copied)
+        self._release.kvorum("tenant", "add", "beta", "--quota=64Mi")
+        names = [one["name"] for one in self._release.kvorum("status")["tenants"]]
+        check(names == ["beta", "default"], f"tenants: {names}")
+        self._release.kvorum("namespace", "list")  # a cache pod has the first team's token
 
     def uninstall(self) -> None:
         """Only the volumes and the Secrets may remain."""
