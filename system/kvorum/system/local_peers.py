@@ -21,6 +21,7 @@ import pwd
 import re
 import shlex
 import socket
+import stat
 import struct
 import time
 from collections.abc import Iterator, Sequence
@@ -196,6 +197,16 @@ def check_unix_listener(connection: socket.socket, path: str) -> None:
         raise _untrusted(path, uid)
 
 
+def is_open_to_all(path: Path) -> bool:
+    """Return whether any user may have created a path, as one in /tmp; raises `OSError`."""
+    shared = stat.S_ISVTX | stat.S_IWOTH
+    for entry in (path, *path.parents):
+        is_in_shared = entry.parent.stat().st_mode & shared == shared
+        if is_in_shared and entry.lstat().st_uid != 0 and not os.path.ismount(entry):
+            return True
+    return False
+
+
 def _owners() -> Users:
     return _parse_owners(os.environ.get(OWNER_VARIABLE, ""))
 
@@ -213,7 +224,7 @@ def _is_owner(uid: int | None) -> bool:
     if uid in _owners():
         return True
     try:
-        return uid == SOCKET_DIRECTORY.lstat().st_uid
+        return uid == SOCKET_DIRECTORY.lstat().st_uid and not is_open_to_all(SOCKET_DIRECTORY)
     except OSError:
         return False
 

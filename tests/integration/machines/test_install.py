@@ -298,6 +298,9 @@ def test_a_single_host_starts_at_boot_with_its_kv(site):
     machine.run(command)
     assert engine(machine, "store", 6, variables="")
     assert machine.run(command).startswith("nothing to change")
+    scrape = "python3 -c \"import urllib.request as r; r.urlopen('http://127.0.0.1:9421/metrics')\""
+    machine.run(scrape)
+    assert "401" in machine.call(f"sudo -u nobody {scrape}").stderr
     machine.shut_down()
     machine.boot()
     machine.run("kvorum health host-0 --ready --wait 2m")

@@ -116,6 +116,9 @@ def test_a_listener_is_trusted_only_if_its_user_is_named(monkeypatch):
         local_peers.SOCKET_DIRECTORY.mkdir()
         os.chown(local_peers.SOCKET_DIRECTORY, STRANGER, -1)
         assert find_listener(*address)
+        local_peers.SOCKET_DIRECTORY.parent.chmod(0o1777)  # then any user could have created it
+        with pytest.raises(UnavailableError):
+            find_listener(*address)
     assert find_listener(*address) is None
 
 

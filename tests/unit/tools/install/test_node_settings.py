@@ -119,3 +119,18 @@ def test_a_unit_waits_for_the_mount_of_a_drive_with_any_name(size, tmp_path):
     mount = subprocess.check_output(["systemd-escape", "-p", "--suffix=mount", drive], text=True)
     lines = systemd.render_unit(HOST, config, []).splitlines()
     assert [line.split("=")[0] for line in lines if mount.strip() in line] == ["Wants", "After"]
+
+
+def test_admitted_users_stay_until_a_flag_replaces_them(tmp_path):
+    def start(users, default):
+        settings = MachineSettings.read(tmp_path)
+        node_settings.add_single_host(settings, tmp_path, 7411, 7421)
+        settings.admit(users, default)
+        for path, text in settings.changed_files().items():
+            path.write_text(text)
+        return {settings.config(role).allow_users for role in settings.values}
+
+    assert start(None, "") == {""}
+    assert start(None, "ann") == {"ann"}
+    assert start("bob,@ml", "ann") == start(None, "ann") == {"bob,@ml"}
+    assert start("", "ann") == start(None, "ann") == {""}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import nullcontext
 from typing import Any
@@ -166,13 +167,14 @@ def test_a_port_that_changes_hands_while_connecting_is_not_used(monkeypatch):
 def test_another_users_socket_needs_tls_and_a_protected_directory(
     tmp_path, monkeypatch, tls, is_shared, is_used
 ):
-    monkeypatch.chdir(tmp_path)  # a relative path hides /tmp
+    monkeypatch.chdir(tmp_path)  # a socket's path must be short
     tmp_path.chmod(0o1777 if is_shared else 0o755)
     offered = offer()
     offered.endpoints[1].address = "node.sock"
     (endpoint,) = choose_endpoints(offered, MEMBER, Transport.SHM, tls, loopback_only=False)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(endpoint.address)
+        os.chown(endpoint.address, STRANGER, -1)
         with as_user(STRANGER):
             listener.listen()
         with nullcontext() if is_used else pytest.raises(UnavailableError, match="belongs to"):

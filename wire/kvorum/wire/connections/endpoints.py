@@ -6,7 +6,6 @@ import contextlib
 import errno
 import os
 import socket
-import stat
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -158,7 +157,7 @@ def _connect_unix(endpoint: Endpoint, timeout_s: float) -> socket.socket:
         sock.settimeout(timeout_s)
         sock.connect(path)
         # With TLS, the node may run as any user, and the path's directory is enough to identify it.
-        if not endpoint.is_vouched or _is_in_shared_directory(path):
+        if not endpoint.is_vouched or local_peers.is_open_to_all(Path(path)):
             local_peers.check_unix_listener(sock, path)
         # The default of 208 KiB would wake both sides every few frames.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_BUFFER_BYTES)
@@ -166,12 +165,6 @@ def _connect_unix(endpoint: Endpoint, timeout_s: float) -> socket.socket:
         sock.close()
         raise
     return sock
-
-
-def _is_in_shared_directory(path: str) -> bool:
-    """Return whether a path is below one such as /tmp, where any user can recreate it."""
-    shared = stat.S_ISVTX | stat.S_IWOTH
-    return any(parent.stat().st_mode & shared == shared for parent in Path(path).parents)
 
 
 def _connect_tcp(endpoint: Endpoint, timeout_s: float, node: str) -> Stream:
