@@ -5,6 +5,7 @@ import datetime as dt
 import os
 import socket
 import urllib.error
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -23,7 +24,6 @@ from kvorum.node.control.memory_budget import bound_bytes, limits_of
 from kvorum.tools.chaos.faults import disk_full
 from kvorum.tools.chaos.faults.processes import family
 from kvorum.tools.chaos.target_cluster import Capability, LocalTargetCluster
-from tests.integration.operations.observed import http_get
 from tests.integration.support.prompts import TIMEOUT_S, Prompt, load, same_kv, store
 from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, with_admin
@@ -57,8 +57,10 @@ def leaders(client):
 
 
 def readiness(url):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        return http_get(f"{url}/readyz").decode().strip()
+        with opener.open(f"{url}/readyz", timeout=30) as response:
+            return response.read().decode().strip()
     except urllib.error.HTTPError as error:
         with error:
             return error.read().decode()
