@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.main import run
 from kvorum.client import prompts
 from kvorum.client.engines.shared import request_filing
@@ -118,6 +119,7 @@ def test_nothing_is_saved_before_its_record_or_without_it(start, monkeypatch):
 @direct_route
 def test_the_command_erases_a_salt_with_its_pins_and_fails_for_nothing(start, store, erase):
     engine = start(request_params=True)
+    engine.serve([*SYSTEM, 9], cache_salt="top secret")
     engine.serve(chat(1), cache_salt="top secret", **named(name="pinned"))
     engine.serve(chat(1), cache_salt="other")
     pins = prompts.PinnedPrefixes(store, engine.side.client)
@@ -288,3 +290,39 @@ def test_engines_merge_records_into_segments_that_are_erasable(start, store, mon
 def test_the_command_refuses_bad_input_without_showing_it(erase, flags):
     code, result = erase(*flags)
     assert (code, "hunter2" in str(result)) == (2, False)
+
+
+@pytest.mark.slow
+@direct_route
+@pytest.mark.parametrize("share", [0.5, 2.0], ids=["own limit", "refused writes"])
+def test_the_index_stays_within_its_quota_and_leaves_no_block_behind(
+    start, store, monkeypatch, share
+):
+    monkeypatch.setattr(saves, "_ARCHIVE_SHARE", share)
+    monkeypatch.setattr(saves, "SEGMENT_RECORDS", 4)
+    monkeypatch.setattr(saves, "SAVE_WINDOW_S", 0.0)
+    monkeypatch.setattr(saves, "ARCHIVE_QUOTA_BYTES", 16 << 10)
+    engine, chats = start(), [tokens(HIT + 1, number) for number in range(48)]
+    for prompt in chats:
+        engine.serve(prompt, cache_salt="salt")
+        SaveIndex(store).compact()
+    assert 0 < sum(present(engine, prompt, "salt") > 0 for prompt in chats) < len(chats)
+    prompts.delete_salt(store, "salt")
+    assert not any(present(engine, prompt, "salt") for prompt in chats)
+
+
+@pytest.mark.slow
+def test_the_command_fails_while_a_lost_host_has_its_lease(tmp_path, capsys):
+    with (
+        LocalCluster(LocalSettings(zones=1, hosts=2)) as cluster,
+        both_routes.engines("direct", cluster.endpoints, tmp_path) as start,
+    ):
+        engine = start()
+        engine.serve(chat("ann"), **named("ann"))
+        namespace = engine.side.client.namespace
+        flags = ["--endpoints", ",".join(cluster.endpoints), "--timeout", "5s", "--json"]
+        assert run(["namespace", "update", namespace, "--host-lease", "1h", *flags]) == 0
+        cluster.kill("host-1")
+        assert run(["erase", "--user", "ann", *flags]) == 4
+        (node,) = json.loads(capsys.readouterr().out.splitlines()[-1])["error"]["nodes"]
+        assert (node["name"], bool(node["lease_ends"])) == ("host-1", True)

@@ -35,7 +35,13 @@ from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.records import decode_record
 from kvorum.client.prompts.store import PromptStore
 from kvorum.client.types.results import NamedEntry
-from kvorum.core.errors import InvalidArgumentError, KvorumError, OverloadedError, UnavailableError
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    OverloadedError,
+    QuotaError,
+    UnavailableError,
+)
 
 LATEST_QUOTA_BYTES: Final = 32 << 20
 """Size of the records that are not yet in a segment, on each shard."""
@@ -71,7 +77,7 @@ class Status(enum.IntEnum):
     """Its blocks were deleted, but its request may still have been storing some."""
 
 
-class SaveRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class SaveRecord(msgspec.Struct, frozen=True, gc=False):
     """The blocks that one request may have stored. It has none of those that it only hit.
 
     Attributes:
@@ -253,13 +259,10 @@ class SaveIndex:
                     return
                 try:
                     self._merge(names)
-                except OverloadedError:  # the tenant's quota or the disk ends before the table's
-                    self._retire_oldest(lock, may_keep=False)
+                except OverloadedError:  # a disk or the tenant's quota can end before the table's
+                    self._retire_oldest(lock, is_out_of_room=True)
+                self._retire_oldest(lock, is_out_of_room=False)
                 lock.renew()
-                for _ in range(_SEGMENTS_PER_PASS_MAX):
-                    if not self._is_full():
-                        break
-                    self._retire_oldest(lock, may_keep=True)
 
     def _merge(self, names: Sequence[str]) -> None:
         parts = list(self.read(names))
@@ -292,14 +295,23 @@ class SaveIndex:
         size_bytes = sum(entry.size_bytes for entry in entries)
         return size_bytes > _ARCHIVE_SHARE * quota_bytes or len(entries) > 2 * segments_max
 
-    def _retire_oldest(self, lock: Lock, *, may_keep: bool) -> None:
-        """Without `may_keep`, only the records of pinned blocks stay."""
-        for oldest in self._archive.list("t/", limit=1):
-            for part in self.read(["k/" + oldest.name.removeprefix("t/")]):
-                self._write_segment(self._retire(part.records, lock, may_keep=may_keep))
-                if not self._archive.delete(part.name, if_version=part.version).applied:
-                    return
-            self._archive.delete(oldest.name)
+    def _retire_oldest(self, lock: Lock, *, is_out_of_room: bool) -> None:
+        """Retire segments while the table is full. Without room, keep only what must stay."""
+        for oldest in self._archive.list("t/", limit=_SEGMENTS_PER_PASS_MAX):
+            if not (is_out_of_room or self._is_full()):
+                return
+            name = "k/" + oldest.name.removeprefix("t/")
+            if (part := next(self.read([name]), None)) is None:  # its writer was interrupted
+                self._archive.delete(oldest.name)
+                continue
+            kept = self._retire(part.records, lock, may_keep=not is_out_of_room)
+            is_out_of_room &= len(kept) == len(part.records)
+            try:
+                self._write_segment(kept)
+                kept = []
+            except OverloadedError:
+                pass  # they stay where they are, which needs no room
+            self._rewrite_segment(name, part.version, kept)
 
     def _retire(
         self, records: Sequence[SaveRecord], lock: Lock, *, may_keep: bool
@@ -325,35 +337,46 @@ class Lock:
     def __init__(self, store: PromptStore) -> None:
         self._table = store.table("users", quota_bytes=users.QUOTA_BYTES)
         self._version = 0
-        self._renewed_s = 0.0
+        self._written_s = 0.0
 
     def acquire(self, wait_s: float) -> None:
-        """Wait for it."""
+        """Wait for it. If it is free but does not fit in the tenant's quota, go on without it.
+
+        Only its holders can make room, and `renew` tries again.
+        """
         deadline_s = time.monotonic() + wait_s
-        while not (done := self._table.put(_LOCK_NAME, b"", ttl_s=_LOCK_S, if_absent=True)).applied:
-            if time.monotonic() >= deadline_s:
-                raise LockBusyError(
-                    "another erasure or an engine is changing the users' index",
-                    limit=f"a wait of {wait_s:g} s",
-                )
-            time.sleep(_LOCK_POLL_S)
-        self._version = done.version
-        self._renewed_s = time.monotonic()
+        with contextlib.suppress(QuotaError):
+            while not self._put(if_version=None):
+                if time.monotonic() >= deadline_s:
+                    raise LockBusyError(
+                        "another erasure or an engine is changing the users' index",
+                        limit=f"a wait of {wait_s:g} s",
+                    )
+                time.sleep(_LOCK_POLL_S)
 
     def renew(self) -> None:
         """Keep it for longer, and raise if it has ended. Most calls need no request."""
-        if (now_s := time.monotonic()) < self._renewed_s + _RENEW_S:
+        if time.monotonic() < self._written_s + _RENEW_S:
             return
-        done = self._table.put(_LOCK_NAME, b"", ttl_s=_LOCK_S, if_version=self._version)
-        if not done.applied:
+        if not self._version:
+            self.acquire(0.0)
+        elif not self._put(if_version=self._version):
             raise LockBusyError("the lock of the users' index has expired", limit=f"{_LOCK_S:g} s")
-        self._version = done.version
-        self._renewed_s = now_s
 
     def release(self) -> None:
         """End it, or else let it expire."""
-        with contextlib.suppress(KvorumError):
-            self._table.delete(_LOCK_NAME, if_version=self._version)
+        if self._version:
+            with contextlib.suppress(KvorumError):
+                self._table.delete(_LOCK_NAME, if_version=self._version)
+
+    def _put(self, if_version: int | None) -> bool:
+        self._written_s = time.monotonic()
+        done = self._table.put(
+            _LOCK_NAME, b"", ttl_s=_LOCK_S, if_absent=if_version is None, if_version=if_version
+        )
+        if done.applied:
+            self._version = done.version
+        return done.applied
 
 
 def _is_segment(name: str) -> bool:

@@ -14,6 +14,7 @@ requests need those pages, so every save is queued, and only then are the newest
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import time
@@ -61,6 +62,7 @@ from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
+from kvorum.core.keys import chain_of
 
 _SAVE_BASE_S: Final = 10.0
 _HELD_SHARE_MAX: Final = 0.25
@@ -151,7 +153,12 @@ class _BlockFinder:
         self, found: Hit, tokens: TokenIds, extras: KeyExtras, units: Collection[int]
     ) -> UnitBlocks:
         size, indices = self._block_tokens, sorted(units)
-        keys = self._keys_of(tokens[: (indices[-1] + 1) * size], extras) if indices else []
+        keys, end = [block.key for block in found.blocks], (max(units, default=-1) + 1) * size
+        if keys and not extras.media:  # then no later block has extras, and the chain continues
+            ids = np.array(tokens[len(keys) * size : end], "<u4").tobytes()
+            keys += chain_of(keys[-1], size, ids).keys
+        else:
+            keys = self._keys_of(tokens[:end], extras)
         slots = ChainOps(self.client).slots(keys)
         return UnitBlocks(
             {keys[at]: slots[at] for at in indices},
@@ -282,8 +289,6 @@ class Scheduler(Planner[Hit]):
                 saves.append(audit)
             saves += self._plan_saves(state, output)
         self._unsent.update({save.save_id: (self.provenance.steps.planned, save) for save in saves})
-        if self._unfiled:
-            self._admit_filed(may_defer=not self.is_paused())
         loads, self._new_loads = self._new_loads, []
         late = self.load_policy.queue.step(time.monotonic(), output.total_num_scheduled_tokens)
         given_up = [*self._aborted_loads, *map(str, late)]
@@ -490,6 +495,7 @@ class Scheduler(Planner[Hit]):
     def _admit_filed(self, *, may_defer: bool) -> None:
         """Move the saves that are filed to `_unsent`, those of each request in their order."""
         waiting: set[Filing[Hit]] = set()
+        lacks_pages = functools.cache(lambda: self._missing_pages({}) > 0)
         for save_id, (step, save, filing, blocks) in list(self._unfiled.items()):
             running = self._saves[save_id]
             state = running.state
@@ -502,7 +508,7 @@ class Scheduler(Planner[Hit]):
                     state, filing, blocks, may_defer=may_defer and not is_only_holder
                 )
             is_late = filed is Filed.NOT_YET and is_only_holder and self.gate.is_late(filing)
-            if filed is Filed.NEVER or (is_late and self._missing_pages({}) > 0):
+            if filed is Filed.NEVER or (is_late and lacks_pages()):
                 self._abandon(save_id)
             elif filed is Filed.NOT_YET:
                 waiting.add(filing)
@@ -545,7 +551,7 @@ class Scheduler(Planner[Hit]):
     def _take_confirmed(self) -> list[Save]:
         """Return the unsent saves whose steps have succeeded, with the expected adapters."""
         if self._unfiled:
-            self._admit_filed(may_defer=True)
+            self._admit_filed(may_defer=not self.is_paused())
         ended, confirmed = self.provenance.steps.ended, []
         for save in [save for step, save in self._unsent.values() if step <= ended]:
             self.provenance.adapters.confirm()
