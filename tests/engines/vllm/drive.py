@@ -33,6 +33,7 @@ from kvorum.client.lowlevel.chains import ChainOps
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.router import Router, events_config
+from tests.integration.support.prompts import delete_tail
 from tests.integration.support.settling import eventually
 
 BLOCK = 128
@@ -299,7 +300,7 @@ def check_events(model):
             side = engine.scheduler.connector._scheduler
             engine.collect([prompt])
             wait_for_credit(engine, router, prompt, 640)
-            ChainOps(side.client).delete(side.finder.spans().keys(prompt, KeyExtras()), 3, set())
+            delete_tail(side.client, side.finder.spans().keys(prompt, KeyExtras()), 3)
             wait_for_credit(engine, router, prompt, 384)
             side.provenance.origins.invalidate_all()
             engine.collect([[9, 9]])

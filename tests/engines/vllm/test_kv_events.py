@@ -12,10 +12,10 @@ from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.vllm.events import host_index
-from kvorum.client.lowlevel.chains import ChainOps
 from tests.engines.vllm.engine import metric, start
 from tests.engines.vllm.models import save_adapter, save_family, tokens
 from tests.engines.vllm.router import Router, events_config
+from tests.integration.support.prompts import delete_tail
 from tests.integration.support.settling import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -89,7 +89,7 @@ class TestOneEngine:
         engine.generate_all([prompt])
         wait_for_credit(engine, prompt, STORED)
         keys = engine.scheduler.finder.spans().keys(branch, KeyExtras())
-        ChainOps(engine.client).delete(keys, 3, set())
+        delete_tail(engine.client, keys, 3)
         wait_for_credit(engine, branch, 448)
         assert engine.router.credit(prompt) == STORED
 
@@ -108,7 +108,7 @@ class TestOneEngine:
         engine.generate_all([prompt])
         wait_for_credit(engine, prompt, STORED)
         keys = engine.scheduler.finder.spans().keys(prompt, KeyExtras())
-        ChainOps(engine.client).delete(keys, 3, set())
+        delete_tail(engine.client, keys, 3)
         wait_for_credit(engine, prompt, 384)
 
     def test_what_another_client_evicts_from_the_host_loses_its_credit(self, engine, prompt):

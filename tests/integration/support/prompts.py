@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -9,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvorum.client import Client, ClientSettings, Fetched, Fingerprint, StoreResult
+from kvorum.client.lowlevel.chains import ChainOps
 from tests.integration.support.values import TENSORS, draw_kv, draw_tokens
 
 TIMEOUT_S: Final = 20.0
@@ -56,3 +58,10 @@ def same_kv(fetched: Fetched, prompt: Prompt) -> bool:
     if fetched.kv is None:
         return False
     return fetched.kv.tobytes() == prompt.kv[:, :, :, : fetched.tokens].tobytes()
+
+
+def delete_tail(client: Client, keys: Sequence[bytes], first_block: int) -> None:
+    """Delete the blocks of a chain from `first_block` on."""
+    chains = ChainOps(client)
+    blocks = list(zip(keys, chains.slots(keys), strict=True))
+    chains.delete_blocks(dict(blocks[first_block:]), set(), lambda: None)

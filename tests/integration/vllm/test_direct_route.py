@@ -28,6 +28,7 @@ from kvorum.client.transport.bulk.get import BulkGet
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.status.supply import Source
 from kvorum.v1 import cache_pb2, host_pb2
+from tests.integration.support.prompts import delete_tail
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.direct_engine import (
     BLOCK,
@@ -268,7 +269,7 @@ class TestFailedLoads:
         gate, request = hold("fetch"), reader.add(PROMPT)
         reader.step_until(gate.is_reached.is_set)
         chain = ChainOps(writer.side.client)
-        chain.delete(chain.keys(PROMPT, KeyExtras()), 3, set())
+        delete_tail(writer.side.client, chain.keys(PROMPT, KeyExtras()), 3)
         gate.open()
         reader.settle()
         assert reader.starts[request.request_id] == [3 * BLOCK]

@@ -8,7 +8,7 @@ import pytest
 from kvorum.client import KeyExtras
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.events import host_index
-from kvorum.client.lowlevel.chains import ChainOps
+from tests.integration.support.prompts import delete_tail
 from tests.integration.vllm.fake_events import BlockStored
 from tests.integration.vllm.fakes import lora
 from tests.integration.vllm.tier_engine import engines, tokens
@@ -83,7 +83,7 @@ def test_a_hit_from_another_host_is_announced(start):
 def test_what_the_host_has_lost_is_withdrawn(engine):
     announce(engine, PROMPT)
     keys = engine.scheduler.finder.spans().keys(PROMPT, KeyExtras())
-    ChainOps(engine.scheduler.client).delete(keys, 3, set())
+    delete_tail(engine.scheduler.client, keys, 3)
     wait_for_credit(engine, PROMPT, 384)
 
 
@@ -101,7 +101,7 @@ def test_packs_that_share_pages_announce_them_once_and_keep_them(engine):
     announce(engine, PROMPT)
     assert announced_tokens(engine) == [branch[:512], PROMPT[448:STORED]]
     keys = engine.scheduler.finder.spans().keys(branch, KeyExtras())
-    ChainOps(engine.scheduler.client).delete(keys, 3, set())
+    delete_tail(engine.scheduler.client, keys, 3)
     wait_for_credit(engine, branch, 448)
     assert engine.router.credit(PROMPT) == STORED
 

@@ -12,11 +12,13 @@ ROOT = Path(__file__).parents[3]
 
 def test_the_fields_keep_their_released_texts():
     assert {name: text for name, text in vars(error_fields).items() if name.isupper()} == {
+        "ALLOW_USERS": "allow_users",
         "CALLER_INCARNATION": "caller.incarnation",
         "CLIENT": "client",
         "GROUP": "group",
         "NAMESPACE_NAME": "namespace.name",
         "NODE": "node",
+        "OWNER": "KVORUM_OWNER",
         "PAYLOAD_MAX": "payload_max",
         "PINNED_MAX": "engine.pinned_bytes_max",
         "QUOTA_MARGIN": "quota_margin",

@@ -180,7 +180,7 @@ def is_file_backed(array):
 
 
 def test_detaching_releases_the_file_and_leaves_views_readable(monkeypatch):
-    monkeypatch.setattr(huge_pages, "_DETACH_STEP_BYTES", 768 << 10)
+    monkeypatch.setattr(huge_pages, "_REPLACE_STEP_BYTES", 768 << 10)
     with memory() as made:
         located = made.located
         blocks = located.view_blocks(None, verify=True)

@@ -67,7 +67,7 @@ class FakeFind:
 async def test_one_node_that_lacks_the_namespace_does_not_make_a_delete_succeed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def not_found(*_: object) -> int:
+    async def not_found(*_: object, **__: object) -> int:
         raise NamespaceNotFoundError("namespace n not found")
 
     monkeypatch.setattr(Bootstrap, "find", FakeFind())
@@ -90,7 +90,7 @@ async def test_a_delete_looks_again_for_a_namespace_that_was_missing(
             raise missing.pop()
         return view_at(1)
 
-    async def delete(*_: object) -> int:
+    async def delete(*_: object, **__: object) -> int:
         return 2
 
     monkeypatch.setattr(Bootstrap, "find", find)
