@@ -195,7 +195,7 @@ def erasure_time(cluster: LocalCluster, blocks: int) -> dict[str, Any]:
 
 @click.command()
 @click.option("--rounds", default=5, show_default=True, help="Rounds of each kind of request.")
-@click.option("--requests", default=500, show_default=True, help="Requests per round.")
+@click.option("--requests", default=300, show_default=True, help="Requests per round.")
 @click.option("--rate", default=100.0, show_default=True, help="Requests per second.")
 @click.option("--blocks", default=100_000, show_default=True, help="Blocks to erase.")
 def main(rounds: int, requests: int, rate: float, blocks: int) -> None:
