@@ -119,7 +119,8 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
                 error.message,
                 field="--token",
                 hint="pass a tenant's token in --token or KVORUM_TOKEN, or for admin commands the "
-                "admin token in --admin-token or KVORUM_ADMIN_TOKEN",
+                "admin token in --admin-token or KVORUM_ADMIN_TOKEN, which --tenant needs too; "
+                f"after a rotation, put the new bundle in {environment.BUNDLE}",
             ) from error
         return result
 

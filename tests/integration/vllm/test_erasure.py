@@ -125,7 +125,9 @@ def test_the_command_erases_a_salt_with_its_pins_and_fails_for_nothing(start, st
     pins = prompts.PinnedPrefixes(store, engine.side.client)
     eventually(lambda: [name[:8] for name in pins.read()] == ["request/"], "the pin")
     assert "top secret" not in repr(records(store))
-    code, result = erase("--cache-salt-file", "-", stdin=b"top secret\n")
+    code, result = erase("--cache-salt-file", "-", stdin=b"top secret \n")
+    assert (code, "white space" in result["error"]["hint"]) == (3, True)
+    code, result = erase("--cache-salt-file", "-", stdin="top secret\r\n\r\n".encode("utf-16"))
     assert (code, result["blocks"], pins.read()) == (0, 4, {})
     assert [present(engine, chat(1), salt) for salt in ("top secret", "other")] == [0, 4]
     code, result = erase("--cache-salt-file", "-", stdin=b"top secret")

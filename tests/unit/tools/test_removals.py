@@ -10,7 +10,8 @@ import pytest
 from kvorum.cli.main import run
 from kvorum.client import Invalidation, NamespaceInfo, NamespacePolicy, UnconfirmedNode
 from kvorum.client.admin.credentials import TokenChange
-from kvorum.core.errors import UnauthenticatedError, UnavailableError
+from kvorum.core.errors import InvalidArgumentError, UnauthenticatedError, UnavailableError
+from kvorum.placement.credentials import Credential
 from kvorum.tools import connection
 from kvorum.tools.files.block_format import FINGERPRINT
 
@@ -42,6 +43,7 @@ def admin(monkeypatch):
     admin.invalidate.return_value = Invalidation(2, ())
     admin.credentials.rotate.return_value = TokenChange("", ())
     admin.credentials.finish_rotation.return_value = ()
+    admin.credentials.all.return_value = [Credential("beta")]
     admin.confirm_removal.return_value = [UnconfirmedNode("gpu-1", "host", 3_600.0)]
     admin.opened = mock.Mock(return_value=admin)
     monkeypatch.setattr(connection, "AsyncAdmin", admin.opened)
@@ -75,6 +77,15 @@ def test_a_repeated_delete_still_names_the_host(admin, capsys):
     assert "gpu-1" in capsys.readouterr().err
     admin.confirm_removal.return_value = []
     assert run(REMOVALS[0]) == 3
+
+
+def test_a_repeated_removal_of_a_tenant_still_names_the_host(admin, capsys):
+    admin.credentials.all.return_value = []
+    admin.credentials.remove_tenant.side_effect = InvalidArgumentError("unknown tenant")
+    assert run(REMOVALS[4]) == 4
+    assert "gpu-1" in capsys.readouterr().err
+    admin.confirm_removal.return_value = []
+    assert run(REMOVALS[4]) == 2
 
 
 def test_a_change_that_removes_nothing_does_not_wait(admin):

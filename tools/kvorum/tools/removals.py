@@ -65,7 +65,7 @@ def stopped_text(hosts: Sequence[str]) -> str:
     """Return a suffix that names the hosts which `confirm_removal` has returned."""
     if not hosts:
         return ""
-    return f"; not serving, and will apply this before they do: {', '.join(hosts)}"
+    return f"; these hosts are away, and apply this before they serve again: {', '.join(hosts)}"
 
 
 def _still_served(change: str, nodes: Sequence[UnconfirmedNode]) -> UnconfirmedError:
@@ -82,7 +82,7 @@ def _still_served(change: str, nodes: Sequence[UnconfirmedNode]) -> UnconfirmedE
     return UnconfirmedError(
         f"{change}, but these nodes have not confirmed it and may still serve: "
         + ", ".join(described),
-        hint="reconnect or stop them; a node applies the change when it reconnects",
+        hint="each applies the change when it reconnects, and a stopped node serves nothing",
         nodes=values,
     )
 

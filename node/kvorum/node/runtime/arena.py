@@ -48,6 +48,9 @@ class Arena:
         InvalidArgumentError: the machine has too little memory, or `file` has the wrong size.
     """
 
+    _file: int | None = None
+    _spare: int | None = None
+
     def __init__(
         self,
         capacity: int,
@@ -66,10 +69,10 @@ class Arena:
         self._prefault_end = ARENA_HEAD_BYTES + capacity
         self.capacity = capacity + lazy_bytes
         file = _memory_file(self.capacity) if file is None else file
-        self._file: int | None = file
         self._mapping: memoryview | None = _map(self.capacity, file)
+        self._file = file
         self._bytes: memoryview | None = self._mapping[ARENA_HEAD_BYTES:]
-        self._spare: int | None = _memory_file(self.capacity) if spare is None else spare
+        self._spare = _memory_file(self.capacity) if spare is None else spare
         self._prefaulters: list[threading.Thread] = []
         self._files_lock = threading.Lock()  # keeps both files open during a copy or a switch
 
@@ -189,10 +192,16 @@ class Arena:
         for thread in self._prefaulters:
             thread.join()
         with self._files_lock:
-            for file in (self._file, self._spare):
-                if file is not None:
-                    os.close(file)
-            self._file = self._spare = None
+            self._close_files()
+
+    def __del__(self) -> None:
+        self._close_files()
+
+    def _close_files(self) -> None:
+        for file in (self._file, self._spare):
+            if file is not None:
+                os.close(file)
+        self._file = self._spare = None
 
 
 def _thread_count() -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 from typing import Final
@@ -17,9 +18,13 @@ from kvorum.tools.removals import confirm_removal, stopped_text
 
 _SALT_BYTES_MAX: Final = 4_096
 _UNRECORDED: Final = (
-    "KV without a record is not erased: engines of 0.7.0 and earlier recorded no salt, and a user "
-    "only with the option request_params and for seven days. To remove that KV, run "
-    "`kvorum namespace invalidate NAME` for each model, which empties its cache"
+    "If engines of 0.7.0 or earlier have used this cluster, their KV may remain: they recorded no "
+    "salt, and a user only with the option request_params and for seven days. Only "
+    "`kvorum namespace invalidate NAME` removes that, with all other KV of the model"
+)
+_USER_HINT: Final = (
+    "vLLM drops OpenAI's field user, so requests must name it in kv_transfer_params.kvorum.user; "
+    "also check --store and the tenant"
 )
 
 
@@ -28,7 +33,7 @@ _UNRECORDED: Final = (
 @click.option(
     "--cache-salt-file",
     metavar="FILE",
-    help='A file with the cache salt, or "-" for stdin. A final newline is ignored.',
+    help='A file with the cache salt, or "-" for stdin. Line breaks at its end are ignored.',
 )
 @click.option(
     "--store", default="prompts", show_default=True, help="Name of the application's PromptStore."
@@ -55,7 +60,7 @@ def command(
             field="--user",
             limit="--user or --cache-salt-file",
         )
-    salt = b"" if cache_salt_file is None else _read_salt(cache_salt_file)
+    salt = "" if cache_salt_file is None else _read_salt(cache_salt_file)
     with prompts.PromptStore(
         connection.endpoints,
         name=store,
@@ -69,10 +74,18 @@ def command(
         )
     subject = "salt" if user is None else "user"
     if not (done.recorded or done.values or done.unconfirmed):
-        found = f"all {done.kept} blocks of this user are shared"
-        found = found if done.kept else f"nothing is recorded for this {subject}"
-        raise NotFoundError(f"nothing was erased: {found}. {_UNRECORDED}")
-    summary = f"erased {int(done)} blocks and {done.values} values"
+        if done.kept:
+            found = f"all {done.kept} blocks of this user are shared"
+        else:
+            found = f"nothing is recorded for this {subject}"
+        error = NotFoundError(f"nothing was erased: {found}. {_UNRECORDED}")
+        if salt != salt.strip():
+            error.hint = "the salt in the file starts or ends with white space"
+        elif user is not None and not done.kept:
+            error.hint = _USER_HINT
+        raise error
+    # Those that were found in the cache would leave out the blocks of a host that is away.
+    summary = f"erased {done.recorded} recorded blocks and {done.values} values"
     stopped = confirm_removal(connection, summary, replicas=done.unconfirmed)
     value = {
         "blocks": int(done),
@@ -86,7 +99,7 @@ def command(
     print_result(as_json, value, f"{summary}{kept}{stopped_text(stopped)}\n{_UNRECORDED}")
 
 
-def _read_salt(file: str) -> bytes:
+def _read_salt(file: str) -> str:
     """Return the salt. No error shows it, or the flag's value, which may be the salt by mistake."""
     try:
         if file == "-":
@@ -97,7 +110,10 @@ def _read_salt(file: str) -> bytes:
     except OSError as error:
         message = f"cannot read the file of the cache salt: {error.strerror}"
         raise FileError(message, field="--cache-salt-file") from None
-    salt = data.removesuffix(b"\n").removesuffix(b"\r")
+    try:
+        salt = data.decode(json.detect_encoding(data)).rstrip("\r\n")
+    except UnicodeDecodeError:
+        raise FileError("the cache salt is not UTF-8 text", field="--cache-salt-file") from None
     if not salt or len(data) > _SALT_BYTES_MAX:
         raise UsageError(
             "the cache salt is empty or too long",

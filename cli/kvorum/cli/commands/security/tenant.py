@@ -144,6 +144,10 @@ def remove(
     *, name: str, delete_namespaces: bool, connection: ConnectionOptions, as_json: bool
 ) -> None:
     """Remove the tenant NAME and revoke its tokens."""
+    check_name(name, "tenant")
+    if name not in [one.principal for one in run_admin(connection, _tenants)]:
+        # This may repeat a command that has failed.
+        confirm_removal(connection, f"tenant {name} does not exist", tenant=name)
     run_admin(
         connection,
         lambda admin: admin.credentials.remove_tenant(name, delete_namespaces=delete_namespaces),

@@ -26,7 +26,11 @@ from kvorum.tools.errors import CommandError, FileError, UnconfirmedError, Usage
 from kvorum.tools.inputs import read_file
 from kvorum.tools.local.cluster import write_private
 from kvorum.tools.removals import confirm_removal, stopped_text
+from kvorum.tools.text import format_uptime
 
+_NO_BUNDLES: Final = (
+    "note: no bundle was updated, as the command uses no file in the directory of `kvorum init`"
+)
 _BUNDLES_SHOWN_MAX: Final = 9
 
 output_option = click.option(
@@ -117,9 +121,14 @@ def rotate_principal(  # noqa: PLR0913  # click gives each flag as an argument
             overwrite=overwrite,
             as_json=as_json,
         )
-        if not overlap_s:
-            valid = replace(connection, token=token) if principal == ADMIN else connection
-            confirm_removal(valid, change, tenant=tenant)
+        if connection.tls_ca is not None and cluster_directory(connection, outputs) is None:
+            click.echo(_NO_BUNDLES, err=True)
+        if overlap_s:
+            click.echo(f"The other tokens end within {format_uptime(overlap_s)}.", err=True)
+            return
+        valid = replace(connection, token=token) if principal == ADMIN else connection
+        stopped = confirm_removal(valid, change, tenant=tenant)
+        click.echo(change + stopped_text(stopped), err=True)
         return
     if outputs:
         raise UsageError("--finish creates no token to write", field="--output")
@@ -202,7 +211,8 @@ def _update_directory(directory: Path, principal: str, token: str) -> None:
     if len(changed) > _BUNDLES_SHOWN_MAX:
         changed[_BUNDLES_SHOWN_MAX:] = [f"and {len(changed) - _BUNDLES_SHOWN_MAX} more"]
     if changed:
-        click.echo("\n  ".join(["Install or hand out the bundles with it:", *changed]), err=True)
+        title = "Install or hand out these bundles, which have the new token:"
+        click.echo("\n  ".join([title, *changed]), err=True)
     for path, bundle in written.items():
         if principal == DEFAULT_TENANT and bundle.client and not bundle.client.token:
             click.echo(f"note: {path} is of no tenant, so it has no token", err=True)
