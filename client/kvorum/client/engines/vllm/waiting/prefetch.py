@@ -4,8 +4,9 @@ A request that took GPU pages first would hold them for as long as the network n
 none until its copy has ended, and vLLM admits the requests behind it meanwhile.
 
 Copies start in the order of vLLM's queue, while those of requests without pages fit in the share of
-the arena that the host node has named. A `LoadQueue` limits the wait of a request that vLLM could
-admit: once computing has become faster, its copy is given up.
+the arena that the host node has named. A request takes the share from those behind it, whose copies
+are repeated later. A `LoadQueue` limits the wait of a request that vLLM could admit: once computing
+has become faster, its copy is given up.
 """
 
 from __future__ import annotations
@@ -81,8 +82,8 @@ class Prefetch:
 class Prefetcher:
     """The copies of one engine. `start` is for any thread, the rest for the scheduler's.
 
-    `_lock` guards `_queued`, `_running`, `_held` and the fields of each `Prefetch`. Invariant: the
-    blocks in `_held` fit in the share that was current when the last of them started.
+    `_lock` guards `_queued`, `_running`, `_holders`, `_held` and the fields of each `Prefetch`.
+    Invariant: the blocks in `_held` fit in the share that was current when the last one started.
 
     Args:
         waits: for the requests that vLLM could admit.
@@ -97,6 +98,7 @@ class Prefetcher:
         self._numbers = itertools.count()
         self._queued: list[tuple[tuple[int, float], int, Prefetch, Client]] = []
         self._running = 0
+        self._holders: dict[Prefetch, Client] = {}
         self._held = Counter[bytes]()
         self._held_bytes = 0
         self._awaited: set[Prefetch] = set()
@@ -114,9 +116,7 @@ class Prefetcher:
         with self._lock:
             if remote and not (prefetch.blocks or prefetch.has_ended):
                 prefetch.blocks = remote
-                heapq.heappush(
-                    self._queued, (prefetch.order, next(self._numbers), prefetch, client)
-                )
+                self._queue(prefetch, client)
                 self._start_next()
 
     def must_wait(
@@ -157,16 +157,38 @@ class Prefetcher:
         """End a copy and free its share, because its request has pages or needs none."""
         with self._lock:
             prefetch.has_ended = True
-            held, prefetch.held = prefetch.held, ()
-            for block in held:
-                self._held[block.key] -= 1
-                if not self._held[block.key]:
-                    del self._held[block.key]
-                    self._held_bytes -= block.size_bytes
+            self._free_share(prefetch)
             if prefetch.running is not None:
                 prefetch.running.cancel()
             self._start_next()
         self._end_wait(prefetch)
+
+    def _queue(self, prefetch: Prefetch, client: Client) -> None:
+        heapq.heappush(self._queued, (prefetch.order, next(self._numbers), prefetch, client))
+
+    def _free_share(self, prefetch: Prefetch) -> None:
+        self._holders.pop(prefetch, None)
+        held, prefetch.held = prefetch.held, ()
+        for block in held:
+            self._held[block.key] -= 1
+            if not self._held[block.key]:
+                del self._held[block.key]
+                self._held_bytes -= block.size_bytes
+
+    def _preempt_behind(self, first: Prefetch) -> bool:
+        """Queue the last finished copy again if it is behind `first`; return whether there is one.
+
+        Its blocks normally stay in the arena, so that the second copy moves nothing.
+        """
+        behind = [one for one in self._holders if one.order > first.order and one.running is None]
+        if not behind:
+            return False
+        last = max(behind, key=lambda one: one.order)
+        self._queue(last, self._holders[last])
+        self._free_share(last)
+        last.copied = set()
+        last.has_ended = False
+        return True
 
     def _give_up(self, prefetch: Prefetch) -> None:
         prefetch.is_given_up = True
@@ -188,6 +210,8 @@ class Prefetcher:
             fitting = self._fitting(prefetch.blocks, share_bytes)
             # A hit that exceeds the share gets all of it. Its load copies the rest.
             if len(fitting) < len(prefetch.blocks) and self._held:
+                if self._preempt_behind(prefetch):
+                    continue
                 return
             heapq.heappop(self._queued)
             self._run(prefetch, client, fitting)
@@ -209,6 +233,7 @@ class Prefetcher:
             prefetch.has_ended = True
             return
         prefetch.held = blocks
+        self._holders[prefetch] = client
         self._held_bytes += sum(x.size_bytes for x in blocks if x.key not in self._held)
         self._held.update(block.key for block in blocks)
         self._running += 1

@@ -67,6 +67,29 @@ def test_a_copy_waits_for_the_share_until_an_earlier_request_has_pages():
     assert (held(second), held(third)) == ("de", "f")
 
 
+def test_an_urgent_request_takes_the_share_of_the_last_requests_in_the_queue():
+    engine = Engine(4)
+    first, second = engine.add("ab", (5, 1)), engine.add("cd", (5, 2))
+    first.running.set_result(None)
+    second.copied.update({b"c", b"d"})
+    second.running.set_result(None)
+    urgent = engine.add("ef", (0, 3))
+    assert [held(x) for x in (urgent, first, second)] == ["ef", "ab", ""]
+    assert engine.prefetcher.must_wait(second, 2, 2 * BLOCK_BYTES, 0.0)
+    assert len(second.missing(0)) == 2
+    engine.prefetcher.release(urgent)
+    assert held(second) == "cd"
+
+
+def test_a_running_copy_keeps_its_share_until_it_ends():
+    engine = Engine(4)
+    batch = engine.add("abc", (5, 1))
+    urgent = engine.add("defgh", (0, 2))
+    assert (held(batch), held(urgent)) == ("abc", "")
+    batch.running.set_result(None)
+    assert (held(batch), held(urgent)) == ("", "defg")
+
+
 def test_shared_blocks_count_once_and_until_their_last_request_has_pages():
     engine = Engine(4)
     first, second = engine.add("abc"), engine.add("abcd")
