@@ -149,16 +149,18 @@ def _report_computed(flags: argparse.Namespace) -> str:
 
 
 def _report_paced(flags: argparse.Namespace) -> str:
-    tokens_per_s = flags.tokens_per_s or workloads.TOKENS_PER_S
-    count = flags.conversations or workloads.CONVERSATIONS
+    scale = workloads.LONG if flags.long else workloads.SHORT
+    tokens_per_s = flags.tokens_per_s or scale.tokens_per_s
+    count = flags.conversations or scale.conversations
+    scale = scale._replace(tokens_per_s=tokens_per_s, conversations=count)
     names = [name for name in workloads.WORKLOADS if name in (flags.workloads or [name])]
     systems = [*flags.systems, *[baseline.SYSTEM] * bool(flags.baseline)]
     measured: list[Row] = []
     for system in systems * flags.rounds:
         if system == baseline.SYSTEM:
-            measured += baseline.rows(flags.baseline, names, count, tokens_per_s)
+            measured += baseline.rows(flags.baseline, names, scale)
         else:
-            measured += measurement.rows([system], names, count, tokens_per_s)
+            measured += measurement.rows([system], names, scale)
     rounds = defaultdict[tuple[object, object], list[Row]](list)
     for row in measured:
         rounds[row["workload"], row["system"]].append(row)
@@ -167,7 +169,7 @@ def _report_paced(flags: argparse.Namespace) -> str:
     ]
     if flags.json:
         setup = {"gpu": "simulated", "tokens_per_s": tokens_per_s, "conversations": count}
-        return json.dumps(setup | {"rows": rows, "rounds": measured})
+        return json.dumps(setup | {"long": flags.long, "rows": rows, "rounds": measured})
     title = f"Simulated GPUs of {tokens_per_s:,} tokens per second"
     return describe(title, rows, ("workload", "system"), measurement.COLUMNS)
 
@@ -182,12 +184,19 @@ def _parse_flags() -> argparse.Namespace:
     )
     parser.add_argument("--workloads", nargs="+", choices=workloads.WORKLOADS, help="with --paced")
     parser.add_argument(
-        "--tokens-per-s", type=int, help=f"of each simulated GPU; default {workloads.TOKENS_PER_S}"
+        "--long", action="store_true", help="with --paced: prompts of 25,000 to 65,000 tokens"
+    )
+    short, long = workloads.SHORT, workloads.LONG
+    parser.add_argument(
+        "--tokens-per-s",
+        type=int,
+        help=f"of each GPU; default {short.tokens_per_s}, or {long.tokens_per_s} with --long",
     )
     parser.add_argument(
         "--conversations",
         type=int,
-        help=f"1 to 64; default 32, or {workloads.CONVERSATIONS} with --paced",
+        help=f"1 to 64; default 32, {short.conversations} with --paced, "
+        f"{long.conversations} with --long",
     )
     parser.add_argument(
         "--rounds", type=int, default=1, help="times that the systems take turns; 1 to 9"
@@ -205,8 +214,8 @@ def _parse_flags() -> argparse.Namespace:
         value = getattr(flags, name)
         if value is not None and not 1 <= value <= highest:
             parser.error(f"--{name.replace('_', '-')} is {value}, expected 1 to {highest}")
-    if not flags.paced and (flags.workloads or flags.tokens_per_s or flags.baseline):
-        parser.error("--workloads, --tokens-per-s and --baseline need --paced")
+    if not flags.paced and (flags.long or flags.workloads or flags.tokens_per_s or flags.baseline):
+        parser.error("--long, --workloads, --tokens-per-s and --baseline need --paced")
     if flags.baseline and (problem := baseline.problem(flags.baseline)):
         parser.error(f"--baseline: {problem}")
     known = FLEETS if flags.paced else SYSTEMS

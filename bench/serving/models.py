@@ -42,11 +42,14 @@ PACED: Final = {
     "max_position_embeddings": 4_608,
 }
 """The KV of one rank of Llama 3 70B at TP 8. Its layers never run, so their weights are tiny."""
-PACED_TOKEN_BYTES: Final = 40 << 10
+PACED_LONG: Final = PACED | {"num_hidden_layers": 5, "max_position_embeddings": 73_728}
+"""A sixteenth of its layers, so that prompts of 16 times the length fit in the same caches."""
+LAYER_TOKEN_BYTES: Final = 512
+"""The KV of one token in one layer of those."""
 
 
 def save(model: Mapping[str, object], directory: Path) -> None:
-    """Write `PACED` or one of `MODELS`."""
+    """Write `PACED`, `PACED_LONG` or one of `MODELS`."""
     import torch  # noqa: PLC0415  # only the forked processes have it loaded
     import transformers  # noqa: PLC0415  # likewise
 

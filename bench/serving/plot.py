@@ -19,8 +19,10 @@ _SYSTEMS: Final = {
     "none": ("vLLM alone", "0.7"),
     "offload": ("vLLM offload to memory", "0.7"),
     "offload_fs": ("vLLM offload to memory and disk", "0.7"),
+    "offload_shared": ("vLLM offload to a shared directory", "0.7"),
     "lmcache": ("LMCache with disk and peers", "0.7"),
     "kvorum_hosts": ("Kvorum, host nodes", "C0"),
+    "kvorum_tier": ("Kvorum, host nodes, tier route", "#8fbbd9"),
     "kvorum": ("Kvorum, members over TLS", "#8fbbd9"),
 }
 """The label and the color of each."""

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from bench.serving.paced.workloads import LONG, Scale
 from bench.serving.report import Row
 
 SYSTEM: Final = "baseline"
@@ -25,12 +26,14 @@ def problem(checkout: Path) -> str:
     return ""
 
 
-def rows(checkout: Path, names: Sequence[str], count: int, tokens_per_s: int) -> list[Row]:
+def rows(checkout: Path, names: Sequence[str], scale: Scale) -> list[Row]:
     """Return a row for each workload."""
     roots = sorted(str(package.parent.resolve()) for package in checkout.glob("*/kvorum"))
     command = [
         *(sys.executable, "-m", "bench.serving", "--paced", "--json", "--systems=kvorum_hosts"),
-        *(f"--conversations={count}", f"--tokens-per-s={tokens_per_s}", "--workloads", *names),
+        *(f"--conversations={scale.conversations}", f"--tokens-per-s={scale.tokens_per_s}"),
+        *(["--long"] if scale.shape == LONG.shape else []),
+        *("--workloads", *names),
     ]
     variables = os.environ | {"PYTHONPATH": os.pathsep.join(roots)}
     measured = json.loads(subprocess.check_output(command, env=variables))

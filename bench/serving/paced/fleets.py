@@ -25,6 +25,7 @@ from bench.serving.paced.workloads import (
     HOST_DISK_BYTES,
     HOST_MEMORY_BYTES,
     HOSTS,
+    Scale,
 )
 from bench.serving.systems import offload_config, process_trees, start_all, tree_cpu_s
 from bench.serving.traffic import Router
@@ -43,9 +44,9 @@ _SOCKET_SHARE_MAX: Final = 0.05
 """Of the bytes between engines and their host nodes."""
 
 
-def _prepare_engine(variables: Mapping[str, str], counts_path: Path, tokens_per_s: float) -> None:
+def _prepare_engine(variables: Mapping[str, str], counts_path: Path, scale: Scale) -> None:
     os.environ.update(variables, VLLM_USE_V2_MODEL_RUNNER="0")  # `gpu` extends the first runner
-    gpu.install(counts_path, tokens_per_s)
+    gpu.install(counts_path, scale.tokens_per_s, scale.step_tokens)
 
 
 class Fleet:
@@ -54,13 +55,13 @@ class Fleet:
     Machines are numbered: first the hosts, and then any others that the cache needs.
     """
 
-    def __init__(self, model: Path, tokens_per_s: float) -> None:
+    def __init__(self, model: Path, scale: Scale) -> None:
         self._arguments = [
             *models.arguments(model, GPU_CACHE_BYTES, "bfloat16"),
             f"--block-size={gpu.PAGE_TOKENS}",
             "--shutdown-timeout=20",
         ]
-        self._tokens_per_s = tokens_per_s
+        self._scale = scale
         self._stack = contextlib.ExitStack()
         self._engines: list[ForkedVllm] = []
         self._cache_pids: list[int] = []  # by machine
@@ -144,7 +145,7 @@ class Fleet:
 
     def _new_engine(self, number: int) -> ForkedVllm:
         host, counts_path = ENGINE_HOSTS[number], self._directory / f"gpu-{number}"
-        prepare = partial(_prepare_engine, self._variables(host), counts_path, self._tokens_per_s)
+        prepare = partial(_prepare_engine, self._variables(host), counts_path, self._scale)
         return ForkedVllm(self._arguments, self._transfer_config(host), prepare)
 
     def _roots(self) -> list[tuple[int, int]]:
@@ -173,8 +174,18 @@ class OffloadWithDisk(Offload):
             host,
             spec_name="CpuTieringSpec",
             spec_module_path="kvorum.client.engines.vllm.tier.cpu",
-            secondary_tiers=[{"type": "fs", "root_dir": str(self._directory / f"disk-{host}")}],
+            secondary_tiers=[{"type": "fs", "root_dir": str(self._disk(host))}],
         )
+
+    def _disk(self, host: int) -> Path:
+        return self._directory / f"disk-{host}"
+
+
+class OffloadWithSharedDisk(OffloadWithDisk):
+    """The same with one directory for all hosts, as on a shared file system without any cost."""
+
+    def _disk(self, _host: int) -> Path:
+        return self._directory / "disk"
 
 
 class Lmcache(Fleet):
@@ -304,11 +315,20 @@ class KvorumHosts(_KvorumFleet):
         return {"KVORUM_HOST": self._cluster.hosts[host].name}
 
 
+class KvorumTier(KvorumHosts):
+    """The same on the connector's tier route, whose host caches come on top of the arenas."""
+
+    def _transfer_config(self, host: int) -> object:
+        return super()._transfer_config(host, route="tier", cpu_bytes_to_use=GPU_CACHE_BYTES)
+
+
 FLEETS: Final[Mapping[str, type[Fleet]]] = {
     "none": Fleet,
     "offload": Offload,
     "offload_fs": OffloadWithDisk,
+    "offload_shared": OffloadWithSharedDisk,
     "lmcache": Lmcache,
     "kvorum": Kvorum,
+    "kvorum_tier": KvorumTier,
     "kvorum_hosts": KvorumHosts,
 }

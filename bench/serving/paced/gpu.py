@@ -19,8 +19,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 PAGE_TOKENS: Final = 128
-STEP_TOKENS: Final = 100
-"""A step's fixed cost, as the time of this many tokens."""
 CHECK_TOKENS_PER_TOKEN: Final = 0.001
 """The cost of the check for non-finite KV. It makes three passes over a token's 40 KiB, which take
 an H100 about 0.05 µs at 2.5 TB/s. Computing the token takes it 50 µs."""
@@ -121,7 +119,7 @@ class PacedChecks:
         return sum(self._unpaid_s.popleft() for _ in range(len(self._unpaid_s)))
 
 
-def install(counts_path: Path, tokens_per_s: float) -> None:
+def install(counts_path: Path, tokens_per_s: float, step_tokens: int) -> None:
     """Replace vLLM's model runner in this process and in those that it forks."""
     import torch  # noqa: PLC0415  # only the forked processes have it loaded
     from vllm import _custom_ops  # noqa: PLC0415  # likewise
@@ -141,7 +139,7 @@ def install(counts_path: Path, tokens_per_s: float) -> None:
             self._marked = MarkedKv([layer.numpy() for layer in layers])
 
         def _model_forward(self, positions: torch.Tensor, **_: object) -> torch.Tensor:
-            step_s = (STEP_TOKENS + len(positions)) / tokens_per_s + checks.take_s()
+            step_s = (step_tokens + len(positions)) / tokens_per_s + checks.take_s()
             end_s = time.monotonic() + step_s
             batch, chunks = self.input_batch, {}
             lengths = np.diff(self.query_start_loc.np)

@@ -12,11 +12,12 @@ from typing import Final
 
 import psutil
 
-from bench.serving import models, report, traffic
+from bench.serving import report, traffic
 from bench.serving.forked import saved_model
 from bench.serving.paced import planned, workloads
 from bench.serving.paced.fleets import FLEETS, Fleet
 from bench.serving.paced.network import NetworkMeter
+from bench.serving.paced.workloads import Scale
 from bench.serving.report import Row
 from kvorum.tools.engine.process import EngineError
 
@@ -35,32 +36,30 @@ _SETTLE_S_MAX: Final = 10.0
 _STALL_S: Final = 90.0
 
 
-def rows(
-    systems: Sequence[str], names: Sequence[str], count: int, tokens_per_s: float
-) -> Iterator[Row]:
+def rows(systems: Sequence[str], names: Sequence[str], scale: Scale) -> Iterator[Row]:
     """Yield a row for each system and workload. One that could not be measured has no figures."""
-    with saved_model(models.PACED) as model:
+    with saved_model(scale.model) as model:
         for system in systems:
             report.progress(f"starting {system} on simulated GPUs")
-            fleet = FLEETS[system](model, tokens_per_s)
-            for workload, figures, log in _measure_all(fleet, names, count):
-                figures["plan_hit_ratio"] = planned.hit_ratio(system, workload, log, tokens_per_s)
+            fleet = FLEETS[system](model, scale)
+            for workload, figures, log in _measure_all(fleet, names, scale):
+                figures["plan_hit_ratio"] = planned.hit_ratio(system, workload, log, scale)
                 report.progress(f"{system}, {workload}: {figures}")
                 yield {"system": system, "workload": workload} | figures
 
 
 def _measure_all(
-    fleet: Fleet, names: Sequence[str], count: int
+    fleet: Fleet, names: Sequence[str], scale: Scale
 ) -> Iterator[tuple[str, Row, list[traffic.Turn]]]:
     """Yield each workload with its figures, and its requests in the order of their responses."""
     remaining = deque(names)
     try:
         with fleet.running():
-            moving = workloads.AGENTS._replace(sticky=0.0)
+            moving = scale.shape._replace(sticky=0.0)
             _send(fleet, traffic.conversations(moving.engines, 2, "warm-up", moving))
             report.progress("warmed up")
             while remaining:
-                figures, log = _measure(fleet, remaining[0], count)
+                figures, log = _measure(fleet, remaining[0], scale)
                 yield remaining.popleft(), figures, log
     except Exception as error:  # noqa: BLE001  # the other systems can still be measured
         traceback.print_exception(error)
@@ -72,8 +71,8 @@ def _measure_all(
             )
 
 
-def _measure(fleet: Fleet, workload: str, count: int) -> tuple[Row, list[traffic.Turn]]:
-    requests = workloads.conversations(workload, count)
+def _measure(fleet: Fleet, workload: str, scale: Scale) -> tuple[Row, list[traffic.Turn]]:
+    requests = workloads.conversations(workload, scale)
     first, *later = workloads.between_restarts(requests) if workload == "rollout" else [requests]
     run, totals = _send(fleet, first, loses_host=workload == "host_lost")
     for engine, stage in enumerate(later):
@@ -83,7 +82,8 @@ def _measure(fleet: Fleet, workload: str, count: int) -> tuple[Row, list[traffic
         run.extend(stage_run)
         totals.update(stage_totals)
     error = run.errors[0] if run.errors else fleet.problem()
-    return figures_of(requests, run, totals) | ({"error": error} if error else {}), run.answered
+    figures = figures_of(requests, run, totals, scale.token_bytes)
+    return figures | ({"error": error} if error else {}), run.answered
 
 
 def _send(
@@ -146,7 +146,10 @@ def _watchdog(fleet: Fleet) -> Iterator[None]:
 
 
 def figures_of(
-    requests: workloads.Conversations, run: traffic.Run, totals: Mapping[str, float]
+    requests: workloads.Conversations,
+    run: traffic.Run,
+    totals: Mapping[str, float],
+    token_bytes: int,
 ) -> Row:
     """Return a workload's figures.
 
@@ -156,7 +159,7 @@ def figures_of(
     computed = totals["computed_tokens"]
     cached = max(sum(map(workloads.kv_tokens, run.answered)) - computed, 0)
     reusable = workloads.reusable_tokens(requests)
-    computed_bytes = computed * models.PACED_TOKEN_BYTES
+    computed_bytes = computed * token_bytes
     gpus_s = [seconds for name, seconds in totals.items() if name.startswith("gpu-")]
     return {
         "hit_ratio": round(cached / sum(len(turn.prompt) for turn in run.answered), 4),

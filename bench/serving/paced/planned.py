@@ -29,14 +29,16 @@ _STICKY: Final = {"agents": (_ENGINES * workloads.STICKY - 1) / (_ENGINES - 1), 
 _PLAN_S: Final = 120.0
 
 
-def hit_ratio(system: str, workload: str, log: Sequence[Turn], tokens_per_s: float) -> float | None:
+def hit_ratio(
+    system: str, workload: str, log: Sequence[Turn], scale: workloads.Scale
+) -> float | None:
     """Return the plan's hit ratio for a request log; None where the plan has no model."""
     if system not in _CACHES or workload not in _STICKY or not log:
         return None
     placement, memory, disk = _CACHES[system]
     flags = {
-        "kv-bytes-per-token": models.PACED_TOKEN_BYTES,
-        "prefill-rate": tokens_per_s,
+        "kv-bytes-per-token": scale.token_bytes,
+        "prefill-rate": scale.tokens_per_s,
         "requests-per-s": _ENGINES,
         "engines": _ENGINES,
         "gpus": 1,

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import Final
+from typing import Any, Final, NamedTuple
 
-from bench.serving import traffic
+from bench.serving import models, traffic
 from bench.serving.paced.gpu import PAGE_TOKENS
 from bench.serving.traffic import Turn
 
@@ -14,41 +14,75 @@ HOSTS: Final = 3
 ENGINE_HOSTS: Final = (0, 0, 1, 2)
 """The host of each engine."""
 LOST_HOST: Final = 2
-TOKENS_PER_S: Final = 2_500
-"""Of each engine. The four then compute 0.4 GB/s of KV, for one machine's cores and disk."""
 GPU_CACHE_BYTES: Final = 256 << 20
 HOST_MEMORY_BYTES: Final = 768 << 20
 HOST_DISK_BYTES: Final = 8 << 30
 
 WORKLOADS: Final = ("agents", "random", "no_reuse", "rollout", "host_lost")
 """In the order in which they run on the same engines. The lost host does not return."""
-CONVERSATIONS: Final = 24
-TURNS: Final = 6
 STICKY: Final = 0.85
-AGENTS: Final = traffic.Shape(
-    document_tokens=(1_536, 2_560),
-    question_tokens=(128, 256),
-    answer_tokens=(4, 8),
-    engines=len(ENGINE_HOSTS),
-    sticky=STICKY,
-)
 
 Conversations = Sequence[Sequence[Turn]]
 
 
-def conversations(workload: str, count: int) -> Conversations:
+class Scale(NamedTuple):
+    """The lengths of the conversations, and a model and a pace that suit them.
+
+    Attributes:
+        conversations: their number in `agents` and `random`.
+        tokens_per_s: of each engine.
+        step_tokens: a step's fixed cost, as the time of this many tokens.
+    """
+
+    model: Mapping[str, Any]
+    shape: traffic.Shape
+    conversations: int
+    turns: int
+    tokens_per_s: int
+    step_tokens: int
+
+    @property
+    def token_bytes(self) -> int:
+        """The KV of one token."""
+        return int(self.model["num_hidden_layers"]) * models.LAYER_TOKEN_BYTES
+
+
+SHORT: Final = Scale(
+    models.PACED,
+    traffic.Shape((1_536, 2_560), (128, 256), (4, 8), len(ENGINE_HOSTS), STICKY),
+    conversations=24,
+    turns=6,
+    tokens_per_s=2_500,
+    step_tokens=100,
+)
+"""The four engines compute 0.4 GB/s of KV, for one machine's cores and disk."""
+LONG: Final = Scale(
+    models.PACED_LONG,
+    traffic.Shape((24_000, 44_000), (1_000, 2_500), (16, 32), len(ENGINE_HOSTS), STICKY),
+    conversations=20,
+    turns=10,
+    tokens_per_s=10_000,
+    step_tokens=200,
+)
+"""The work per block is that of half an H100's pace, and the work per byte far less."""
+
+
+def conversations(workload: str, scale: Scale) -> Conversations:
     """Return a workload's requests, which share no prefix with another's."""
+    count, shape = scale.conversations, scale.shape
     if workload == "no_reuse":
-        return traffic.conversations(2 * count, 1, workload, AGENTS)
+        return traffic.conversations(2 * count, 1, workload, shape)
     if workload in ("rollout", "host_lost"):
         count = max(count // 2, 1)  # to shorten the run: these are not about capacity
-    shape = AGENTS._replace(sticky=1 / AGENTS.engines) if workload == "random" else AGENTS
-    return traffic.conversations(count, TURNS, workload, shape)
+    if workload == "random":
+        shape = shape._replace(sticky=1 / shape.engines)
+    return traffic.conversations(count, scale.turns, workload, shape)
 
 
 def between_restarts(requests: Conversations) -> list[Conversations]:
     """Split conversations so that each engine can restart before one of the last turns."""
-    bounds = [0, *range(TURNS - len(ENGINE_HOSTS), TURNS + 1)]
+    count = len(requests[0])
+    bounds = [0, *range(count - len(ENGINE_HOSTS), count + 1)]
     return [[turns[begin:end] for turns in requests] for begin, end in pairwise(bounds)]
 
 

@@ -12,7 +12,7 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from bench.serving import models, traffic
+from bench.serving import traffic
 from bench.serving.paced import measurement, workloads
 from bench.serving.paced.fleets import FLEETS
 from bench.serving.paced.gpu import PAGE_TOKENS, Chunk, Counts, MarkedKv, PacedChecks
@@ -79,16 +79,19 @@ def test_any_corrupt_4_kib_are_wrong(first_word):
 
 
 @pytest.mark.parametrize(("workload", "sticky"), [("agents", 0.85), ("random", 0.25)])
-def test_conversations_move_and_outgrow_the_hosts_memory(workload, sticky):
-    requests = workloads.conversations(workload, workloads.CONVERSATIONS)
+@pytest.mark.parametrize("scale", [workloads.SHORT, workloads.LONG], ids=["short", "long"])
+def test_conversations_move_and_outgrow_the_hosts_memory(workload, sticky, scale):
+    requests = workloads.conversations(workload, scale)
     stays = [a.engine == b.engine for turns in requests for a, b in itertools.pairwise(turns)]
     assert np.mean(stays) == pytest.approx(sticky, abs=0.08)  # two standard deviations
-    kv_bytes = models.PACED_TOKEN_BYTES * sum(workloads.kv_tokens(turns[-1]) for turns in requests)
+    kv_bytes = scale.token_bytes * sum(workloads.kv_tokens(turns[-1]) for turns in requests)
     assert workloads.HOSTS * workloads.HOST_MEMORY_BYTES < kv_bytes < workloads.HOST_DISK_BYTES
 
 
 def test_rollout_sends_every_turn_around_one_restart_per_engine():
-    (turns,) = requests = workloads.conversations("rollout", 1)
+    (turns,) = requests = workloads.conversations(
+        "rollout", workloads.SHORT._replace(conversations=1)
+    )
     stages = workloads.between_restarts(requests)
     assert len(stages) == len(workloads.ENGINE_HOSTS) + 1
     assert [turn for (stage,) in stages for turn in stage] == turns
@@ -117,7 +120,7 @@ def test_hits_are_the_tokens_that_no_gpu_computed():
     turns = [traffic.Turn(0, [8] * length, [9]) for length in (300, 340)]
     run = traffic.Run(completions=[COMPLETION] * 2, answered=turns, seconds=1.0)
     totals = Counter(computed_tokens=512, network_bytes=5 << 20, wrong_pages=1)
-    row = measurement.figures_of([turns], run, totals) | {"plan_hit_ratio": None}
+    row = measurement.figures_of([turns], run, totals, 40 << 10) | {"plan_hit_ratio": None}
     assert (row["hit_ratio"], row["delivered"]) == (0.2, 0.5)
     assert row["network_bytes_per_computed"] == 0.25
     clean = row | {"wrong": 0}
@@ -156,5 +159,5 @@ def test_every_system_restores_correct_pages():
     assert [row["system"] for row in rows] == list(FLEETS)
     assert {(row["failed"], row["wrong"], row.get("error")) for row in rows} == {(0, 0, None)}
     assert all(row["checked_pages"] and 0 < row["delivered"] <= 1 for row in rows)
-    assert [row["network_bytes"] > 0 for row in rows] == [False] * 3 + [True] * 3
+    assert [row["network_bytes"] > 0 for row in rows] == [False] * 4 + [True] * 4
     assert rows[-1]["plan_hit_ratio"] == pytest.approx(0.78, abs=0.05)  # all of it fits
