@@ -51,6 +51,21 @@ def test_concurrent_versions_under_one_name_leave_one_pinned(pins, client):
 
 
 @pytest.mark.slow
+def test_a_version_that_is_replaced_just_before_its_last_pin_does_not_stay(pins, client):
+    old, new = (compute(client, text(seed, 2)) for seed in (2, 3))
+    other, reconcile = PinnedPrefixes(pins.store, client), pins.reconcile
+
+    def replace_first(keys, registry, released=None, first_block=0):
+        if released is None or not released.staged_at:
+            other.pin("a", new)
+        reconcile(keys, registry, released, first_block)
+
+    pins.reconcile = replace_first
+    pins.pin("a", old)
+    assert (pinned(client, old), pinned(client, new)) == (0, 2)
+
+
+@pytest.mark.slow
 def test_an_entry_that_a_failed_worker_staged_is_released(pins, client):
     pins.pin("a", compute(client, SYSTEM))
     pins.update(lambda old: {"staged/1": msgspec.structs.replace(old["a"], staged_at=1.0)})

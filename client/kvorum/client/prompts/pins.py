@@ -236,7 +236,7 @@ class PinnedPrefixes:
         # A strong block has a version, and needs no pin.
         if is_registered and all(x.pinned or x.version for x in self.chains.stat(keys)):
             if not was_current or expires_at == math.inf:
-                self.reconcile(keys, pins)
+                self._reconcile_entry(pins[name], pins)
             return pins
         # Pin under a temporary name, swap the two entries, and release the temporary name.
         pin = msgspec.structs.replace(wanted, external=self.external_blocks(keys)).until(expires_at)
@@ -255,8 +255,12 @@ class PinnedPrefixes:
             )
         finally:
             self.unpin(staged)
-        self.reconcile(keys, self.read())  # the temporary name had its own expiry
+        self._reconcile_entry(pin, self.read())  # the temporary name had its own expiry
         return pins
+
+    def _reconcile_entry(self, pin: Pin, pins: Pins) -> None:
+        # Another worker may release the entry meanwhile, and a permanent pin would then never end.
+        self.reconcile(pin.keys, pins, pin if pin.expires_at == math.inf else None)
 
     def unpin(self, name: str, *, owner: Id | None = None) -> bool:
         """Release a prefix and return whether it was registered; raises `KvorumError`."""
@@ -345,7 +349,8 @@ class PinnedPrefixes:
     def _unpin_except(self, pin: Pin, needed: list[bytes]) -> None:
         # In a chain of tokens `needed` is a prefix. Opaque keys may have any order.
         keys = list(dict.fromkeys([*needed, *pin.keys]))
-        self.chains.unpin(keys, max(pin.external, len(needed)))
+        if (first_block := max(pin.external, len(needed))) < len(keys):
+            self.chains.unpin(keys, first_block)
 
     def external_blocks(self, keys: Sequence[bytes]) -> int:
         """Internal: return how many leading blocks are pinned outside the registry."""
