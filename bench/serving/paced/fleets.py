@@ -95,6 +95,7 @@ class Fleet:
         """Kill a host's engines and cache."""
         self.router.lost |= {number for number, at in enumerate(ENGINE_HOSTS) if at == host}
         pids = [pid for machine, pid in self._roots() if machine == host]
+        self._data_loop_cpu_s()  # its last reading
         self._killed_cpu_s |= {pid: tree_cpu_s([pid]) for pid in pids}
         for process in process_trees(pids):
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -127,6 +128,7 @@ class Fleet:
             **busy_s,
             engine_cpu_s=self._cpu_s(engine.pid for engine in self._engines),
             cache_cpu_s=self._cpu_s(self._cache_pids),
+            data_loop_cpu_s=self._data_loop_cpu_s(),
         )
 
     def problem(self) -> str:
@@ -136,6 +138,10 @@ class Fleet:
     def _start_cache(self) -> list[int]:
         """Return the cache's process on each machine."""
         return []
+
+    def _data_loop_cpu_s(self) -> float:
+        """Return the part of the cache's CPU time that more cores would not divide."""
+        return 0.0
 
     def _transfer_config(self, _host: int) -> object:
         return None
@@ -308,7 +314,15 @@ class KvorumHosts(_KvorumFleet):
 
     def _start_cache(self) -> list[int]:
         self._start_cluster({}, hosts=HOSTS)
+        self._loops_s: dict[int, float] = {}  # by process; a killed one keeps its last reading
         return self._pids([*self._cluster.hosts, *self._cluster.members])
+
+    def _data_loop_cpu_s(self) -> float:
+        for pid in set(self._cache_pids[:HOSTS]) - self._killed_cpu_s.keys():
+            (data_process,) = psutil.Process(pid).children()
+            (loop,) = [one for one in data_process.threads() if one.id == data_process.pid]
+            self._loops_s[pid] = loop.user_time + loop.system_time
+        return sum(self._loops_s.values())
 
     def _variables(self, host: int) -> Mapping[str, str]:
         # The simulated hosts have one boot id, so an engine cannot find its own.

@@ -24,11 +24,13 @@ from kvorum.tools.engine.process import EngineError
 COLUMNS: Final = (
     "hit_ratio",
     *report.FIGURES,
+    "data_loop_cpu_s",
     "busiest_gpu",
     "wrong",
     "network_bytes_per_computed",
 )
 FIGURES: Final = (*COLUMNS, "plan_hit_ratio", "checked_pages", "computed_tokens", "network_bytes")
+_CPU_FIGURES: Final = (*report.CPU_FIGURES, "data_loop_cpu_s")
 _QUIET_S: Final = 0.5
 _QUIET_BYTES: Final = 4 << 20
 """Less than a page."""
@@ -165,7 +167,7 @@ def figures_of(
         "hit_ratio": round(cached / sum(len(turn.prompt) for turn in run.answered), 4),
         "delivered": round(cached / reusable, 4) if reusable else None,
         **run.figures(),
-        **{name: round(totals[name] / len(run.answered), 4) for name in report.CPU_FIGURES},
+        **{name: round(totals[name] / len(run.answered), 4) for name in _CPU_FIGURES},
         "busiest_gpu": round(max(gpus_s, default=0.0) / run.seconds, 4),
         "wrong": totals["wrong_pages"],
         "network_bytes_per_computed": round(totals["network_bytes"] / computed_bytes, 4),
