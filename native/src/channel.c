@@ -342,7 +342,7 @@ static Frame *new_frame(Channel *self, PyObject *const *args, Py_ssize_t count) 
     return ok ? frame : NULL;
 }
 
-static PyObject *channel_send(Channel *self, PyObject *const *args, Py_ssize_t count) {
+static PyObject *add_frame(Channel *self, PyObject *const *args, Py_ssize_t count, bool has_more) {
     if (count < 1 || count > 3)
         return PyErr_Format(PyExc_TypeError, "expected 1 to 3 arguments");
     if (!enter(self))
@@ -360,8 +360,21 @@ static PyObject *channel_send(Channel *self, PyObject *const *args, Py_ssize_t c
     bool is_next = !self->sending;
     if (is_next)
         self->sending = frame;
-    leave(self, is_next ? send_some : NULL, frame->unsent.left);
+    if (has_more) { /* the next call would have to wait for a thread that took over */
+        reactor_schedule(self, false);
+        self->reactor->is_in_call = false;
+    } else {
+        leave(self, is_next ? send_some : NULL, frame->unsent.left);
+    }
     return PyLong_FromUnsignedLongLong(self->queued_bytes);
+}
+
+static PyObject *channel_send(Channel *self, PyObject *const *args, Py_ssize_t count) {
+    return add_frame(self, args, count, false);
+}
+
+static PyObject *channel_queue(Channel *self, PyObject *const *args, Py_ssize_t count) {
+    return add_frame(self, args, count, true);
 }
 
 static bool set_targets(Channel *self, PyObject *views, PyObject *sums) {
@@ -522,6 +535,7 @@ PyTypeObject ChannelType = {
     .tp_clear = (inquiry)channel_clear,
     .tp_methods = (PyMethodDef[]){
         {"send", METHOD(channel_send), METH_FASTCALL, NULL},
+        {"queue", METHOD(channel_queue), METH_FASTCALL, NULL},
         {"receive", METHOD(channel_receive), METH_FASTCALL, NULL},
         {"discard", METHOD(channel_discard), METH_O, NULL},
         {"finish", METHOD(channel_finish), METH_NOARGS, NULL},

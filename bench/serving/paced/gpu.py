@@ -6,7 +6,6 @@ page is the same noise, so KV is a function of the prefix, as a real model's is.
 
 from __future__ import annotations
 
-import hashlib
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -24,6 +23,7 @@ CHECK_TOKENS_PER_TOKEN: Final = 0.001
 an H100 about 0.05 µs at 2.5 TB/s. Computing the token takes it 50 µs."""
 _MARK_STRIDE_WORDS: Final = 509
 """Under 4 KiB, and prime so that marks fall on both keys and values."""
+_POSITION_FACTORS: Final = np.random.default_rng(1).integers(1 << 64, size=1 << 17, dtype=np.uint64)
 
 Words = NDArray[np.uint64]
 
@@ -91,11 +91,9 @@ class MarkedKv:
 
 
 def _page_digests(tokens: NDArray[np.int32]) -> Words:
-    prefix, digests = hashlib.blake2b(digest_size=8), []
-    for start in range(0, len(tokens), PAGE_TOKENS):
-        prefix.update(tokens[start : start + PAGE_TOKENS].tobytes())
-        digests.append(prefix.digest())
-    return np.frombuffer(b"".join(digests), np.uint64)
+    """Return a hash of each page's prefix. It is cheap, since a GPU takes no CPU time."""
+    terms = (tokens.astype(np.uint64) + np.uint64(1)) * _POSITION_FACTORS[: len(tokens)]
+    return np.add.reduceat(terms, range(0, len(tokens), PAGE_TOKENS)).cumsum()
 
 
 class PacedChecks:

@@ -101,6 +101,11 @@ def group_sums(values: list[int], size: int) -> list[int]:
     return [sum(values[start : start + size]) for start in range(0, len(values), size)]
 
 
+def grouped(values: Iterable[T], size: int) -> list[tuple[T, ...]]:
+    """Return every `size` consecutive values as a tuple; the inverse of `flattened`."""
+    return list(zip(*[iter(values)] * size, strict=True))
+
+
 def flattened(groups: Iterable[Sequence[T]]) -> list[T]:
     """Return the values of all groups in one list."""
     return reduce(iadd, groups, [])

@@ -14,9 +14,17 @@ class Promoter(Protocol):
     """Makes cold and compressed blocks readable; see `kvorum.node.tiers.cold.promotion`."""
 
     async def promote(
-        self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose, /
+        self,
+        namespace: NamespaceId,
+        keys: Sequence[bytes],
+        purpose: Purpose,
+        following: Sequence[bytes],
+        /,
     ) -> None:
-        """Make blocks readable, except those that are corrupt or take too long."""
+        """Make blocks readable, except those that are corrupt or take too long.
+
+        It does not wait for those of `following`, but may read some with them.
+        """
 
     def read_ahead(
         self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose, /

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from itertools import repeat
+from typing import Any, Final, TypeVar
 
 from kvorum.core.errors import InternalError
 from kvorum.node.engine.events.base import (
@@ -99,7 +100,6 @@ from kvorum.node.engine.events.load import (
     SetSampledSlots,
 )
 from kvorum.node.engine.events.tiers import (
-    AbortPromote,
     AbortRecode,
     BeginDemote,
     BeginPromote,
@@ -138,13 +138,15 @@ from kvorum.node.engine.index import tombstones
 from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.parts import DISK_PAGE_BYTES
 from kvorum.node.engine.index.pins import RestorePins, TakePinChanges
-from kvorum.node.engine.index.table import RECODED
+from kvorum.node.engine.index.table import NO_ROW, RECODED
 from kvorum.node.engine.memory.allocator import ArenaCopy, GenerationTable
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.state import State
 from kvorum.node.engine.status import EngineStatus, ListUsage, NamespaceUsage
 
 ReplyT = TypeVar("ReplyT")
+RECODED_SOURCE: Final = -1
+"""Stands for the compressed bytes that a block has in the arena; see `Engine.sources`."""
 
 
 class Engine:
@@ -244,17 +246,18 @@ class Engine:
         """Return a new HLC timestamp, at the time of the last event."""
         return self._clock.tick()
 
-    def cold_handle(self, name: NamespaceId, key: bytes) -> int:
-        """Return the handle of a block's cold copy; 0 if it has none."""
+    def sources(self, name: NamespaceId, keys: Sequence[bytes]) -> list[int]:
+        """Return what a promotion of each block would read: `RECODED_SOURCE`, a handle, or 0."""
         namespace = self._state.namespaces.find(name)
-        row = None if namespace is None else namespace.rows.get(key)
-        return 0 if row is None else self._state.store.copies.handle(row)
-
-    def is_recoded(self, name: NamespaceId, key: bytes) -> bool:
-        """Return whether a block is compressed in the arena."""
-        namespace = self._state.namespaces.find(name)
-        row = None if namespace is None else namespace.rows.get(key)
-        return row is not None and bool(self._state.rows.flags[row] & RECODED)
+        if namespace is None:
+            return [0] * len(keys)
+        rows = list(map(namespace.rows.get, keys, repeat(NO_ROW)))
+        handles, flags = self._state.store.copies.handles(rows), self._state.rows.flags
+        if self._state.parts.runs.recoded:
+            for at, row in enumerate(rows):
+                if row != NO_ROW and flags[row] & RECODED:
+                    handles[at] = RECODED_SOURCE
+        return handles
 
     @property
     def saved_bytes(self) -> int:
@@ -370,16 +373,22 @@ class Engine:
         self._clock.advance(now_ms)
         return self._reads.snapshot(namespace, key)
 
-    def read_version(
-        self, namespace: NamespaceId, item: tuple[bytes, int, int], now_ms: int
-    ) -> tuple[int, list[tuple[int, int]]] | Miss:
-        """Like `snapshot`, for a peer that knows the block's (key, group, size).
+    def read_versions(
+        self,
+        namespace: NamespaceId,
+        items: Sequence[tuple[bytes, int, int]],
+        bytes_max: int,
+        now_ms: int,
+    ) -> tuple[int, list[list[tuple[int, int]] | Miss]]:
+        """Like `snapshot`, for a run of blocks whose (key, group, size) a peer knows.
 
-        Returns the grant id and the offset and size of each part. Another version is EVICTED.
+        Returns one grant id, or 0, and for each leading item the offset and size of its parts.
+        Another version is EVICTED. The run has at least one item, and ends before it would exceed
+        `bytes_max` or have a block that needs a promotion. If that is the first, it is OFFLOADED.
         """
         self.catch_up()
         self._clock.advance(now_ms)
-        return self._reads.read_version(namespace, *item)
+        return self._reads.read_versions(namespace, items, bytes_max)
 
     def namespace(self, name: NamespaceId) -> NamespaceRecord | None:
         """Return the latest record of a namespace, its tombstone if it was deleted."""
@@ -486,7 +495,6 @@ class Engine:
             SetCold: self._cold_tier.set_cold,
             BeginPromote: self._promotions.begin,
             CommitPromote: self._promotions.commit,
-            AbortPromote: self._promotions.abort,
             RestoreColdBatch: self._cold_restore.restore,
             ForgetCold: self._cold_tier.forget,
             SetColdCapacity: self._state.reservations.quotas.set_cold_capacity,

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -86,17 +86,14 @@ class ReuseSampler:
         keys: Sequence[bytes],
         slots: Sequence[int],
         sizes_bytes: Sequence[int],
-        stored_ms: Sequence[int],
-        now_ms: int,
+        are_fresh: Callable[[int], bool],
     ) -> None:
-        """`add` for many blocks."""
+        """`add` for many blocks; `are_fresh` takes a block's position."""
         # Most blocks are not sampled, which a comparison of bytes shows.
         limit = min(max(sizes_bytes) * _HASH_END // self._unit_bytes, _HASH_END - 1).to_bytes(4)
         for at, key in enumerate(keys):
             if key[_HASH] <= limit:
-                self.add(
-                    key, slots[at], sizes_bytes[at], is_fresh=now_ms - stored_ms[at] < FRESH_MS
-                )
+                self.add(key, slots[at], sizes_bytes[at], is_fresh=are_fresh(at))
 
     def forget(self, key: bytes) -> None:
         """Remove a block that more memory would not have kept, such as a deleted one."""

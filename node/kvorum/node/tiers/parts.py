@@ -4,23 +4,32 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import numpy as np
 
 from kvorum import native
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError
+from kvorum.core.structures.columns import flattened
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader
 
 _CHECK_BYTES: Final = 1 << 20
+_GIL_FREE_BYTES_MIN: Final = 64 << 10
+"""A shorter copy takes less time than getting the GIL back."""
+
+Frames: TypeAlias = "tuple[Sequence[int], Sequence[int]]"
+"""The size and the checksum of each frame of a part."""
 
 
 def copy(target: memoryview, source: memoryview) -> None:
-    """Copy bytes without the GIL."""
-    np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
+    """Copy bytes, many of them without the GIL."""
+    if source.nbytes < _GIL_FREE_BYTES_MIN:
+        target[:] = source
+    else:
+        np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
 
 
 def check_part(
@@ -30,15 +39,25 @@ def check_part(
     offloader: Offloader | None = None,
 ) -> None:
     """Verify every frame of a part; raise `ChecksumError` on a mismatch or truncation."""
-    if offloader is not None and offloader.is_intact(data, sizes, checksums):
-        return
-    sums = FrameSums(sizes)
-    step = max(data.nbytes, 1) if native.ENABLED else _CHECK_BYTES
-    for at in range(0, data.nbytes, step):
-        if at:
-            time.sleep(0)  # the Python code holds the GIL, so let the event loop run
-        sums.update(data[at : at + step])
-    verify_sums(sums, checksums)
+    check_parts([data], [(sizes, checksums)], offloader)
+
+
+def check_parts(
+    parts: Sequence[memoryview], frames: Sequence[Frames], offloader: Offloader | None = None
+) -> None:
+    """`check_part` for many parts, in one pass that releases the GIL once."""
+    pairs = list(zip(parts, frames, strict=True))
+    if offloader is not None:
+        pairs = [(data, one) for data, one in pairs if not offloader.is_intact(data, *one)]
+    sums = FrameSums(flattened(sizes for _, (sizes, _) in pairs))
+    if native.ENABLED:
+        sums.update(*[data for data, _ in pairs])
+    else:
+        for data, _ in pairs:
+            for at in range(0, data.nbytes, _CHECK_BYTES):
+                sums.update(data[at : at + _CHECK_BYTES])
+                time.sleep(0)  # the Python code holds the GIL, so let the event loop run
+    verify_sums(sums, flattened(checksums for _, (_, checksums) in pairs))
 
 
 def verify_sums(sums: FrameSums, checksums: Sequence[int]) -> None:

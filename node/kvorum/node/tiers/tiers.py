@@ -184,10 +184,14 @@ class Tiers:
             self._driver.on_missed = self._remote.recall_soon
 
     async def promote(
-        self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose = Purpose.READ
+        self,
+        namespace: NamespaceId,
+        keys: Sequence[bytes],
+        purpose: Purpose = Purpose.READ,
+        following: Sequence[bytes] = (),
     ) -> None:
         """See `Promoter.promote`."""
-        await self.promoter.promote(namespace, keys, purpose)
+        await self.promoter.promote(namespace, keys, purpose, following)
 
     def read_ahead(self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose) -> None:
         """See `Promoter.read_ahead`."""

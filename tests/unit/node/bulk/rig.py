@@ -276,7 +276,7 @@ class OnDemandTier:
     def __init__(self, promote):
         self._promote = promote
 
-    async def promote(self, namespace, keys, _purpose):
+    async def promote(self, namespace, keys, _purpose, _following):
         await self._promote(namespace, keys)
 
     def read_ahead(self, *_):

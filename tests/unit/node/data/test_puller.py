@@ -242,8 +242,8 @@ async def test_a_host_discards_only_the_pulled_blocks_that_a_change_covers(
         stored = [await link.store(MIB, bytes([number]) * 64) for number in (33, 66, 99)]
         names = [(SPACE, one.key) for one, _ in stored]
         named, child, other = link.source.driver.apply(DescribeReplicas(names))[0]
-        child = replace(child, slot=named.slot, parent=named.key, index=1)
-        other = replace(other, slot=named.slot, parent=bytes(64), index=1)
+        child = child._replace(slot=named.slot, parent=named.key, index=1)
+        other = other._replace(slot=named.slot, parent=bytes(64), index=1)
         host = process_of(tmp_path, is_host=True)
         record = link.source.driver.engine.namespace(SPACE)
         changed = replace(record, id=SPACE._replace(name="other")) if is_other_namespace else record

@@ -112,7 +112,7 @@ class Block:
 
     @property
     def extents(self) -> list[Extent]:
-        return [self.state.parts.extent(run) for run in self.runs]
+        return self.state.parts.extents(self.runs)
 
     @property
     def arena_bytes(self) -> int:

@@ -7,7 +7,7 @@ from collections import Counter
 from kvorum.core import limits
 from kvorum.node.engine.engine import Engine
 from kvorum.node.engine.index.namespaces import BucketSums
-from kvorum.node.engine.index.table import NO_ROW, RECODED
+from kvorum.node.engine.index.table import RECODED
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, LIVE, OFFLOADED
 from tests.unit.node.engine.blocks import Block
 
@@ -131,7 +131,7 @@ def _check_copies(engine: Engine, blocks: list[Block]) -> None:
         assert namespace.disk_bytes == sum(map(copies.disk_bytes, copied))
     copied = [block.row for block in blocks if copies.handle(block.row)]
     assert copies.saved_bytes == sum(map(copies.saved_by, copied))
-    users = Counter(grant.buffer for grant in engine._promotions._grants.values())
+    users = Counter(one for grant in engine._promotions._grants.values() for one in grant.buffers)
     users.update(entry.buffer for entry in state.unread.rows.values())
     users.update(buffer for grant in engine._reads._grants.values() for buffer in grant.buffers)
     del users[None]
@@ -200,7 +200,7 @@ def _check_readers(engine: Engine, blocks: list[Block]) -> None:
     read: Counter[int] = Counter()
     for grant in engine._reads._grants.values():
         read.update(grant.runs)
-    read.update({grant.source for grant in engine._promotions._grants.values()} - {NO_ROW})
+    read.update(run for grant in engine._promotions._grants.values() for run in grant.sources)
     for block in blocks:
         assert state.rows.readers[block.row] == read[state.rows.run[block.row]]
     for run, drain in state.store._drains.items():

@@ -40,6 +40,7 @@ from kvorum.node.engine.events.tiers import (
     CommitPromote,
     DemoteBlocks,
     ForgetCold,
+    NewCopy,
     RestoreColdBatch,
     SetCold,
 )
@@ -167,18 +168,24 @@ class Workload:
 
     def demote(self, names: list[str]) -> None:
         batch = self.apply(DemoteBlocks(SPACE, tuple(map(key_of, names)), 1 << 20))
-        for block, _ in batch.blocks:
-            handle = next(self._handles)
-            if self.apply(SetCold(SPACE, block.key, block.group, handle)):
-                self.disk[handle] = block.key
+        copies = [NewCopy(block.key, block.group, next(self._handles)) for block, _ in batch.blocks]
+        for copy, is_set in zip(copies, self.apply(SetCold(SPACE, copies)), strict=True):
+            if is_set:
+                self.disk[copy.handle] = copy.key
         if batch.grant_id:
             self.apply(EndRead(batch.grant_id))
 
     def promote(self, names: list[str]) -> None:
-        for name in self._disordered(names):
-            with suppress(ArenaFullError, OverloadedError, QuotaError):
-                if grant := self.apply(BeginPromote(SPACE, key_of(name))):
-                    self.apply(CommitPromote(grant.id))
+        """Promote in runs of any length, of which some blocks fail."""
+        keys = list(map(key_of, self._disordered(names)))
+        with suppress(ArenaFullError, OverloadedError, QuotaError):
+            while keys:
+                size = self.random.choice([1, 3, 100]) * self.parts * PAGE
+                batch = self.apply(BeginPromote(SPACE, keys, bytes_max=size))
+                keys = keys[batch.taken :]
+                if batch.grant_id:
+                    failed = [at for at in range(len(batch.blocks)) if self.random.random() < 0.1]
+                    self.apply(CommitPromote(batch.grant_id, failed))
 
     def delete(self, names: list[str]) -> None:
         self.apply(Delete(SPACE, self.digest, (key_of(names[-1]),), (slot(names[-1]),)))

@@ -20,7 +20,7 @@ from kvorum.core.keys import slot_of
 from kvorum.core.layout import BlockLayout
 from kvorum.node.control.blocks.get_stream import GetStream
 from kvorum.node.data.scrubber import Scrubber
-from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.engine import RECODED_SOURCE, Engine
 from kvorum.node.engine.events.base import Condition, Miss, NamespaceRecord, Policy, WriteItem
 from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
@@ -106,7 +106,7 @@ def put_encoded(driver: Driver, number: int) -> None:
 
 async def get(driver: Driver, number: int) -> tuple[bool, bytes] | Miss:
     """Read a block as the bulk plane does; return whether it was compressed, and its bytes."""
-    is_recoded = driver.engine.is_recoded(SPACE, key(number))
+    is_recoded = driver.engine.sources(SPACE, [key(number)]) == [RECODED_SOURCE]
     promoter = Promoter(driver, None, TieringSettings())
     await promoter.promote(SPACE, [key(number)])
     await promoter.close()

@@ -348,7 +348,7 @@ class ServerConnection:
 
     def _send(self, frame: OutgoingFrame) -> None:
         self._deliveries.send(frame)
-        self._context.counters.frames_out += 1
+        self._context.counters.frames_out += 1 + len(frame.earlier)
 
     def _push(self, frame: OutgoingFrame) -> None:
         """Send a frame that belongs to no job."""

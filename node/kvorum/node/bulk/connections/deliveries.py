@@ -76,6 +76,8 @@ class Deliveries:
 
     def send(self, frame: OutgoingFrame) -> None:
         """Queue a frame on the channel; `release_sent` and `release_delivered` must follow."""
+        for head, runs in frame.earlier:
+            self._channel.queue(head, runs)
         end = self._channel.send(frame.head, frame.runs, frame.files)
         if frame.grant_id:
             self.undelivered.append((end, frame.grant_id, frame.granted))

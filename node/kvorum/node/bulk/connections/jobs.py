@@ -28,6 +28,7 @@ class OutgoingFrame:
         is_last: whether it ends its request.
         files: descriptors to attach and close.
         on_done: called once `head` is no longer needed, because it is sent or never will be.
+        earlier: the head and runs of each frame that precedes it under the same grant.
     """
 
     head: bytes | memoryview
@@ -37,6 +38,7 @@ class OutgoingFrame:
     is_last: bool = True
     files: tuple[int, ...] = ()
     on_done: Callable[[], None] | None = None
+    earlier: Sequence[tuple[bytes, Iterable[Run]]] = ()
 
 
 @dataclass(slots=True)

@@ -119,6 +119,10 @@ class PythonChannel:
         self._reactor.mark_ready(self._fd)
         return self._queued_bytes
 
+    def queue(self, head: bytes | memoryview, runs: Iterable[Run] = (), /) -> int:
+        """Like `send`, for a frame that another follows at once, so that a thread sends both."""
+        return self.send(head, runs)
+
     def receive(self, targets: Sequence[memoryview], sums: FrameSums | None, /) -> bool:
         """Fill `targets` with the next payload bytes, and add them to `sums`.
 

@@ -79,7 +79,8 @@ class BatchRead:
         if type(answers[-1]) is Cold and context.promoter is not None:
             self._read_ahead(context.promoter, start + len(answers) - 1)
             if len(answers) == 1:
-                yield from promote(context, self._ns.namespace, requested[0].key, Purpose.READ)
+                keys = [item.key for item in requested]
+                yield from promote(context, self._ns.namespace, keys, Purpose.READ)
                 grant_id, answers = self._request(requested)
             if len(answers) > 1 and type(answers[-1]) is Cold:
                 answers.pop()
@@ -166,11 +167,13 @@ def whole_parts(
     return parts
 
 
-def promote(context: ServerContext, namespace: NamespaceId, key: bytes, purpose: Purpose) -> Job:
-    """Wait until a cold block is readable; if that fails, it becomes a miss."""
+def promote(
+    context: ServerContext, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose
+) -> Job:
+    """Wait until the first of a reader's next blocks is readable, or else becomes a miss."""
     if context.promoter is None:
         return
-    work = context.promoter.promote(namespace, [key], purpose)
+    work = context.promoter.promote(namespace, keys[:1], purpose, keys[1:])
     task = asyncio.ensure_future(work, loop=context.loop)
     context.track(task)
     yield task

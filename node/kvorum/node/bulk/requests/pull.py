@@ -7,13 +7,16 @@ one-sided transport may request the blocks' locations instead, which are leased 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
+from kvorum.core import limits
 from kvorum.core.errors import ChecksumError
 from kvorum.node.bulk.connections.jobs import Job, OutgoingFrame
+from kvorum.node.bulk.connections.reactor import Run
 from kvorum.node.bulk.context import ServerContext
 from kvorum.node.bulk.requests.get import GrantedParts, promote
 from kvorum.node.bulk.requests.view import ViewLeases
@@ -26,6 +29,7 @@ from kvorum.wire.frames.header import LOCATE, Opcode
 from kvorum.wire.frames.pulls import CHUNK_BYTES, FileRange, PullArgs, PullLocation, pack_location
 from kvorum.wire.frames.session import ViewLease
 
+_PULL: Final = int(Opcode.PULL)
 _LEASE_MS: Final = 5_000
 """Of a block's location, unless the reader releases it."""
 
@@ -39,23 +43,29 @@ def pull(
 ) -> Job:
     """Respond with one frame per block: its payload, or with `views` its location.
 
-    A block that has changed counts as evicted.
+    A block that has changed counts as evicted. Payload is sent in runs of blocks, each under one
+    grant. A location has its own lease, and so is a run of one.
     """
     driver, namespace = context.driver, NamespaceId(request.tenant, request.namespace)
-    reads_ahead = False
-    for number, item in enumerate(request.items, 1):
-        found = driver.engine.read_version(namespace, item, driver.clock.now_ms())
-        if found is Miss.OFFLOADED and context.promoter is not None:
+    bytes_max = limits.BULK_REPLY_BYTES if views is None else 0
+    start, reads_ahead = 0, False
+    while start < len(request.items):
+        items = request.items[start : start + (limits.BULK_REPLY_ITEMS_MAX if bytes_max else 1)]
+        read = partial(driver.engine.read_versions, namespace, items, bytes_max)
+        grant_id, answers = read(driver.clock.now_ms())
+        if answers[0] is Miss.OFFLOADED and context.promoter is not None:
+            keys = [item.key for item in request.items[start:]]
             if not reads_ahead:
                 reads_ahead = True
-                keys = [one.key for one in request.items[number - 1 :]]
                 context.promoter.read_ahead(namespace, keys, Purpose.COPY)
-            yield from promote(context, namespace, item.key, Purpose.COPY)
-            found = driver.engine.read_version(namespace, item, driver.clock.now_ms())
-        miss, (grant_id, runs) = (found, (0, [])) if isinstance(found, Miss) else (0, found)
-        granted, is_last = item.size if grant_id else 0, number == len(request.items)
+            yield from promote(context, namespace, keys, Purpose.COPY)
+            grant_id, answers = read(driver.clock.now_ms())
+        start += len(answers)
+        is_last = start == len(request.items)
+        pairs = zip(items, answers, strict=False)
+        granted = sum([item.size for item, answer in pairs if not isinstance(answer, Miss)])
         context.begin_read(principal, grant_id, granted)
-        if grant_id and views is not None:
+        if views is not None and not isinstance(runs := answers[0], Miss):
             slot, generation, _, _ = views.open(
                 GrantedParts(grant_id, granted, [], granted), _LEASE_MS
             )
@@ -71,17 +81,28 @@ def pull(
             )
             yield OutgoingFrame(head, is_last=is_last)
             continue
-        head = reply(
-            context.role,
-            Opcode.PULL,
-            request_id,
-            bytes((miss,)),
-            is_last=is_last,
-            count=1,
-            payload_bytes=granted,
-        )
-        context.counters.call_bytes_out += len(head) + granted
-        yield OutgoingFrame(head, runs, grant_id, granted, is_last=is_last)
+        earlier = [_payload_frame(context, request_id, one, is_last=False) for one in answers[:-1]]
+        last = _payload_frame(context, request_id, answers[-1], is_last=is_last)
+        yield OutgoingFrame(*last, grant_id, granted, is_last=is_last, earlier=earlier)
+
+
+def _payload_frame(
+    context: ServerContext, request_id: int, answer: list[Run] | Miss, *, is_last: bool
+) -> tuple[bytes, list[Run]]:
+    """Return the head and the payload of one block's response."""
+    miss, runs = (answer, []) if isinstance(answer, Miss) else (0, answer)
+    size = sum([size for _, size in runs])
+    head = reply(
+        context.role,
+        _PULL,
+        request_id,
+        bytes((miss,)),
+        is_last=is_last,
+        count=1,
+        payload_bytes=size,
+    )
+    context.counters.call_bytes_out += len(head) + size
+    return head, runs
 
 
 def pull_file(context: ServerContext, ranges: Sequence[FileRange], request_id: int) -> Job:

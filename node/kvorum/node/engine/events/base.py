@@ -115,8 +115,7 @@ class BlockView(NamedTuple):
     group: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Extent:
+class Extent(NamedTuple):
     """A contiguous range of arena bytes, with the size and checksum of each frame."""
 
     offset: int
@@ -191,8 +190,7 @@ class WriteReply(NamedTuple):
     replicas: int
 
 
-@dataclass(frozen=True, slots=True)
-class ReplicaBlock:
+class ReplicaBlock(NamedTuple):
     """Metadata of a whole block, as exchanged with peers and the cold tier.
 
     `codecs` has one entry per part, or none if all are 0. `created` is the namespace's creation
@@ -204,7 +202,7 @@ class ReplicaBlock:
     fingerprint_digest: bytes
     key: bytes
     parent: bytes
-    index: int
+    index: int  # type: ignore[assignment]  # shadows `tuple.index`
     slot: int
     group: int
     clock: int

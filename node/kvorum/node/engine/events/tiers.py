@@ -15,6 +15,7 @@ compressed form, which only the cold tier may copy.
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -84,19 +85,25 @@ class DemoteBlocks(Event[DemotionBatch]):
     bytes_max: int
 
 
-@dataclass(frozen=True, slots=True)
-class SetCold(Event[bool]):
-    """Register a durable cold copy; eviction then frees only the block's arena bytes.
+class NewCopy(NamedTuple):
+    """A durable cold copy of a block's version `group`, `saved_bytes` smaller than the block."""
 
-    Reply: False if the block is gone, has another group, already has a copy or does not fit in a
-    quota; the tier must then delete this one. The copy is `saved_bytes` smaller than the block.
-    """
-
-    namespace: NamespaceId
     key: bytes
     group: int
     handle: int
     saved_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SetCold(Event[list[bool]]):
+    """Register cold copies, parents first; eviction then frees only their blocks' arena bytes.
+
+    Reply: False for each copy whose block is gone, has another group, already has a copy or does
+    not fit in a quota. The tier must delete those.
+    """
+
+    namespace: NamespaceId
+    copies: Sequence[NewCopy]
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,18 +113,25 @@ class SetColdCapacity(Event[None]):
     capacity_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class PromoteGrant:
-    """A grant to fill the parts of a block until `CommitPromote` or `AbortPromote`.
+class Promotion(NamedTuple):
+    """A block whose `extents` are to be filled from the copy `handle`, or else from `sources`."""
 
-    A cold block is read from the copy `handle`, and a recoded one is decoded from `sources`.
-    """
-
-    id: int
     handle: int
     block: ReplicaBlock
     extents: tuple[Extent, ...]
-    sources: tuple[Extent, ...] = ()
+    sources: tuple[Extent, ...]
+
+
+class PromotionBatch(NamedTuple):
+    """Blocks to fill until `CommitPromote(grant_id)`; `grant_id` is 0 if there is none.
+
+    Attributes:
+        taken: the number of leading keys that are among the blocks or need no promotion.
+    """
+
+    grant_id: int
+    taken: int
+    blocks: Sequence[Promotion] = ()
 
 
 class Purpose(IntEnum):
@@ -137,34 +151,40 @@ class Purpose(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class BeginPromote(Event["PromoteGrant | None"]):
-    """Reserve memory for a cold or recoded block; None if it is readable, absent or being read.
+class BeginPromote(Event[PromotionBatch]):
+    """Reserve memory for a run of the leading keys' blocks, which are all cold or all recoded.
 
-    With `is_ahead`, no caller is waiting yet, and the block gets only a share of the memory.
+    Blocks that are readable, absent or being read are skipped. The run ends once it has
+    `bytes_max`, or before a block for which there is no memory.
+
+    Blocks that no caller waits for get only a share of the memory. Those are all but the first, and
+    with `is_ahead` that too.
 
     Raises:
-        KvorumError: no memory is available.
+        KvorumError: no memory is available for the first block.
     """
 
     namespace: NamespaceId
-    key: bytes
+    keys: Sequence[bytes]
     purpose: Purpose = Purpose.WARM
     is_ahead: bool = False
+    bytes_max: int = sys.maxsize
 
 
 @dataclass(frozen=True, slots=True)
-class CommitPromote(Event[bool]):
-    """Finish a verified promotion. Reply: False if the block was dropped or replaced meanwhile."""
+class CommitPromote(Event[list[int]]):
+    """End a promotion, and make the blocks readable that were filled and verified.
+
+    Reply: their positions in the batch, without those that were dropped or replaced meanwhile.
+
+    Attributes:
+        failed: the positions of the other blocks.
+        corrupt: those of them whose `sources` are corrupt. A corrupt copy needs `ForgetCold`.
+    """
 
     grant_id: int
-
-
-@dataclass(frozen=True, slots=True)
-class AbortPromote(Event[None]):
-    """Cancel a promotion. Set `is_corrupt` for corrupt `sources`, or send `ForgetCold`."""
-
-    grant_id: int
-    is_corrupt: bool = False
+    failed: Collection[int] = ()
+    corrupt: Collection[int] = ()
 
 
 class BlockVersion(NamedTuple):

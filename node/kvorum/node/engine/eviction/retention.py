@@ -19,11 +19,12 @@ from numpy.typing import NDArray
 
 from kvorum.core import error_fields
 from kvorum.core.errors import InternalError, InvalidArgumentError, OverloadedError
+from kvorum.core.structures.columns import ends, gather
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.context import EngineContext
-from kvorum.node.engine.eviction.policy import EvictionPolicy, policy_key
+from kvorum.node.engine.eviction.policy import EvictionPolicy
 from kvorum.node.engine.eviction.segment_links import SegmentLinks
-from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.namespaces import Namespace, key_words
 from kvorum.node.engine.index.table import (
     CANDIDATE,
     COLD,
@@ -279,17 +280,18 @@ class Retention:
         else:
             policy.use(self._clock.now_ms, row, is_end=is_end)
 
-    def track(self, row: int) -> None:
-        """Register a newly reachable block with the policy."""
+    def track(self, chain: list[int]) -> None:
+        """Register a chain of blocks that have become reachable or resident with the policy."""
         rows = self._rows
-        rows.flags[row] |= TRACKED
-        self.report_store([row], [policy_key(rows.key[row])])
-        self.links.arrived(self._namespaces.numbered(rows.ns_id[row]), [row])
+        for row in chain:
+            rows.flags[row] |= TRACKED
+        self.report_store(chain, key_words(gather(rows.key, chain), 0))
+        self.links.arrived(self._namespaces.numbered(rows.ns_id[chain[0]]), ends(chain))
 
     def adopt(self, row: int) -> None:
         """Move a newly reachable block from the orphan queue to the policy."""
         self._remove_candidate(row)
-        self.track(row)
+        self.track([row])
         self.refresh(row)
 
     def report_store(self, chain: Sequence[int], names: Sequence[int]) -> None:
@@ -335,6 +337,23 @@ class Retention:
         """Protect `row` from eviction until `release`."""
         self._rows.holds[row] += 1
         self._remove_candidate(row)
+
+    def hold_many(self, rows: Iterable[int]) -> None:
+        """`hold` many blocks, of which few are candidates."""
+        holds, flags = self._rows.holds, self._rows.flags
+        for row in rows:
+            holds[row] += 1
+            if flags[row] & CANDIDATE:
+                self._remove_candidate(row)
+
+    def release_many(self, rows: Iterable[int]) -> None:
+        """`release` many blocks, of which most have a child in the arena or another hold."""
+        holds, hot = self._rows.holds, self._rows.hot
+        for row in rows:
+            if holds[row] > 1 or hot[row]:  # so it is visible, and no candidate
+                holds[row] -= 1
+            else:
+                self.release(row)
 
     def prefix_of(self, namespace: Namespace, key: bytes, parent: bytes) -> list[int]:
         """Return the blocks to hold while block `key` is stored, so that its prefix stays."""
@@ -413,8 +432,8 @@ class Retention:
             found.append(row)
         for row in found:
             self.refresh(row)
-        ends = (end for row in found for end in (row, *self.links.exclusive_anchors(row)))
-        return list(islice(ends, count_max))
+        last = (end for row in found for end in (row, *self.links.exclusive_anchors(row)))
+        return list(islice(last, count_max))
 
     def is_evictable(self, row: int) -> bool:
         """Whether a block may be evicted now."""

@@ -1,21 +1,30 @@
-"""Handles the events that make cold and recoded blocks readable, in the arena or in a buffer."""
+"""Handles the events that make cold and recoded blocks readable, in the arena or in buffers.
+
+Each event covers a run of blocks, so that the run shares its holds, its eviction and its entry in
+the eviction policy. A single block is a run of one.
+"""
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final
 
 from kvorum.core.errors import InternalError, KvorumError, OverloadedError
+from kvorum.core.structures.columns import flattened, gather, grouped, records, take
+from kvorum.node.engine.events.base import Extent
 from kvorum.node.engine.events.tiers import (
-    AbortPromote,
     BeginPromote,
     CommitPromote,
-    PromoteGrant,
+    Promotion,
+    PromotionBatch,
     Purpose,
 )
 from kvorum.node.engine.handlers.reads import ReadHandler
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.table import COLD, LIVE, NO_ROW, RECODED
+from kvorum.node.engine.index.table import COLD, LIVE, RECODED, UNREADABLE
 from kvorum.node.engine.memory.allocator import granule_bytes
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.read_buffers import Buffer
@@ -26,23 +35,26 @@ _AHEAD_SHARES: Final = {Purpose.LOOKUP: 0.25, Purpose.READ: 0.5}
 
 @dataclass(slots=True)
 class _Grant:
-    """A promotion in progress, into `runs` of the arena or into `buffer`.
+    """A promotion in progress. Its blocks go either to `runs` of the arena or to `buffers`.
 
-    It reads the copy `handle`, or decodes the payload whose first run is `source`.
+    Attributes:
+        handles: of the blocks' cold copies.
+        sources: the first run of each recoded payload, which is read instead of the copy.
+        runs: of all parts, block by block.
     """
 
     namespace: Namespace
-    row: int
-    handle: int
     purpose: Purpose
+    rows: list[int]
+    handles: list[int]
     held: list[int]
-    source: int = NO_ROW
+    sources: list[int] = field(default_factory=list)
     runs: list[int] = field(default_factory=list)
-    buffer: Buffer | None = None
+    buffers: list[Buffer] = field(default_factory=list)
 
 
 class PromotionHandler:
-    """Handles `BeginPromote`, `CommitPromote` and `AbortPromote`."""
+    """Handles `BeginPromote` and `CommitPromote`."""
 
     def __init__(self, state: State, reads: ReadHandler) -> None:
         self._namespaces = state.namespaces
@@ -65,80 +77,122 @@ class PromotionHandler:
     def __len__(self) -> int:
         return len(self._grants)
 
-    def begin(self, event: BeginPromote) -> PromoteGrant | None:
-        """Reserve memory for a block; raises as `Reservations.stage` does."""
+    def begin(self, event: BeginPromote) -> PromotionBatch:
+        """Reserve memory for a run; raises as `Reservations.stage` does."""
         namespace = self._namespaces.get(event.namespace)
-        row = self._store.find(namespace, event.key)
-        if row is None or row in self._promoting or not self._is_needed(row, event.purpose):
-            return None
-        handle = self._copies.handle(row)
-        block = self._store.replica(namespace, row)
-        # Evicting its prefix to make room would only cause another disk read.
-        held = [row, *self._retention.prefix_of(namespace, event.key, block.parent)]
-        for one in held:
-            self._retention.hold(one)
-        grant = _Grant(namespace, row, handle, event.purpose, held)
-        if self._rows.flags[row] & RECODED:
-            grant.source = self._store.begin_read(row)
+        found = self._store.find_many(namespace, event.keys)
+        rows, sizes, taken = self._select(found, event)
+        if not rows:
+            return PromotionBatch(0, taken)
+        blocks = self._store.replicas(namespace, rows)
+        parts = self._parts.extents(self._parts.runs_of_many(gather(self._rows.run, rows)))
+        grant = self._open(namespace, rows, event.purpose)
         try:
-            self._reserve(grant, [sum(sizes) for sizes in block.frame_sizes], event)
+            self._reserve(grant, parts, sizes, event)
         except KvorumError:
             self._release(grant)
             raise
-        if not self._is_same(grant):  # eviction dropped the block itself
+        count = len(grant.buffers) or len(grant.runs) // namespace.parts
+        if count < len(rows):
+            taken = found.index(rows[count])
+            self._shorten(grant, count)
+        if len(self._unchanged(grant)) < count:  # eviction has dropped one of the blocks
             self._release(grant)
-            return None
+            return PromotionBatch(0, 0)
         grant_id = next(self._grant_ids)
         self._grants[grant_id] = grant
-        self._promoting.add(row)
-        if grant.buffer is None:
-            extents = tuple(map(self._parts.extent, grant.runs))
+        self._promoting.update(grant.rows)
+        if grant.buffers:
+            extents = list(map(self._reads.extents, grant.rows, grant.buffers))
         else:
-            extents = self._reads.extents(row, grant.buffer)
-        sources = self._parts.stored_extents(grant.source)
-        return PromoteGrant(grant_id, handle, block, extents, sources)
+            extents = grouped(self._parts.extents(grant.runs), namespace.parts)
+        sources = list(map(self._parts.stored_extents, grant.sources)) or [()] * count
+        promotions = zip(grant.handles, blocks[:count], extents, sources, strict=True)
+        return PromotionBatch(grant_id, taken, records(Promotion, promotions))
 
-    def commit(self, event: CommitPromote) -> bool:
-        """Make a block readable, unless it was dropped or replaced meanwhile."""
-        grant = self._close(event.grant_id)
-        is_same = self._is_same(grant)
-        if is_same:
-            self._publish(grant)
+    def commit(self, event: CommitPromote) -> list[int]:
+        """Make the verified blocks readable, unless they were dropped or replaced meanwhile."""
+        grant = self._grants.pop(event.grant_id, None)
+        if grant is None:
+            raise InternalError(f"promotion {event.grant_id} is not open")
+        self._promoting.difference_update(grant.rows)
+        positions = [at for at in self._unchanged(grant) if at not in event.failed]
+        if positions:
+            self._publish(grant, positions)
+        for at in event.corrupt if grant.sources else ():
+            if at in self._unchanged(grant):  # an earlier one takes its descendants with it
+                self._corruption.discard_arena_bytes(grant.rows[at])
         self._release(grant)
-        return is_same
+        return positions
 
-    def abort(self, event: AbortPromote) -> None:
-        """Cancel a promotion."""
-        grant = self._close(event.grant_id)
-        if event.is_corrupt and grant.source != NO_ROW and self._is_same(grant):
-            self._corruption.discard_arena_bytes(grant.row)
-        self._release(grant)
+    def _select(
+        self, found: Sequence[int | None], event: BeginPromote
+    ) -> tuple[list[int], list[int], int]:
+        """Return the run's rows, the arena bytes that each needs, and `PromotionBatch.taken`."""
+        flags, lengths = self._rows.flags, self._parts.runs.length
+        sizes: dict[int, int] = {}
+        kind, left_bytes = 0, event.bytes_max
+        for position, row in enumerate(found):
+            if row is None or row in self._promoting or not self._is_needed(row, event.purpose):
+                continue
+            if sizes and (left_bytes <= 0 or flags[row] & UNREADABLE != kind):
+                return list(sizes), list(sizes.values()), position
+            kind = flags[row] & UNREADABLE
+            part_bytes = gather(lengths, self._parts.runs_of(self._rows.run[row]))
+            sizes[row] = sum(map(granule_bytes, part_bytes))
+            left_bytes -= sizes[row]
+        return list(sizes), list(sizes.values()), len(found)
 
     def _is_needed(self, row: int, purpose: Purpose) -> bool:
         flags = self._rows.flags[row]
         if purpose is Purpose.WARM:
             return bool(flags & COLD)
-        is_unreadable = bool(flags & (COLD | RECODED))
+        is_unreadable = bool(flags & UNREADABLE)
         return is_unreadable and self._buffers.find(self._reads.buffer_name(row)) is None
 
-    def _reserve(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> None:
-        """Reserve the memory that suits the purpose, or else the other kind."""
-        size = sum(map(granule_bytes, part_bytes))
-        is_lossy = grant.source != NO_ROW and self._would_drop_blocks(grant.namespace, size)
+    def _open(self, namespace: Namespace, rows: list[int], purpose: Purpose) -> _Grant:
+        """Hold the blocks and their prefix, whose eviction would only cause another disk read."""
+        table, held, previous_key = self._rows, list(rows), b""
+        for row in rows:
+            if table.parent[row] != previous_key:
+                held += self._retention.prefix_of(namespace, table.key[row], table.parent[row])
+            previous_key = table.key[row]
+        self._retention.hold_many(held)
+        grant = _Grant(namespace, purpose, rows, self._copies.handles(rows), held)
+        if table.flags[rows[0]] & RECODED:
+            grant.sources = list(map(self._store.begin_read, rows))
+        return grant
+
+    def _shorten(self, grant: _Grant, count: int) -> None:
+        """Remove the blocks after the first `count`, which have no memory."""
+        for row, source in zip(grant.rows[count:], grant.sources[count:], strict=False):
+            self._store.end_read(row, source)
+        grant.rows = grant.rows[:count]
+        grant.handles = grant.handles[:count]
+        grant.sources = grant.sources[:count]
+
+    def _reserve(
+        self, grant: _Grant, parts: list[Extent], sizes: list[int], event: BeginPromote
+    ) -> None:
+        """Reserve the memory that suits the purpose, or else the other kind, for leading blocks."""
+        if grant.sources and self._would_drop_blocks(grant.namespace, sum(sizes)):
+            sizes = sizes[:1]
+        is_lossy = bool(grant.sources) and self._would_drop_blocks(grant.namespace, sizes[0])
         prefers_buffer = event.purpose is Purpose.COPY or (
             is_lossy and event.purpose is Purpose.READ
         )
-        if prefers_buffer and self._take_buffer(grant, part_bytes, event):
+        if prefers_buffer and self._take_buffers(grant, parts, event):
             return
         if is_lossy and event.is_ahead:
             raise OverloadedError(
-                f"no free memory to decode {size} bytes ahead", field="engine.capacity_bytes"
+                f"no free memory to decode {sizes[0]} bytes ahead", field="engine.capacity_bytes"
             )
         try:
-            self._check_ahead(size, event)
-            self._stage(grant, size)
+            count = min(self._count_in_share(sizes, event), self._count_pinnable(grant.rows, sizes))
+            wanted = parts[: count * grant.namespace.parts]
+            grant.runs = self._reservations.stage_leading(grant.namespace, wanted)
         except KvorumError:
-            if event.purpose is not Purpose.READ or not self._take_buffer(grant, part_bytes, event):
+            if event.purpose is not Purpose.READ or not self._take_buffers(grant, parts, event):
                 raise
 
     def _would_drop_blocks(self, namespace: Namespace, size: int) -> bool:
@@ -148,75 +202,92 @@ class PromotionHandler:
         has_room = all(quota.has_room(size) for quota in self._reservations.quotas.of(namespace))
         return not (has_room and self._parts.allocator.fits(size))
 
-    def _take_buffer(self, grant: _Grant, part_bytes: list[int], event: BeginPromote) -> bool:
-        buffers = self._buffers
+    def _take_buffers(self, grant: _Grant, parts: list[Extent], event: BeginPromote) -> bool:
+        buffers, is_ahead = self._buffers, event.is_ahead
         if not self._reservations.may_write(event.namespace.tenant):
             return False
-        # Half of the buffers are left to the reads that a caller is waiting for.
-        if not event.is_ahead or buffers.used_bytes + sum(part_bytes) <= buffers.size_bytes // 2:
-            grant.buffer = buffers.reserve(self._reads.buffer_name(grant.row), part_bytes)
-        return grant.buffer is not None
+        part_bytes = grouped([part.size for part in parts], grant.namespace.parts)
+        for position in self._unchanged(grant):
+            # Half of the buffers are left to the reads that a caller is waiting for.
+            sizes = part_bytes[position]
+            is_over_share = is_ahead and buffers.used_bytes + sum(sizes) > buffers.size_bytes // 2
+            if is_over_share or position != len(grant.buffers):
+                break
+            buffer = buffers.reserve(self._reads.buffer_name(grant.rows[position]), sizes)
+            if buffer is None:
+                break
+            grant.buffers.append(buffer)
+            is_ahead = True
+        return bool(grant.buffers)
 
-    def _check_ahead(self, size: int, event: BeginPromote) -> None:
+    def _count_in_share(self, sizes: list[int], event: BeginPromote) -> int:
         """Keep blocks that wait for their reader from taking the memory that stores need."""
+        if event.purpose is Purpose.WARM and not event.is_ahead:
+            return len(sizes)
         limit = int(self._capacity_bytes * _AHEAD_SHARES.get(event.purpose, 0))
         taken = self._unread.arena_bytes + self._reservations.staged_bytes
-        if event.is_ahead and taken + size > limit:
+        count = bisect_right(list(accumulate(sizes)), limit - taken)
+        if event.is_ahead and not count:
             raise OverloadedError(
-                f"read-ahead is at its limit: {taken} bytes in use, {size} more requested",
+                f"read-ahead is at its limit: {taken} bytes in use, {sizes[0]} more requested",
                 field="engine.capacity_bytes",
                 limit=f"{limit} bytes",
             )
+        return max(count, 1)
 
-    def _stage(self, grant: _Grant, size: int) -> None:
-        """Reserve arena memory for all parts, or for none."""
-        runs = list[int]()
-        try:
-            self._retention.check_growth(grant.row, size - self._store.arena_bytes(grant.row))
-            for part in self._parts.runs_of(self._rows.run[grant.row]):
-                run = self._reservations.stage_like(grant.namespace, part)
-                runs.append(run)  # one by one, so that an error releases the earlier ones
-        except KvorumError:
-            self._reservations.release(grant.namespace, runs)
-            raise
-        grant.runs = runs
+    def _count_pinnable(self, rows: list[int], sizes: list[int]) -> int:
+        """Return how many leading blocks the limit on pinned bytes allows; raise for none."""
+        pins, arena_bytes = self._rows.pins, self._store.arena_bytes
+        self._retention.check_growth(rows[0], sizes[0] - arena_bytes(rows[0]))
+        pairs = zip(rows, sizes, strict=False)
+        growth = sum([size - arena_bytes(row) for row, size in pairs if pins[row]])
+        return 1 if growth > max(self._retention.pinnable_bytes, 0) else len(sizes)
 
-    def _publish(self, grant: _Grant) -> None:
-        row, is_cold = grant.row, grant.source == NO_ROW
-        runs, grant.runs = grant.runs, []
-        self._reservations.unstage(grant.namespace, runs)
-        if grant.buffer is not None:
-            self._buffers.publish(grant.buffer)
-            self._counters.buffered_blocks += is_cold
-        elif is_cold:
-            self._store.promote(row, runs)
-            self._counters.promoted_blocks += 1
+    def _publish(self, grant: _Grant, positions: list[int]) -> None:
+        """Make the blocks at `positions` readable; the grant keeps the runs of the others."""
+        rows = list(take(grant.rows, positions))
+        buffers: list[Buffer] = []
+        sizes: list[int] = []
+        if grant.buffers:
+            buffers += take(grant.buffers, positions)
+            for buffer in buffers:
+                self._buffers.publish(buffer)
+            self._counters.buffered_blocks += 0 if grant.sources else len(rows)
         else:
-            self._store.set_runs(row, runs)
+            by_position = dict(enumerate(grouped(grant.runs, grant.namespace.parts)))
+            runs = list(map(by_position.pop, positions))
+            grant.runs = flattened(by_position.values())
+            sizes = self._attach(grant, rows, runs)
+        if grant.purpose is not Purpose.WARM:
+            self._unread.add(rows, sizes, buffers)
+
+    def _attach(self, grant: _Grant, rows: list[int], runs: list[tuple[int, ...]]) -> list[int]:
+        """Give each block its runs, and return its arena bytes."""
+        all_runs = flattened(runs)
+        self._reservations.unstage_many(grant.namespace, all_runs)
+        if not grant.sources:
+            self._counters.promoted_blocks += len(rows)
+            return self._store.promote(rows, all_runs)
+        for row, decoded in zip(rows, runs, strict=True):
+            self._store.set_runs(row, decoded)
             # Without a hit it would count as new, and be recoded before its other parts are read.
             self._rows.hits[row] = max(self._rows.hits[row], 1)
-        if grant.purpose is not Purpose.WARM:
-            self._unread.add(row, self._store.arena_bytes(row) if runs else 0, grant.buffer)
+        return list(map(self._store.arena_bytes, rows))
 
-    def _is_same(self, grant: _Grant) -> bool:
-        """Whether the block still has the copy or the recoded payload that is read."""
-        flags = self._rows.flags[grant.row]
-        if grant.source != NO_ROW:
-            return bool(flags & LIVE) and self._rows.run[grant.row] == grant.source
-        return bool(flags & COLD) and self._copies.handle(grant.row) == grant.handle
-
-    def _close(self, grant_id: int) -> _Grant:
-        grant = self._grants.pop(grant_id, None)
-        if grant is None:
-            raise InternalError(f"promotion {grant_id} is not open")
-        self._promoting.discard(grant.row)
-        return grant
+    def _unchanged(self, grant: _Grant) -> list[int]:
+        """Return the positions of the blocks that still have the copy or payload that is read."""
+        table, rows = self._rows, grant.rows
+        if grant.sources:
+            mask, current, expected = LIVE, gather(table.run, rows), grant.sources
+        else:
+            mask, current, expected = COLD, self._copies.handles(rows), grant.handles
+        flags = gather(table.flags, rows)
+        return [at for at, one in enumerate(expected) if flags[at] & mask and current[at] == one]
 
     def _release(self, grant: _Grant) -> None:
         self._reservations.release(grant.namespace, grant.runs)
-        if grant.buffer is not None:
-            self._buffers.release(grant.buffer)
-        if grant.source != NO_ROW:
-            self._store.end_read(grant.row, grant.source)
-        for row in grant.held:
-            self._retention.release(row)
+        for buffer in grant.buffers:
+            self._buffers.release(buffer)
+        for row, source in zip(grant.rows, grant.sources, strict=False):
+            self._store.end_read(row, source)
+        self._retention.release_many(grant.held)

@@ -182,20 +182,45 @@ class ReadHandler:
         grant_id = self._open_whole(row, buffer)
         return Snapshot(grant_id, self._store.replica(namespace, row), self.extents(row, buffer))
 
-    def read_version(
-        self, name: NamespaceId, key: bytes, group: int, size_bytes: int
-    ) -> tuple[int, list[tuple[int, int]]] | Miss:
-        """Implement `Engine.read_version`."""
-        found = self._find_readable(name, key)
-        if isinstance(found, Miss):
-            return found
-        _, row, buffer = found
-        runs = list(self._parts.runs_of(self._rows.run[row]))
-        sizes = gather(self._parts.runs.length, runs)
-        if self._rows.group[row] != group or sum(sizes) != size_bytes:
-            return Miss.EVICTED
-        offsets = map(self._parts.allocator.offset, runs) if buffer is None else buffer.offsets
-        return self._open_whole(row, buffer), list(zip(offsets, sizes, strict=True))
+    def read_versions(
+        self, name: NamespaceId, items: Sequence[tuple[bytes, int, int]], bytes_max: int
+    ) -> tuple[int, list[list[tuple[int, int]] | Miss]]:
+        """Implement `Engine.read_versions`."""
+        namespace = self._namespaces.find(name)
+        if namespace is None:
+            return 0, [Miss.NEVER_STORED] * len(items)
+        self._check_open()
+        answers: list[list[tuple[int, int]] | Miss] = []
+        resident: list[int] = []
+        buffered: dict[int, Buffer] = {}
+        found = self._store.find_many(namespace, [key for key, _, _ in items])
+        for row, (key, group, size_bytes) in zip(found, items, strict=True):
+            if row is None:
+                answers.append(self._history.reason(namespace, key))
+                continue
+            buffer = self._buffer(row)
+            if self._rows.flags[row] & UNREADABLE and buffer is None:
+                answers = answers or [Miss.OFFLOADED]
+                break
+            runs = self._parts.runs_of(self._rows.run[row])
+            sizes = gather(self._parts.runs.length, runs)
+            if self._rows.group[row] != group or sum(sizes) != size_bytes:
+                answers.append(Miss.EVICTED)
+                continue
+            if size_bytes > bytes_max and (resident or buffered):
+                break
+            bytes_max -= size_bytes
+            if buffer is None:
+                resident.append(row)
+            else:
+                buffered[row] = buffer
+            offsets = map(self._parts.allocator.offset, runs) if buffer is None else buffer.offsets
+            answers.append(list(zip(offsets, sizes, strict=True)))
+        if not (resident or buffered):
+            return 0, answers
+        grant_id = self._open(resident, hits=0, buffers=list(buffered.values()))
+        self._unread.remove([*resident, *buffered])
+        return grant_id, answers
 
     def _find_readable(
         self, name: NamespaceId, key: bytes
@@ -223,13 +248,11 @@ class ReadHandler:
 
     def extents(self, row: int, buffer: Buffer | None) -> tuple[Extent, ...]:
         """Return the parts of a block in `buffer`, or else in the arena."""
-        extents = tuple(map(self._parts.extent, self._parts.runs_of(self._rows.run[row])))
+        extents = self._parts.extents(self._parts.runs_of(self._rows.run[row]))
         if buffer is None:
-            return extents
+            return tuple(extents)
         pairs = zip(buffer.offsets, extents, strict=True)
-        return tuple(
-            Extent(offset, one.frame_sizes, one.frame_crc32c, one.codec) for offset, one in pairs
-        )
+        return tuple(one._replace(offset=offset) for offset, one in pairs)
 
     def open_internal(self, rows: list[int]) -> int:
         """Open a read of whole blocks that counts as no access; return its grant id."""

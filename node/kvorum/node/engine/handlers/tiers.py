@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import Final
 
 import numpy as np
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.core.structures.columns import sorted_by
-from kvorum.node.engine.events.base import Extent, Miss, NamespaceId
+from kvorum.core.structures.columns import gather, grouped, records, sorted_by, union, with_flag
+from kvorum.node.engine.events.base import Miss, NamespaceId
 from kvorum.node.engine.events.tiers import (
     BeginDemote,
     DemoteBlocks,
@@ -18,10 +19,12 @@ from kvorum.node.engine.events.tiers import (
     ListInUse,
     ListUnpinnedCopies,
     MarkInUse,
+    NewCopy,
     SetCold,
 )
 from kvorum.node.engine.handlers.reads import ReadHandler
-from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, RECODED
+from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.table import COLD, HAS_COPY, LIVE, PARKED, RECODED
 from kvorum.node.engine.state import State
 from kvorum.node.engine.tiers.write_order import WriteOrder
 
@@ -76,19 +79,31 @@ class ColdTierHandler:
                 left -= self._store.arena_bytes(row)
         return self._hold(chosen)
 
-    def set_cold(self, event: SetCold) -> bool:
-        """Register a cold copy; raise `InvalidArgumentError` for an invalid or duplicate handle."""
-        self._check_handle(event.handle)
+    def set_cold(self, event: SetCold) -> list[bool]:
+        """Register cold copies; raise `InvalidArgumentError` for an invalid or duplicate handle."""
+        handles = [copy.handle for copy in event.copies]
+        self._check_handles(handles)
         namespace = self._namespaces.find(event.namespace)
-        row = None if namespace is None else self._store.find(namespace, event.key)
-        if namespace is None or row is None or self._rows.group[row] != event.group:
-            return False
-        if self._copies.handle(row) or not self._disk_quotas.admit(namespace, row):
-            return False
-        self._copies.set(row, event.handle)
-        self._copies.set_saved(row, event.saved_bytes)
-        self._retention.unpark(row)
-        return True
+        if namespace is None:
+            return [False] * len(handles)
+        table, wanted = self._rows, dict[int, NewCopy]()
+        found = self._store.find_many(namespace, [copy.key for copy in event.copies])
+        for row, copy in zip(found, event.copies, strict=True):
+            if row is None or table.flags[row] & HAS_COPY:
+                continue
+            if table.group[row] == copy.group:
+                wanted.setdefault(row, copy)
+        registered = set[int]()
+        for rows in self._disk_quotas.admit(namespace, list(wanted)) if wanted else ():
+            admitted = [wanted[row].handle for row in rows]
+            self._copies.add(rows, admitted)
+            registered.update(admitted)
+            for row in rows:
+                if saved_bytes := wanted[row].saved_bytes:
+                    self._copies.set_saved(row, saved_bytes)
+            for row in with_flag(table.flags, rows, PARKED):
+                self._retention.unpark(row)
+        return [handle in registered for handle in handles]
 
     def forget(self, event: ForgetCold) -> int:
         """Unregister copies; return how many blocks were dropped as a result."""
@@ -145,22 +160,26 @@ class ColdTierHandler:
         if not chosen:
             return DemotionBatch(0, ())
         grant_id = self._reads.open_internal(list(chosen))
-        return DemotionBatch(grant_id, tuple(map(self._demotion, chosen)))
+        demotions: list[Demotion] = []
+        for number, rows in groupby(chosen, self._rows.ns_id.__getitem__):
+            demotions += self._demotions(self._namespaces.numbered(number), list(rows))
+        return DemotionBatch(grant_id, tuple(demotions))
 
-    def _demotion(self, row: int) -> Demotion:
-        namespace = self._namespaces.numbered(self._rows.ns_id[row])
-        block = self._store.replica(namespace, row)
-        run = self._rows.run[row]
-        if self._rows.flags[row] & RECODED:
-            return Demotion(block, self._parts.stored_extents(run))
-        offsets = map(self._parts.allocator.offset, self._parts.runs_of(run))
-        extents = map(Extent, offsets, block.frame_sizes, block.frame_crc32c, block.codecs)
-        return Demotion(block, tuple(extents))
+    def _demotions(self, namespace: Namespace, rows: list[int]) -> list[Demotion]:
+        parts, firsts = self._parts, gather(self._rows.run, rows)
+        if union(self._rows.flags, rows) & RECODED:
+            extents = list(map(parts.stored_extents, firsts))
+        else:
+            extents = grouped(parts.extents(parts.runs_of_many(firsts)), namespace.parts)
+        return records(Demotion, zip(self._store.replicas(namespace, rows), extents, strict=True))
 
-    def _check_handle(self, handle: int) -> None:
-        if not 0 < handle < HANDLE_END or self._copies.row(handle) is not None:
+    def _check_handles(self, handles: list[int]) -> None:
+        are_in_range = all(0 < handle < HANDLE_END for handle in handles)
+        if not (
+            are_in_range and len(set(handles)) == len(handles) and self._copies.are_new(handles)
+        ):
             raise InvalidArgumentError(
-                f"cold handle {handle} is out of range or already in use",
+                f"one of the cold handles {handles} is out of range or already in use",
                 field="handle",
                 limit=f"1 to {HANDLE_END - 1}",
             )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import repeat
 from typing import Final
 
 from kvorum.core.structures.columns import fill, gather, scatter
@@ -41,6 +42,10 @@ class ColdCopies:
         """Return the handle of a block's copy; 0 if it has none."""
         return self._by_row.get(row, 0)
 
+    def handles(self, rows: Iterable[int]) -> list[int]:
+        """`handle` for many blocks."""
+        return list(map(self._by_row.get, rows, repeat(0)))
+
     def row(self, handle: int) -> int | None:
         """Return the row that owns a handle, if any."""
         return self._by_handle.get(handle)
@@ -49,10 +54,12 @@ class ColdCopies:
         """Return whether none of the handles is in use."""
         return self._by_handle.keys().isdisjoint(handles)
 
-    def set(self, row: int, handle: int) -> None:
-        """Register a block's copy."""
-        self._register([row], [handle])
-        self._rows.flags[row] = self._rows.flags[row] & ~DISPLACED | HAS_COPY
+    def add(self, rows: list[int], handles: Sequence[int]) -> None:
+        """Register copies of resident blocks of one namespace."""
+        self._register(rows, handles)
+        flags = self._rows.flags
+        for row in rows:
+            flags[row] = flags[row] & ~DISPLACED | HAS_COPY
 
     def add_cold(self, rows: list[int], handles: Sequence[int]) -> None:
         """Register new cold-only blocks whose flags are already set."""
@@ -117,11 +124,12 @@ class ColdCopies:
                 dict.fromkeys(one for one in self._cold_queue if flags[one] & COLD)
             )
 
-    def unmark_cold(self, row: int) -> None:
-        """Clear the cold-only mark of a promoted or dropped block."""
-        if self._rows.flags[row] & COLD:
-            self._rows.flags[row] &= ~COLD
-            self.cold_blocks -= 1
+    def unmark_cold(self, rows: Sequence[int]) -> None:
+        """Clear the mark of cold-only blocks that are promoted or dropped."""
+        flags = self._rows.flags
+        for row in rows:
+            flags[row] &= ~COLD
+        self.cold_blocks -= len(rows)
 
     def coldest(self) -> int | None:
         """Return a cold leaf under the longest-cold block that no pin protects, if there is one."""

@@ -29,6 +29,7 @@ from kvorum.node.engine.index.table import (
     TRACKED,
 )
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES
+from kvorum.node.engine.reuse_sampler import FRESH_MS
 
 _STAMP_MASK: Final = 0xFFFF_FFFF
 _RESIDENT: Final = LIVE | REACHABLE | TRACKED
@@ -142,7 +143,10 @@ class BlockInserter:
         sizes_bytes = scaled(self._parts.runs.size, batch.runs, GRANULE_BYTES)
         namespace.add_used(sum(sizes_bytes))
         sizes_bytes = group_sums(sizes_bytes, namespace.parts)
-        self._reuse.add_many(keys, batch.slots, sizes_bytes, batch.stored_ms, self._clock.now_ms)
+        old_ms = self._clock.now_ms - FRESH_MS
+        self._reuse.add_many(
+            keys, batch.slots, sizes_bytes, lambda at: batch.stored_ms[at] > old_ms
+        )
 
     def _link(self, namespace: Namespace, batch: InsertBatch, rows: list[int]) -> None:
         """Add one chain at a time, so that one that precedes its parent is an ordinary orphan."""

@@ -21,6 +21,7 @@ from kvorum.core.structures.columns import (
     gather,
     is_uniform,
     records,
+    scaled,
     scatter,
     take,
 )
@@ -258,12 +259,21 @@ class PartTable:
         crcs = self.runs.crcs.get(run)
         return 1 if crcs is None else len(crcs) // 4
 
-    def extent(self, run: int) -> Extent:
-        """Return a part as an `Extent`; a cold part has offset 0."""
+    def extents(self, numbers: Sequence[int]) -> list[Extent]:
+        """Return parts as they were written. The offset of a cold part means nothing."""
         runs = self.runs
-        offset = 0 if runs.state[run] == OFFLOADED else runs.start[run] * GRANULE_BYTES
-        sizes, checksums = self.frame_sizes(run), unpacked(self.checksums(run))
-        return Extent(offset, sizes, checksums, runs.codec[run])
+        checksums: Iterable[tuple[int, ...]] = zip(gather(runs.crc, numbers))
+        if not runs.crcs.keys().isdisjoint(numbers):
+            checksums = map(unpacked, map(self.checksums, numbers))
+        offsets, codecs = scaled(runs.start, numbers, GRANULE_BYTES), gather(runs.codec, numbers)
+        frames = self._frame_sizes_of_many(numbers)
+        return records(Extent, zip(offsets, frames, checksums, codecs, strict=True))
+
+    def _frame_sizes_of_many(self, numbers: Sequence[int]) -> list[tuple[int, ...]]:
+        shapes = gather(self.runs.shape, numbers)
+        if NO_SHAPE in shapes:
+            return list(map(self.frame_sizes, numbers))
+        return gather(self.shapes.sizes, shapes)
 
     def stored_extents(self, first: int) -> tuple[Extent, ...]:
         """Return the bytes that a resident block has in the arena, compressed or not."""
@@ -273,7 +283,7 @@ class PartTable:
         """Return the bytes that a run holds."""
         contents = self.runs.recoded.get(run)
         if contents is None:
-            return self.extent(run)
+            return self.extents([run])[0]
         sizes, checksums, codec = contents
         return Extent(self.allocator.offset(run), sizes, unpacked(checksums), codec)
 
@@ -292,10 +302,7 @@ class PartTable:
     def spans(self, numbers: Sequence[int], groups: Iterable[int]) -> list[PartSpan]:
         """`span` for many runs."""
         runs = self.runs
-        shapes = gather(runs.shape, numbers)
-        frames = gather(self.shapes.sizes, shapes)
-        if NO_SHAPE in shapes:
-            frames = list(map(self.frame_sizes, numbers))
+        frames = self._frame_sizes_of_many(numbers)
         if runs.crcs.keys().isdisjoint(numbers):
             crcs = list(map(_CRC.pack, gather(runs.crc, numbers)))
         else:
@@ -328,11 +335,13 @@ class PartTable:
         fill((self.runs.size,), made, 0)
         return made
 
-    def promote(self, away: int, parts: Sequence[int]) -> int:
-        """Replace the runs made by `offload` with resident `parts`; return the first."""
-        first = self.join(parts, self.runs.owner[away])
-        self.free(away)
-        return first
+    def promote(self, away: Sequence[int], resident: Sequence[int]) -> Sequence[int]:
+        """Undo `offload`, given each block's first run and all new parts; return the new firsts."""
+        firsts = self.join_many(resident, gather(self.runs.owner, away))
+        offloaded = list(self.runs_of_many(away))
+        fill((self.runs.state,), offloaded, UNUSED)
+        self.runs.release_many(offloaded)
+        return firsts
 
     def new_offloaded(
         self, frames: Sequence[tuple[int, ...]], checksums: Sequence[bytes], codecs: Sequence[int]

@@ -6,17 +6,26 @@ segment and has each block before its parent. A single block is a batch of one.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import repeat
+from typing import cast
 
-from kvorum.core.structures.columns import fill, gather, scatter
+from kvorum.core.structures.columns import (
+    fill,
+    gather,
+    group_sums,
+    grouped,
+    records,
+    scaled,
+    scatter,
+)
 from kvorum.node.engine.context import EngineContext
 from kvorum.node.engine.events.base import DropCold, Effect, Miss, ReplicaBlock, SegmentEvicted
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.copies import ColdCopies
 from kvorum.node.engine.index.history import MissHistory
 from kvorum.node.engine.index.namespaces import Namespace
-from kvorum.node.engine.index.parts import unpacked
 from kvorum.node.engine.index.table import (
     COLD,
     HAS_COPY,
@@ -27,6 +36,7 @@ from kvorum.node.engine.index.table import (
     REACHABLE,
     RECODED,
 )
+from kvorum.node.engine.memory.allocator import GRANULE_BYTES
 from kvorum.node.engine.timers import RowTimerHeap
 
 
@@ -97,6 +107,13 @@ class BlockStore:
             return None
         return row
 
+    def find_many(self, namespace: Namespace, keys: Sequence[bytes]) -> list[int | None]:
+        """`find` many blocks. All expire first, because that also drops their descendants."""
+        if namespace.has_ttl:
+            for key in keys:
+                self.find(namespace, key)
+        return list(map(namespace.rows.get, keys))
+
     def is_expired(self, namespace: Namespace, row: int) -> bool:
         """Whether the block's TTL has passed."""
         return 0 < self.expires_ms(namespace, row) <= self._clock.now_ms
@@ -113,24 +130,25 @@ class BlockStore:
 
     def replica(self, namespace: Namespace, row: int) -> ReplicaBlock:
         """Return a block's metadata for a peer or the cold tier."""
-        rows, parts = self.rows, self.parts
-        runs = parts.runs_of(rows.run[row])
-        return ReplicaBlock(
-            namespace=namespace.record.id,
-            fingerprint_digest=namespace.digest,
-            key=rows.key[row],
-            parent=rows.parent[row],
-            index=rows.index[row],
-            slot=rows.slot[row],
-            group=rows.group[row],
-            clock=rows.clock[row],
-            stored_ms=rows.stored_ms[row],
-            overwrite=bool(rows.flags[row] & OVERWRITE),
-            frame_sizes=tuple(map(parts.frame_sizes, runs)),
-            frame_crc32c=tuple(map(unpacked, map(parts.checksums, runs))),
-            codecs=tuple(gather(parts.runs.codec, runs)),
-            created=namespace.record.created,
-        )
+        return self.replicas(namespace, [row])[0]
+
+    def replicas(self, namespace: Namespace, rows: list[int]) -> list[ReplicaBlock]:
+        """`replica` for many blocks."""
+        table, record = self.rows, namespace.record
+        extents = self.parts.extents(self.parts.runs_of_many(gather(table.run, rows)))
+        _, frame_sizes, checksums, codecs = zip(*extents, strict=True)
+        names = table.key, table.parent, table.index, table.slot
+        versions = table.group, table.clock, table.stored_ms
+        fields: list[Iterable[object]] = [
+            repeat(record.id),
+            repeat(namespace.digest),
+            *[gather(cast("Sequence[object]", column), rows) for column in (*names, *versions)],
+            [flags & OVERWRITE != 0 for flags in gather(table.flags, rows)],
+            *[grouped(column, namespace.parts) for column in (frame_sizes, checksums, codecs)],
+            repeat(record.created),
+            repeat(None),
+        ]
+        return records(ReplicaBlock, zip(*fields, strict=False))
 
     def orphans_of(self, namespace: Namespace, key: bytes) -> tuple[int, ...]:
         """Return the orphans whose parent is `key`."""
@@ -174,7 +192,7 @@ class BlockStore:
         rows.stored_ms[row] = payload.stored_ms
         rows.flags[row] = rows.flags[row] & ~OVERWRITE | (OVERWRITE if payload.overwrite else 0)
         if rows.flags[row] & COLD:
-            self._mark_resident(row)
+            self._mark_resident([row])
         self._retention.use(row, is_end=True)
         self._retention.refresh(row)
         if namespace.has_ttl:
@@ -194,16 +212,22 @@ class BlockStore:
         self.index_bytes += parts.index_bytes(new) - parts.index_bytes(old)
         self._free(self._leave_to_readers([row], [old]))
 
-    def promote(self, row: int, runs: Sequence[int]) -> None:
-        """Attach arena runs to a cold block, which keeps its copy."""
-        rows = self.rows
-        rows.run[row] = self.parts.promote(rows.run[row], runs)
-        arena_bytes = self.arena_bytes(row)
-        self._namespaces.numbered(rows.ns_id[row]).add_used(arena_bytes)
-        self._retention.grow(row, arena_bytes)
-        self._reuse.add(rows.key[row], rows.slot[row], arena_bytes, is_fresh=False)
-        self._mark_resident(row)
-        self._retention.refresh(row)
+    def promote(self, rows: list[int], runs: Sequence[int]) -> list[int]:
+        """Attach arena runs to cold blocks, which keep their copies; return each one's bytes."""
+        table = self.rows
+        namespace = self._namespaces.numbered(table.ns_id[rows[0]])
+        scatter(table.run, rows, self.parts.promote(gather(table.run, rows), runs))
+        sizes = group_sums(scaled(self.parts.runs.size, runs, GRANULE_BYTES), namespace.parts)
+        namespace.add_used(sum(sizes))
+        if any(gather(table.pins, rows)):
+            for row, size_bytes in zip(rows, sizes, strict=True):
+                self._retention.grow(row, size_bytes)
+        keys, slots = gather(table.key, rows), gather(table.slot, rows)
+        self._reuse.add_many(keys, slots, sizes, lambda _: False)
+        for chain in table.chains(rows):
+            self._mark_resident(chain)
+            self._retention.refresh(chain[-1])
+        return sizes
 
     def schedule_expiry(self, namespace: Namespace, row: int) -> None:
         """Schedule the block's next TTL check."""
@@ -213,16 +237,18 @@ class BlockStore:
         else:
             self.expiry.discard(row)
 
-    def _mark_resident(self, row: int) -> None:
-        """Update flags, parent and policy for a block that is no longer cold."""
+    def _mark_resident(self, chain: list[int]) -> None:
+        """Update flags, parents and policy for a chain, parents first, that is no longer cold."""
         rows = self.rows
-        self.copies.unmark_cold(row)
-        parent_row = rows.parent_row[row]
+        self.copies.unmark_cold(chain)
+        for row in chain[:-1]:
+            rows.hot[row] += 1
+        parent_row = rows.parent_row[chain[0]]
         if parent_row != NO_ROW:
             rows.hot[parent_row] += 1
             self._retention.refresh(parent_row)
-        if rows.flags[row] & REACHABLE:
-            self._retention.track(row)
+        if rows.flags[chain[0]] & REACHABLE:
+            self._retention.track(chain)
 
     # Reads
 
@@ -334,7 +360,7 @@ class BlockStore:
         for one in descendants:
             flags = self.rows.flags[one]
             if flags & REACHABLE and not flags & COLD:
-                self._retention.track(one)
+                self._retention.track([one])
             self._retention.refresh(one)
 
     def untrack_subtree(self, row: int) -> list[int]:
@@ -383,7 +409,7 @@ class BlockStore:
                 self.drop_copy(row)
             if flags & COLD:
                 size_bytes += self.parts.size_bytes(table.run[row])
-                self.copies.unmark_cold(row)
+                self.copies.unmark_cold((row,))
         self._counters.drop(reason, len(rows), size_bytes, is_named=not namespace.deleted)
         self._forget_keys(namespace, rows, reason)
         if namespace.had_ttl:

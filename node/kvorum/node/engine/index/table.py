@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Any, ClassVar, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from kvorum.core.structures.columns import fill, scatter
+from kvorum.core.structures.columns import fill, gather, scatter
 
 NO_ROW: Final = -1
 """The null row."""
@@ -268,6 +269,12 @@ class BlockTable(ColumnTable):
                 found.append(child)
                 child = self.next[child]
         return found
+
+    def chains(self, rows: list[int]) -> list[list[int]]:
+        """Split blocks into *chains*, in which each is the child of the previous one."""
+        parents = gather(self.parent_row, rows)
+        starts = [at for at in range(1, len(rows)) if parents[at] != rows[at - 1]]
+        return [rows[start:end] for start, end in pairwise([0, *starts, len(rows)])]
 
     def is_written(self, row: int) -> bool:
         """Return whether a block and its ancestors have cold copies."""

@@ -127,6 +127,13 @@ class RunTable(ColumnTable):
         self.strip(row)
         super().release(row)
 
+    def release_many(self, rows: list[int]) -> None:
+        """Free rows."""
+        if self.recoded or self.crcs or self.packed:
+            for row in rows:
+                self.strip(row)
+        super().release_many(rows)
+
     def set_recoded(self, run: int, contents: RecodedRun) -> None:
         """Record that an allocated run holds its part in compressed form."""
         self.recoded[run] = contents

@@ -21,10 +21,12 @@ from kvorum.core.errors import (
 )
 from kvorum.core.structures.columns import gather, is_uniform, sorted_by
 from kvorum.node.engine.context import EngineContext
+from kvorum.node.engine.events.base import Extent
 from kvorum.node.engine.eviction.evictor import Evictor
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.index.cleanup import Sweeper
 from kvorum.node.engine.index.namespaces import Namespace
+from kvorum.node.engine.index.parts import packed
 from kvorum.node.engine.index.store import BlockStore
 from kvorum.node.engine.index.table import HAS_COPY, NO_ROW, ORPHANED, BlockTable
 from kvorum.node.engine.memory.allocator import GRANULE_BYTES, granule_bytes
@@ -183,6 +185,26 @@ class Reservations:
         frames = parts.frame_sizes(run), parts.checksums(run), parts.runs.codec[run]
         return self.stage_optional(namespace, *frames, stored_bytes)
 
+    def stage_leading(self, namespace: Namespace, parts: Sequence[Extent]) -> list[int]:
+        """`stage_optional` the parts of as many leading blocks as fit; raise if none does."""
+        _, frames, frame_crc32c, codecs = zip(*parts, strict=True)
+        checksums = list(map(packed, frame_crc32c))
+        if (runs := self._stage_all(namespace, frames)) is not None:
+            self._parts.describe_many(runs, frames, checksums, codecs)
+            return runs
+        runs = []
+        try:
+            for part in zip(frames, checksums, codecs, strict=True):
+                run = self.stage_optional(namespace, *part)
+                runs.append(run)  # one by one, so that an error keeps the earlier ones
+        except KvorumError:
+            whole = len(runs) - len(runs) % namespace.parts
+            self.release(namespace, runs[whole:])
+            if not whole:
+                raise
+            return runs[:whole]
+        return runs
+
     def stage_many(
         self,
         namespace: Namespace,
@@ -191,8 +213,7 @@ class Reservations:
         codecs: Sequence[int],
     ) -> list[int | KvorumError]:
         """Reserve runs for many parts; return a run or an error for each."""
-        runs = self._stage_all(namespace, frames) if len(frames) > 1 else None
-        if runs is not None:
+        if (runs := self._stage_all(namespace, frames)) is not None:
             self._parts.describe_many(runs, frames, checksums, codecs)
             return list(runs)
         staged: list[int | KvorumError] = []
@@ -206,7 +227,9 @@ class Reservations:
     def _stage_all(
         self, namespace: Namespace, frames: Sequence[tuple[int, ...]]
     ) -> list[int] | None:
-        """Reserve runs for all parts at once, or return None if any limit is reached."""
+        """Reserve runs for several parts at once, or return None if any limit is reached."""
+        if len(frames) <= 1:
+            return None
         _, _, sizes, costs = zip(*self._parts.shapes.of_many(frames), strict=True)
         need, index_cost = sum(sizes) * GRANULE_BYTES, sum(costs)
         if self.staged_bytes + need > self._settings.staged_bytes_max:

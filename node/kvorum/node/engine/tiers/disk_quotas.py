@@ -9,6 +9,7 @@ owner's copies, so the cost depends neither on their number nor on the size of t
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -72,7 +73,20 @@ class DiskQuotas:
         self._known_capacity_bytes = 0
         self._steps_left = 0
 
-    def admit(self, namespace: Namespace, row: int) -> bool:
+    def admit(self, namespace: Namespace, rows: list[int]) -> Iterator[list[int]]:
+        """Make room for the copies of blocks, and yield batches of those that may have one.
+
+        The caller registers each batch before it takes the next.
+        """
+        size_bytes = self._parts.disk_bytes(gather(self._rows.run, rows))
+        if not any(quota.disk_excess_bytes(size_bytes) for quota in self._quotas.of(namespace)):
+            yield rows
+            return
+        for row in rows:
+            if self._rows.flags[row] & LIVE and self._make_room(namespace, row):
+                yield [row]
+
+    def _make_room(self, namespace: Namespace, row: int) -> bool:
         """Make room for a block's copy; return whether it may have one."""
         table = self._rows
         for quota in self._quotas.of(namespace):

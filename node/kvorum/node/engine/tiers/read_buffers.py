@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, repeat
 from typing import Final, NamedTuple, TypeAlias
 
+from kvorum.core.structures.columns import present, records
 from kvorum.node.engine.clock import Clock
 from kvorum.node.engine.eviction.retention import Retention
 from kvorum.node.engine.memory.allocator import Allocator, granule_bytes
@@ -147,25 +148,29 @@ class UnreadBlocks:
         self._buffers = buffers
         self._clock = clock
 
-    def add(self, row: int, arena_bytes: int, buffer: Buffer | None) -> None:
-        """Hold a block, and its buffer if it is not in the arena."""
-        self.remove((row,))
-        self._retention.hold(row)
-        if buffer is not None:
+    def add(self, rows: list[int], arena_bytes: Sequence[int], buffers: Sequence[Buffer]) -> None:
+        """Hold blocks that take `arena_bytes`, or else `buffers`."""
+        self.remove(rows)
+        self._retention.hold_many(rows)
+        for buffer in buffers:
             self._buffers.acquire(buffer)
-        self.rows[row] = _Unread(self._clock.now_ms + UNREAD_MS, arena_bytes, buffer)
-        self.arena_bytes += arena_bytes
+        until_ms = repeat(self._clock.now_ms + UNREAD_MS)
+        entries = zip(
+            until_ms, arena_bytes or repeat(0), buffers or repeat(None), rows, strict=False
+        )
+        self.rows.update(zip(rows, records(_Unread, entries), strict=True))
+        self.arena_bytes += sum(arena_bytes)
 
     def remove(self, rows: Iterable[int]) -> None:
         """Release those of `rows` that are held."""
-        for row in rows:
-            entry = self.rows.pop(row, None)
-            if entry is None:
-                continue
-            self.arena_bytes -= entry.arena_bytes
-            if entry.buffer is not None:
-                self._buffers.release(entry.buffer)
-            self._retention.release(row)
+        released = []
+        for row in present(self.rows, rows):
+            _, arena_bytes, buffer = self.rows.pop(row)
+            self.arena_bytes -= arena_bytes
+            if buffer is not None:
+                self._buffers.release(buffer)
+            released.append(row)
+        self._retention.release_many(released)
 
     def expire(self, count_max: int) -> int:
         """Release up to `count_max` blocks whose reader did not come; return how many."""

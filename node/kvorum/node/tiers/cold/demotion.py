@@ -7,7 +7,8 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from itertools import groupby
+from typing import Final, NamedTuple
 
 from kvorum.core import error_fields
 from kvorum.core.config.codec_policy import CodecPolicy
@@ -29,6 +30,7 @@ from kvorum.node.engine.events.tiers import (
     ForgetCold,
     ListInUse,
     ListUnpinnedCopies,
+    NewCopy,
     SetCold,
 )
 from kvorum.node.runtime.driver import Driver
@@ -74,6 +76,24 @@ class DemotionCounters:
     outdated: int = 0
     failed: int = 0
     corrupt: int = 0
+
+
+class _Written(NamedTuple):
+    """A block whose record is durable, and that record's `recoded`."""
+
+    block: ReplicaBlock
+    handle: int
+    recoded: tuple[int, ...]
+
+    @property
+    def raw_bytes(self) -> int:
+        """The size of the block."""
+        return sum(map(sum, self.block.frame_sizes))
+
+    @property
+    def saved_bytes(self) -> int:
+        """What the record saves by compression."""
+        return self.raw_bytes - sum(self.recoded[::2]) if self.recoded else 0
 
 
 class WriteBudget:
@@ -406,12 +426,17 @@ class Demoter:
         try:
             recoded = list(map(self._recoded, batch.blocks))
             answers = await self._drives.write(list(map(self._item, batch.blocks, recoded)))
-            for one, stored, answer in zip(batch.blocks, recoded, answers, strict=True):
-                if isinstance(answer, int):
-                    copied += self._register(one, answer, stored)
-                elif isinstance(answer, ChecksumError):
+            written = [
+                _Written(one.block, answer, stored)
+                for one, stored, answer in zip(batch.blocks, recoded, answers, strict=True)
+                if isinstance(answer, int)
+            ]
+            for name, run in groupby(written, lambda one: one.block.namespace):
+                copied += self._register(name, list(run))
+            for one, answer in zip(batch.blocks, answers, strict=True):
+                if isinstance(answer, ChecksumError):
                     await self._report(one)
-                else:
+                elif isinstance(answer, KvorumError):
                     self.counters.failed += 1
                     failure = answer
         finally:
@@ -436,21 +461,23 @@ class Demoter:
             return one.block, DecodingSource(parts, self._driver.offloader)
         return one.block, parts, recoded
 
-    def _register(self, one: Demotion, handle: int, recoded: tuple[int, ...]) -> int:
-        block = one.block
-        raw_bytes = sum(map(sum, block.frame_sizes))
-        size_bytes = sum(recoded[::2]) or raw_bytes
-        event = SetCold(block.namespace, block.key, block.group, handle, raw_bytes - size_bytes)
-        # The record may be gone already, with its file or its drive.
-        if handle not in self._drives or not self._driver.apply(event):
-            self.counters.outdated += 1
-            self._drives.drop(handle)
-            return 0
-        self.counters.copied_blocks += 1
-        self.counters.copied_bytes += size_bytes
-        if self._on_copied is not None:
-            self._on_copied(block, handle)
-        return 1
+    def _register(self, name: NamespaceId, written: Sequence[_Written]) -> int:
+        """Register the copies of one namespace, and drop the outdated ones; return the others."""
+        # A record may be gone already, with its file or its drive.
+        present = [one for one in written if one.handle in self._drives]
+        copies = [NewCopy(x.block.key, x.block.group, x.handle, x.saved_bytes) for x in present]
+        copied = 0
+        for one, is_set in zip(present, self._driver.apply(SetCold(name, copies)), strict=True):
+            if not is_set:
+                self._drives.drop(one.handle)
+                continue
+            copied += 1
+            self.counters.copied_bytes += one.raw_bytes - one.saved_bytes
+            if self._on_copied is not None:
+                self._on_copied(one.block, one.handle)
+        self.counters.copied_blocks += copied
+        self.counters.outdated += len(written) - copied
+        return copied
 
     async def _report(self, one: Demotion) -> None:
         """Find the corrupt part of a block and report it to the engine."""

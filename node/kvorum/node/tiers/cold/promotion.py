@@ -5,6 +5,9 @@ one of its blocks, the stream goes first and may also use the read buffers. A bl
 waits for is read at once, and concurrent callers share that read. It continues after they time out,
 because memory cannot be released while a thread is writing to it.
 
+Blocks are read in *runs*, each with one event of the engine and one call of a thread. A reader gets
+a run's blocks together, so a stream starts with short runs, and lengthens them as it gets ahead.
+
 Blocks that are compressed in the arena take the same path. Their source is the `Decoder` instead
 of a drive.
 """
@@ -13,18 +16,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError, KvorumError, NamespaceNotFoundError, TooLargeError
+from kvorum.core.structures.columns import take
+from kvorum.node.engine.engine import RECODED_SOURCE
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.tiers import (
-    AbortPromote,
     BeginPromote,
     CommitPromote,
-    PromoteGrant,
+    Promotion,
+    PromotionBatch,
     Purpose,
 )
 from kvorum.node.runtime.driver import Driver
@@ -36,11 +41,16 @@ from kvorum.node.tiers.settings import TieringSettings
 
 _Source: TypeAlias = "Drive | Decoder"
 
-# A thread's share of small blocks, which saves handoffs.
-_READ_BYTES: Final = 2 << 20
-_READ_BLOCKS: Final = 32
-_LOOKUP_READ_BYTES: Final = 8 << 20
-"""The same while no client waits for the first of them."""
+_RUN_BLOCKS_MAX: Final = 64
+_RUN_BYTES_MIN: Final = 8 << 20
+_RUN_BYTES_MAX: Final = 256 << 20
+"""A segment of an 8B model."""
+_RUN_SHARES: Final = 8
+"""A stream's next run has one such share of the bytes before it."""
+_DECODED_BYTES: Final = 2 << 20
+"""Of a run that is decoded, which takes a thread several times as long as a read."""
+_READS_MIN: Final = 3
+"""Keeps a drive busy while one or two threads verify what they have read."""
 _RETRY_S: Final = 0.004
 """Interval between attempts while no memory is available."""
 _LOOKUP_RETRY_S: Final = 0.032
@@ -72,6 +82,7 @@ class _Stream:
     keys: deque[bytes]
     purpose: Purpose
     until_s: float
+    started_bytes: int = 0
 
 
 class Promoter:
@@ -106,7 +117,7 @@ class Promoter:
                 self._continue()  # a stream that is read now may use more memory
             return
         stream = _Stream(namespace, deque(new), purpose, loop.time() + _STREAM_S)
-        self._queued.update({(namespace, key): stream for key in new})
+        self._queued.update(dict.fromkeys(zip(repeat(namespace), new), stream))
         if purpose is Purpose.LOOKUP:
             self._looked_up.append(stream)
             self._continue_after(0.0)  # the lookup's response goes first
@@ -115,24 +126,34 @@ class Promoter:
             self._continue()
 
     async def promote(
-        self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose = Purpose.READ
+        self,
+        namespace: NamespaceId,
+        keys: Sequence[bytes],
+        purpose: Purpose = Purpose.READ,
+        following: Sequence[bytes] = (),
     ) -> None:
-        """Make blocks readable, waiting at most `promote_s_max`; those that fail stay absent."""
+        """Make blocks readable, waiting at most `promote_s_max`; those that fail stay absent.
+
+        The caller needs the blocks of `following` next, so they complete the last run.
+        """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._settings.promote_s_max
         self._prioritize(namespace, keys, purpose)
         names = [(namespace, key) for key in keys]
-        self.counters.joined += sum(name in self._running for name in names)
-        left = deque(keys)
-        while True:
-            has_memory = self._start_read(namespace, left, purpose, is_ahead=False)
-            if not left:
+        joined = sum(name in self._running for name in names)
+        self.counters.joined += joined
+        optional = following[:_RUN_BLOCKS_MAX]
+        left = deque(chain(keys, optional))
+        while joined < len(keys) and len(left) > len(optional):
+            if (
+                self._start_run(namespace, left, purpose, _RUN_BYTES_MIN, is_ahead=False)
+                is not None
+            ):
+                continue
+            if purpose is Purpose.WARM or loop.time() >= deadline_s:
+                self.counters.refused += len(left) - len(optional)
                 break
-            if not has_memory and (purpose is Purpose.WARM or loop.time() >= deadline_s):
-                self.counters.refused += len(left)
-                break
-            if not has_memory:
-                await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_S)
         self._continue()
         if waiting := {self._running[name] for name in names if name in self._running}:
             _, late = await asyncio.wait(waiting, timeout=max(deadline_s - loop.time(), 0.0))
@@ -150,10 +171,8 @@ class Promoter:
     def _prioritize(self, namespace: NamespaceId, keys: Sequence[bytes], purpose: Purpose) -> None:
         """Renew the streams that contain `keys`, and put those first that a client now reads."""
         now_s = asyncio.get_running_loop().time()
-        for key in keys:
-            stream = self._queued.get((namespace, key))
-            if stream is None:
-                continue
+        streams = dict.fromkeys(map(self._queued.get, zip(repeat(namespace), keys)))
+        for stream in filter(None, streams):
             stream.until_s = now_s + _STREAM_S
             if purpose is Purpose.READ and stream.purpose is Purpose.LOOKUP:
                 stream.purpose = purpose
@@ -174,10 +193,16 @@ class Promoter:
         while (stream := self._next_stream(now_s)) is not None:
             if not stream.keys or now_s >= stream.until_s:
                 self._end(stream)
-            elif not self._start_read(stream.namespace, stream.keys, stream.purpose, is_ahead=True):
+                continue
+            wanted = min(max(stream.started_bytes // _RUN_SHARES, _RUN_BYTES_MIN), _RUN_BYTES_MAX)
+            size = self._start_run(
+                stream.namespace, stream.keys, stream.purpose, wanted, is_ahead=True
+            )
+            if size is None:
                 is_read = stream.purpose is not Purpose.LOOKUP
                 self._continue_after(_RETRY_S if is_read else _LOOKUP_RETRY_S)
                 return
+            stream.started_bytes += size
 
     def _next_stream(self, now_s: float) -> _Stream | None:
         """Return the first stream that does not wait for a busy drive."""
@@ -189,7 +214,8 @@ class Promoter:
         for stream in islice(chain(self._requested, self._looked_up), _STREAMS_MAX):
             if not busy or not stream.keys or now_s >= stream.until_s:
                 return stream
-            if self._source_of(stream.namespace, stream.keys[0]) not in busy:
+            source, _ = self._leading(stream.namespace, [stream.keys[0]])
+            if source not in busy:
                 return stream
         return None
 
@@ -204,96 +230,117 @@ class Promoter:
         reads, settings = self._running_reads[source], self._settings
         if reads >= settings.reads_max:
             return True
-        return reads >= 2 and self._running_bytes[source] >= settings.read_bytes_max
+        return reads >= _READS_MIN and self._running_bytes[source] >= settings.read_bytes_max
 
-    def _source_of(self, namespace: NamespaceId, key: bytes) -> _Source | None:
-        """Return the decoder for a compressed block, or else the drive of its copy, if any."""
-        if self._driver.engine.is_recoded(namespace, key):
+    def _leading(self, namespace: NamespaceId, keys: list[bytes]) -> tuple[_Source | None, int]:
+        """Return the first block's source, if any, and how many leading blocks have the same."""
+        first, *others = map(self._source, self._driver.engine.sources(namespace, keys))
+        return first, next((at for at, one in enumerate(others, 1) if one is not first), len(keys))
+
+    def _source(self, handle: int) -> _Source | None:
+        if handle == RECODED_SOURCE:
             return self.decoder
-        handle = self._driver.engine.cold_handle(namespace, key)
         return self._drives.drive_of(handle) if handle and self._drives is not None else None
 
-    def _start_read(
-        self, namespace: NamespaceId, keys: deque[bytes], purpose: Purpose, *, is_ahead: bool
-    ) -> bool:
-        """Take keys for one thread and start to read them; return False if memory ran out."""
-        grants: list[PromoteGrant] = []
-        size, has_memory = 0, True
-        source = self._source_of(namespace, keys[0]) if keys else None
+    def _start_run(
+        self,
+        namespace: NamespaceId,
+        keys: deque[bytes],
+        purpose: Purpose,
+        size_bytes: int,
+        *,
+        is_ahead: bool,
+    ) -> int | None:
+        """Take leading keys and start to read them; return their bytes, or None without memory."""
+        run = list(islice(keys, _RUN_BLOCKS_MAX))
+        source, count = self._leading(namespace, run)
+        del run[count:]
         is_readable = source.health.is_responsive if isinstance(source, Drive) else bool(source)
         # Replacing the arena may take minutes, so a miss is better than waiting for memory.
         is_readable = is_readable and self._driver.engine.may_write(namespace.tenant)
-        size_max = _LOOKUP_READ_BYTES if purpose is Purpose.LOOKUP else _READ_BYTES
-        while keys and size < size_max and len(grants) < _READ_BLOCKS:
-            if self._source_of(namespace, keys[0]) is not source:
-                break
-            name, grant = (namespace, keys[0]), None
-            # A stream skips the blocks that a caller has read meanwhile.
-            is_wanted = name not in self._running and (name in self._queued or not is_ahead)
+        # A stream skips the blocks that a caller has read meanwhile.
+        wanted = [key for key in run if (namespace, key) in self._queued] if is_ahead else run
+        batch = PromotionBatch(0, len(wanted))
+        if is_readable and wanted:
+            size_bytes = _DECODED_BYTES if source is self.decoder else size_bytes
             try:
-                if is_wanted and is_readable:
-                    grant = self._driver.apply(BeginPromote(*name, purpose, is_ahead))
+                batch = self._driver.apply(
+                    BeginPromote(namespace, wanted, purpose, is_ahead, size_bytes)
+                )
             except (NamespaceNotFoundError, TooLargeError):  # waiting would not help
                 self.counters.refused += 1
+                batch = PromotionBatch(0, 1)
             except KvorumError:
-                has_memory = False
-                break
-            keys.popleft()
-            self._queued.pop(name, None)
-            if grant is not None:
-                grants.append(grant)
-                size += sum(extent.size for extent in grant.extents)
-        if grants and source is not None:
-            if is_ahead and source is not self.decoder:
-                self.counters.read_ahead_blocks += len(grants)
-            self._running_reads[source] += 1
-            self._running_bytes[source] += size
-            loop = asyncio.get_running_loop()
-            task = loop.create_task(
-                self._fill(source, namespace, grants, size), name="cold-promotion"
-            )
-            self._running.update({(namespace, grant.block.key): task for grant in grants})
-        return has_memory
+                return None
+        if batch.taken < len(wanted):
+            count = run.index(wanted[batch.taken], batch.taken)
+        for _ in range(count):
+            self._queued.pop((namespace, keys.popleft()), None)
+        if source is None or not batch.grant_id:
+            return 0
+        if source is not self.decoder:
+            self.counters.read_ahead_blocks += len(batch.blocks) - (not is_ahead)
+        return self._start_fill(source, namespace, batch)
+
+    def _start_fill(self, source: _Source, namespace: NamespaceId, batch: PromotionBatch) -> int:
+        sizes = [sum(map(sum, one.block.frame_sizes)) for one in batch.blocks]
+        names = [(namespace, one.block.key) for one in batch.blocks]
+        self._running_reads[source] += 1
+        self._running_bytes[source] += sum(sizes)
+        fill = self._fill(source, batch, names, sizes)
+        task = asyncio.get_running_loop().create_task(fill, name="cold-promotion")
+        self._running.update(dict.fromkeys(names, task))
+        return sum(sizes)
 
     async def _fill(
-        self, source: _Source, namespace: NamespaceId, grants: Sequence[PromoteGrant], size: int
+        self,
+        source: _Source,
+        batch: PromotionBatch,
+        names: Sequence[tuple[NamespaceId, bytes]],
+        sizes: Sequence[int],
     ) -> None:
-        answers: Sequence[KvorumError | None] = [KvorumError("read did not complete")] * len(grants)
+        answers: Sequence[KvorumError | None] = [KvorumError("read did not complete")] * len(names)
         try:
-            answers = await self._read(source, grants)
+            answers = await self._read(source, batch.blocks)
         finally:
             self._running_reads[source] -= 1
-            self._running_bytes[source] -= size
-            for grant, answer in zip(grants, answers, strict=True):
-                self._running.pop((namespace, grant.block.key), None)
-                self._finish(grant, answer)
+            self._running_bytes[source] -= sum(sizes)
+            for name in names:
+                self._running.pop(name, None)
+            errors = {at: answer for at, answer in enumerate(answers) if answer is not None}
+            if source is self.decoder or self._drives is None:
+                self.decoder.finish(batch.grant_id, errors, sizes)
+            else:
+                self._finish(self._drives, batch, errors, sizes)
         self._continue()
 
-    async def _read(
-        self, source: _Source, grants: Sequence[PromoteGrant]
-    ) -> list[KvorumError | None]:
+    async def _read(self, source: _Source, blocks: Sequence[Promotion]) -> list[KvorumError | None]:
         if source is self.decoder or self._drives is None:
-            return await self.decoder.decode(grants)
+            return await self.decoder.decode(blocks)
         view = self._driver.view
-        reads = [(grant.handle, grant.block, list(map(view, grant.extents))) for grant in grants]
+        reads = [(one.handle, one.block, list(map(view, one.extents))) for one in blocks]
         return await self._drives.read(reads)
 
-    def _finish(self, grant: PromoteGrant, answer: KvorumError | None) -> None:
-        if grant.sources or self._drives is None:
-            self.decoder.finish(grant, answer)
-            return
-        if answer is None:
-            if self._driver.apply(CommitPromote(grant.id)):
-                self.counters.promoted_blocks += 1
-                self.counters.promoted_bytes += sum(one.size for one in grant.extents)
-            return
-        abort = AbortPromote(grant.id)
-        if isinstance(answer, DriveUnavailableError) and answer.returned is not None:
+    def _finish(
+        self,
+        drives: Drives,
+        batch: PromotionBatch,
+        errors: Mapping[int, KvorumError],
+        sizes: Sequence[int],
+    ) -> None:
+        def commit(_: object = None) -> None:
+            promoted = self._driver.apply(CommitPromote(batch.grant_id, errors))
+            self.counters.promoted_blocks += len(promoted)
+            self.counters.promoted_bytes += sum(take(sizes, promoted))
+
+        abandoned = (one for one in errors.values() if isinstance(one, DriveUnavailableError))
+        if returned := next(filter(None, (one.returned for one in abandoned)), None):
             # A hung read still writes to its memory if the drive responds again.
-            answer.returned.add_done_callback(lambda _: self._driver.apply(abort))
+            returned.add_done_callback(commit)
         else:
-            self._driver.apply(abort)
-        is_corrupt = isinstance(answer, ChecksumError)
-        self.counters.corrupt += is_corrupt
-        self.counters.failed += not is_corrupt
-        self._drives.report_unread(grant.handle, answer)
+            commit()
+        for position, error in errors.items():
+            is_corrupt = isinstance(error, ChecksumError)
+            self.counters.corrupt += is_corrupt
+            self.counters.failed += not is_corrupt
+            drives.report_unread(batch.blocks[position].handle, error)

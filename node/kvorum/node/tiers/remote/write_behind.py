@@ -16,7 +16,7 @@ import logging
 import mmap
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -354,7 +354,7 @@ class RemoteTier:
             return
         try:
             # The store has all deletes that are not pending.
-            grant = self._driver.apply(BeginReplica(replace(value.block, sender_lag_ms=0)))
+            grant = self._driver.apply(BeginReplica(value.block._replace(sender_lag_ms=0)))
         except KvorumError as error:
             grant = error
         if not isinstance(grant, ReplicaGrant):

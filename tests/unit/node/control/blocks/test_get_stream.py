@@ -12,7 +12,7 @@ from kvorum.node.control.blocks.get_stream import GetStream
 from kvorum.node.control.blocks.put_stream import PutStream
 from kvorum.node.engine.events.base import Miss
 from kvorum.node.engine.events.blocks import Stat
-from kvorum.node.engine.events.tiers import BeginPromote, CommitPromote, SetCold
+from kvorum.node.engine.events.tiers import BeginPromote, CommitPromote, NewCopy, SetCold
 from kvorum.node.ipc.messages import PromoteCold
 from kvorum.v1 import cache_pb2
 from kvorum.v1.frames import Frame, decode_get_response, encode
@@ -224,7 +224,9 @@ async def cold(made: FakeNode) -> cache_pb2.PutItem:
     one = item(DATA[:200_000])
     await stored(made, one, payload=DATA)
     [info] = made.driver.apply(Stat(SPACE, OPAQUE.digest(), (one.block.key,)))
-    assert made.driver.apply(SetCold(SPACE, one.block.key, info.group, handle=1))
+    assert made.driver.apply(SetCold(SPACE, [NewCopy(one.block.key, info.group, handle=1)])) == [
+        True
+    ]
     for start in range(200_000, 1_400_000, 200_000):
         data = DATA[start : start + 200_000]
         await stored(made, item(data), payload=data)
@@ -237,10 +239,10 @@ async def test_a_cold_block_is_fetched_and_read() -> None:
 
     def fetch(requested: PromoteCold) -> None:
         assert (requested.namespace, requested.keys) == (SPACE, (one.block.key,))
-        grant = made.driver.apply(BeginPromote(SPACE, one.block.key))
+        grant = made.driver.apply(BeginPromote(SPACE, [one.block.key]))
         assert grant is not None
-        made.driver.view(grant.extents[0])[:] = DATA[:200_000]
-        assert made.driver.apply(CommitPromote(grant.id))
+        made.driver.view(grant.blocks[0].extents[0])[:] = DATA[:200_000]
+        assert made.driver.apply(CommitPromote(grant.grant_id))
 
     made.async_driver.on_fetch = fetch
     assert await read(made, Reader(), [whole(one)]) == {0: (0, DATA[:200_000])}

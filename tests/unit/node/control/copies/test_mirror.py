@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -216,7 +215,7 @@ async def test_a_block_that_a_peer_replaces_is_dropped(
     snapshot = await core.snapshot(SPACE, (await filled(core, edge)).block.key)
     assert isinstance(snapshot, Snapshot)
     old, handlers = snapshot.block, core.log.handlers()
-    new = replace(old, group=old.group ^ 1, clock=old.clock - 1, overwrite=overwrite)
+    new = old._replace(group=old.group ^ 1, clock=old.clock - 1, overwrite=overwrite)
     grant = handlers[BeginReplica](BeginReplica(new))
     assert isinstance(grant, ReplicaGrant)
     handlers[CommitReplica](CommitReplica(grant.id))

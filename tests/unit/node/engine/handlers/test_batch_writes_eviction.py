@@ -20,7 +20,7 @@ from kvorum.node.engine.events.blocks import (
     Touch,
     WriteSpan,
 )
-from kvorum.node.engine.events.tiers import SetCold
+from kvorum.node.engine.events.tiers import NewCopy, SetCold
 from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
 from tests.unit.node.engine.invariants import check_invariants
@@ -124,7 +124,9 @@ def test_blocks_that_were_used_together_are_evicted_in_one_step(
     groups = [block.group for block in blocks_of(engine, SPACE).values()][:4]
     for handle, (word, group) in enumerate(zip(words("aaaa"), groups, strict=True), 1):
         if has_copies:
-            assert engine.handle(SetCold(SPACE, key_of(word), group, handle), 1)[0]
+            assert engine.handle(SetCold(SPACE, [NewCopy(key_of(word), group, handle)]), 1)[0] == [
+                True
+            ]
     blocks = engine._state.store
     with mock.patch.object(blocks, "evict_chain", wraps=blocks.evict_chain) as evict:
         store(engine, [item(word) for word in words("c" * count)])

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from kvorum.core.errors import ArenaFullError, InternalError, OverloadedError, QuotaError
-from kvorum.node.engine.engine import Engine
+from kvorum.node.engine.engine import RECODED_SOURCE, Engine
 from kvorum.node.engine.events.base import Condition, Miss, NamespaceId, ReadAhead
 from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
@@ -23,7 +23,6 @@ from kvorum.node.engine.events.blocks import (
     Touch,
 )
 from kvorum.node.engine.events.tiers import (
-    AbortPromote,
     AbortRecode,
     BeginDemote,
     BeginPromote,
@@ -31,6 +30,7 @@ from kvorum.node.engine.events.tiers import (
     Cold,
     CommitPromote,
     CommitRecode,
+    NewCopy,
     Purpose,
     Recodable,
     RecodedPart,
@@ -88,9 +88,9 @@ def digest_of(engine: Engine, word: str) -> int:
 
 
 def promote(engine, word, purpose=Purpose.READ, *, is_ahead=False):
-    grant, _ = engine.handle(BeginPromote(SPACE, key_of(word), purpose, is_ahead), 0)
+    grant, _ = engine.handle(BeginPromote(SPACE, [key_of(word)], purpose, is_ahead), 0)
     check_invariants(engine)
-    assert engine.handle(CommitPromote(grant.id), 0)[0]
+    assert engine.handle(CommitPromote(grant.grant_id), 0)[0]
     check_invariants(engine)
     return grant
 
@@ -140,8 +140,8 @@ def test_promotion_decodes_into_free_memory():
     raw = read(engine, "a")
     recode(engine)
     grant = promote(engine, "a")
-    assert [source.size for source in grant.sources] == [2 * PAGE]
-    assert read(engine, "a") == raw._replace(offset=grant.extents[0].offset)
+    assert [source.size for source in grant.blocks[0].sources] == [2 * PAGE]
+    assert read(engine, "a") == raw._replace(offset=grant.blocks[0].extents[0].offset)
     assert (engine.status().used_bytes, engine.saved_bytes) == (4 * PAGE, 0)
 
 
@@ -179,9 +179,9 @@ def test_block_overwritten_during_its_decoding_keeps_the_new_payload():
     engine = engine_of()
     put(engine, "chat", "a", pages=4)
     recode(engine)
-    grant, _ = engine.handle(BeginPromote(SPACE, key_of("a"), Purpose.READ), 0)
+    grant, _ = engine.handle(BeginPromote(SPACE, [key_of("a")], Purpose.READ), 0)
     put(engine, "chat", "a", pages=3, content=9, condition=Condition.OVERWRITE)
-    assert not engine.handle(CommitPromote(grant.id), 0)[0]
+    assert not engine.handle(CommitPromote(grant.grant_id), 0)[0]
     check_invariants(engine)
     assert read(engine, "a").size == engine.status().used_bytes == 3 * PAGE
 
@@ -193,14 +193,15 @@ def test_compressed_copy_counts_with_its_size_on_disk():
     batch, _ = engine.handle(BeginDemote(1 << 30), 0)
     [one] = batch.blocks
     assert one.is_recoded
-    assert engine.handle(SetCold(SPACE, one.block.key, one.block.group, 7, 2 * PAGE), 0)[0]
+    copy = NewCopy(one.block.key, one.block.group, 7, 2 * PAGE)
+    assert engine.handle(SetCold(SPACE, [copy]), 0)[0] == [True]
     engine.handle(EndRead(batch.grant_id), 0)
     for word in "bcde":  # they take the memory
         put(engine, "chat", word, pages=4)
     check_invariants(engine)
     assert (engine.status().cold_blocks, engine.saved_disk_bytes) == (1, 2 * PAGE)
     assert engine.status().namespaces[0].disk_bytes == 3 * PAGE  # with its header
-    assert promote(engine, "a").sources == ()
+    assert promote(engine, "a").blocks[0].sources == ()
     assert read(engine, "a").size == 4 * PAGE
 
 
@@ -231,14 +232,16 @@ class RecodingWorkload(Workload):
             self.open.append(CommitRecode(one.id))
 
     def begin_decode(self):
-        keys = [key for key in blocks_of(self.engine, SPACE) if self.engine.is_recoded(SPACE, key)]
+        keys = list(blocks_of(self.engine, SPACE))
+        pairs = zip(keys, self.engine.sources(SPACE, keys), strict=True)
+        keys = [key for key, source in pairs if source == RECODED_SOURCE]
+        run = self.random.sample(keys, min(len(keys), self.random.randint(1, 4)))
         purpose = self.random.choice(list(Purpose))
         with suppress(ArenaFullError, OverloadedError, QuotaError):
-            if keys and (
-                grant := self.apply(BeginPromote(SPACE, self.random.choice(keys), purpose))
-            ):
-                corrupt = AbortPromote(grant.id, is_corrupt=True)
-                self.open.append(self.random.choice([*[CommitPromote(grant.id)] * 4, corrupt]))
+            batch = self.apply(BeginPromote(SPACE, run, purpose))
+            corrupt = [at for at in range(len(batch.blocks)) if self.random.random() < 0.2]
+            if batch.grant_id:
+                self.open.append(CommitPromote(batch.grant_id, corrupt, corrupt))
 
     def end(self):
         while self.open and self.random.random() < 0.8:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
 from itertools import permutations
 from random import Random
 from unittest import mock
@@ -237,7 +236,7 @@ def test_a_batch_of_replicas_equals_the_same_blocks_one_by_one(case: str) -> Non
     if case == "reversed":
         blocks.reverse()
     if case == "invalid":
-        blocks[2] = replace(blocks[2], group=0)
+        blocks[2] = blocks[2]._replace(group=0)
     results = []
     for size in (len(blocks), 1):
         engine = Engine(EngineSettings(capacity_bytes=64 * PAGE))

@@ -21,13 +21,13 @@ from kvorum.node.engine.events.blocks import (
 )
 from kvorum.node.engine.events.cluster import FindSavedPins, ListPins
 from kvorum.node.engine.events.tiers import (
-    AbortPromote,
     BeginDemote,
     BeginPromote,
     Cold,
     CommitPromote,
     ForgetCold,
-    PromoteGrant,
+    NewCopy,
+    PromotionBatch,
     SetCold,
 )
 from kvorum.node.engine.index.parts import index_bytes
@@ -59,8 +59,8 @@ def demote(engine: Engine, bytes_max: int = 1 << 30, first: int = 1) -> dict[str
     batch, _ = engine.handle(BeginDemote(bytes_max), 0)
     handles = {}
     for handle, one in enumerate(batch.blocks, start=first):
-        event = SetCold(one.block.namespace, one.block.key, one.block.group, handle)
-        assert engine.handle(event, 0)[0] is True
+        event = SetCold(one.block.namespace, [NewCopy(one.block.key, one.block.group, handle)])
+        assert engine.handle(event, 0)[0] == [True]
         handles[one.block.key.hex()[:4]] = handle
     if batch.grant_id:
         engine.handle(EndRead(batch.grant_id), 0)
@@ -87,8 +87,9 @@ def read(engine: Engine, word: str) -> PartSpan | Miss | Cold:
     return batch.answers[0]
 
 
-def promote(engine: Engine, word: str) -> PromoteGrant | None:
-    return engine.handle(BeginPromote(SPACE, key_of(word)), 0)[0]
+def promote(engine: Engine, word: str) -> PromotionBatch | None:
+    batch, _ = engine.handle(BeginPromote(SPACE, [key_of(word)]), 0)
+    return batch if batch.grant_id else None
 
 
 def test_demotion_follows_eviction_order_with_parents_first() -> None:
@@ -120,17 +121,17 @@ def test_a_promoted_block_is_hot_and_keeps_its_copy() -> None:
     handle = make_cold(engine)
     grant = promote(engine, "a")
     assert grant is not None
-    assert (grant.handle, grant.block.key) == (handle, key_of("a"))
-    assert grant.extents[0].frame_crc32c == (1,)
+    assert [(one.handle, one.block.key) for one in grant.blocks] == [(handle, key_of("a"))]
+    assert grant.blocks[0].extents[0].frame_crc32c == (1,)
     assert promote(engine, "a") is None  # one at a time
     check_invariants(engine)
-    reply, effects = engine.handle(CommitPromote(grant.id), 0)
-    assert (reply, effects) == (True, ())
+    reply, effects = engine.handle(CommitPromote(grant.grant_id), 0)
+    assert (reply, effects) == ([0], ())
     assert isinstance(read(engine, "a"), PartSpan)
     assert demote(engine) == {}
     assert promote(engine, "a") is None  # hot
     with pytest.raises(InternalError):
-        engine.handle(CommitPromote(grant.id), 0)
+        engine.handle(CommitPromote(grant.grant_id), 0)
 
 
 def test_a_promotion_that_fails_leaves_the_block_cold() -> None:
@@ -138,7 +139,7 @@ def test_a_promotion_that_fails_leaves_the_block_cold() -> None:
     make_cold(engine)
     grant = promote(engine, "a")
     assert grant is not None
-    engine.handle(AbortPromote(grant.id), 0)
+    engine.handle(CommitPromote(grant.grant_id, failed=[0]), 0)
     assert read(engine, "a") == Cold(key_of("a"), 0)
     assert engine.status().used_bytes == 0
     check_invariants(engine)
@@ -157,7 +158,7 @@ def test_block_deleted_during_promotion_stays_deleted() -> None:
     _, effects = engine.handle(Delete(SPACE, DIGEST, (key_of("a"),), (slot("a"),)), 0)
     assert DropCold(handle) in effects
     check_invariants(engine)
-    assert engine.handle(CommitPromote(grant.id), 0)[0] is False
+    assert engine.handle(CommitPromote(grant.grant_id), 0)[0] == []
     assert read(engine, "a") is Miss.INVALIDATED
     assert engine.status().used_bytes == 0
     check_invariants(engine)
@@ -219,14 +220,14 @@ def test_set_cold_is_accepted_once_and_only_for_the_matching_block() -> None:
     put(engine, "chat", "a")
     group = lookup(engine, "chat", "a").blocks[0].group
     key = key_of("a")
-    assert engine.handle(SetCold(SPACE, key, group + 1, 1), 0)[0] is False
-    assert engine.handle(SetCold(SPACE, key_of("b"), group, 1), 0)[0] is False
-    assert engine.handle(SetCold(NamespaceId("t", "no"), key, group, 1), 0)[0] is False
-    assert engine.handle(SetCold(SPACE, key, group, 1), 0)[0] is True
-    assert engine.handle(SetCold(SPACE, key, group, 2), 0)[0] is False
+    assert engine.handle(SetCold(SPACE, [NewCopy(key, group + 1, 1)]), 0)[0] == [False]
+    assert engine.handle(SetCold(SPACE, [NewCopy(key_of("b"), group, 1)]), 0)[0] == [False]
+    assert engine.handle(SetCold(NamespaceId("t", "no"), [NewCopy(key, group, 1)]), 0)[0] == [False]
+    assert engine.handle(SetCold(SPACE, [NewCopy(key, group, 1)]), 0)[0] == [True]
+    assert engine.handle(SetCold(SPACE, [NewCopy(key, group, 2)]), 0)[0] == [False]
     for wrong in (0, -1, 1, 1 << 72):
         with pytest.raises(InvalidArgumentError):
-            engine.handle(SetCold(SPACE, key, group, wrong), 0)
+            engine.handle(SetCold(SPACE, [NewCopy(key, group, wrong)]), 0)
     check_invariants(engine)
 
 
@@ -249,7 +250,7 @@ def test_cold_blocks_are_restored_in_any_order() -> None:
     check_invariants(engine)
     grant = promote(engine, "aa")  # the later block alone may be hot
     assert grant is not None
-    assert engine.handle(CommitPromote(grant.id), 0)[0] is True
+    assert engine.handle(CommitPromote(grant.grant_id), 0)[0] == [0]
     check_invariants(engine)
     engine.handle(Delete(SPACE, DIGEST, (key_of("a"),), (slot("a"),)), 1)
     assert restore_one(engine, blocks[0], 5, 1) is False  # deleted later
@@ -266,7 +267,7 @@ def test_index_limit_also_bounds_cold_blocks() -> None:
         effects = _put_effects(engine, word)
         dropped += [one.handle for one in effects if isinstance(one, DropCold)]
         group = lookup(engine, "chat", word).blocks[0].group
-        assert engine.handle(SetCold(SPACE, key, group, number + 1), 0)[0] is True
+        assert engine.handle(SetCold(SPACE, [NewCopy(key, group, number + 1)]), 0)[0] == [True]
         check_invariants(engine)
     assert engine.status().blocks == 4
     assert dropped == list(range(1, 9))
@@ -289,7 +290,9 @@ def _put_effects(engine: Engine, word: str) -> list[Effect]:
 def test_copy_of_a_block_that_expires_outside_an_event_is_deleted() -> None:
     engine = engine_of(policy=Policy(2, ttl_ms=100))
     put(engine, "chat", "a")
-    engine.handle(SetCold(SPACE, key_of("a"), lookup(engine, "chat", "a").blocks[0].group, 7), 0)
+    engine.handle(
+        SetCold(SPACE, [NewCopy(key_of("a"), lookup(engine, "chat", "a").blocks[0].group, 7)]), 0
+    )
     assert engine.snapshot(SPACE, key_of("a"), 100) is Miss.EXPIRED
     assert engine.handle(Tick(), 100)[1] == (DropCold(7),)
 

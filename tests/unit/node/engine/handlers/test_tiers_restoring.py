@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -104,24 +102,24 @@ def test_batched_restore_matches_single_restores(
 
 def test_later_of_two_records_with_one_key_is_restored() -> None:
     engine = engine_of()
-    younger = replace(BLOCKS["a"], group=77)
+    younger = BLOCKS["a"]._replace(group=77)
     assert restore(engine, rows_of([BLOCKS["a"], younger])) == [False, True]
     assert lookup(engine, "chat", "a").blocks[0].group == 77
 
 
 def test_invalid_block_does_not_affect_the_rest_of_a_restore() -> None:
     engine = engine_of()
-    wrong = replace(BLOCKS["ab"], slot=1 << 20)
+    wrong = BLOCKS["ab"]._replace(slot=1 << 20)
     assert restore(engine, rows_of([BLOCKS["a"], wrong, BLOCKS["b"]])) == [True, False, True]
 
 
 def test_blocks_of_an_earlier_namespace_with_the_same_name_are_not_restored() -> None:
     """Goal: a namespace recreated while the node was down does not get its old blocks back."""
     engine = engine_of()
-    old = [replace(block, created=7) for block in BLOCKS.values()]
+    old = [block._replace(created=7) for block in BLOCKS.values()]
     assert restore(engine, rows_of(old)) == [False] * len(old)
     assert restore_one(engine, old[0], 1, 0) is False
-    unknown = [replace(block, created=0) for block in BLOCKS.values()]
+    unknown = [block._replace(created=0) for block in BLOCKS.values()]
     assert restore(engine, rows_of(unknown)) == [True] * len(old)
 
 
@@ -146,7 +144,7 @@ def test_disk_that_filled_the_index_of_release_0_3_opens_whole_and_shrinks_in_st
 @pytest.mark.parametrize("at_once", [True, False])
 def test_expired_block_is_not_restored(at_once: bool) -> None:
     engine = engine_of(policy=Policy(1, ttl_ms=1_000))
-    blocks = [replace(BLOCKS["a"], stored_ms=9_500), replace(BLOCKS["b"], stored_ms=1)]
+    blocks = [BLOCKS["a"]._replace(stored_ms=9_500), BLOCKS["b"]._replace(stored_ms=1)]
     if at_once:
         assert restore(engine, rows_of(blocks), 10_000) == [True, False]
     else:

@@ -13,7 +13,13 @@ from kvorum.node.engine.engine import Engine
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.blocks import EndRead, Lookup, Pin, Tick
 from kvorum.node.engine.events.load import ListPopular, MakeRoom, SetEviction
-from kvorum.node.engine.events.tiers import BeginDemote, BeginPromote, CommitPromote, SetCold
+from kvorum.node.engine.events.tiers import (
+    BeginDemote,
+    BeginPromote,
+    CommitPromote,
+    NewCopy,
+    SetCold,
+)
 from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.engine.prompts import PAGE, fingerprint, key_of, words
@@ -127,7 +133,7 @@ def fill_with_copies(engine, prompts):
             lookup(engine, "n", prompt)
         batch = engine.handle(BeginDemote(1 << 20), 0)[0]
         for block, _ in batch.blocks:
-            engine.handle(SetCold(SPACE, block.key, block.group, next(handles)), 0)
+            engine.handle(SetCold(SPACE, [NewCopy(block.key, block.group, next(handles))]), 0)
         engine.handle(EndRead(batch.grant_id), 0)
 
 
@@ -135,8 +141,8 @@ def warm(engine):
     promoted = []
     for _, key in engine.handle(ListPopular(100), 0)[0]:
         if engine.handle(MakeRoom(SPACE, key), 0)[0]:
-            grant = engine.handle(BeginPromote(SPACE, key), 0)[0]
-            engine.handle(CommitPromote(grant.id), 0)
+            grant = engine.handle(BeginPromote(SPACE, [key]), 0)[0]
+            engine.handle(CommitPromote(grant.grant_id), 0)
             promoted.append(key)
     check_invariants(engine)
     return promoted

@@ -83,7 +83,7 @@ def test_cold_copy_replaces_corrupt_arena_bytes() -> None:
     assert lookup(engine, "chat", "aaa").present == 3
     grant = promote(engine, "aa")
     assert grant is not None
-    assert engine.handle(CommitPromote(grant.id), 0)[0] is True
+    assert engine.handle(CommitPromote(grant.grant_id), 0)[0] == [0]
     check_invariants(engine)
     assert isinstance(read(engine, "aa"), PartSpan)
     assert engine.status().counters["mended_blocks"] == 1

@@ -96,7 +96,7 @@ def test_a_digest_covers_the_checksums_of_all_parts_in_order() -> None:
     assert parts.digest(first) == crc32c(bytes([1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0]))
     assert (parts.size_bytes(first), parts.arena_bytes(first)) == (12, 2 * GRANULE_BYTES)
     second = parts.part(first, 1)
-    assert parts.extent(second) == Extent(GRANULE_BYTES, (4,), (3,), 2)
+    assert parts.extents([second])[0] == Extent(GRANULE_BYTES, (4,), (3,), 2)
     assert parts.span(first, 7).frame_sizes == (4, 4)
     parts.free(first)
     assert parts.allocator.used_bytes == 0
@@ -121,7 +121,7 @@ def test_offloaded_parts_keep_their_metadata() -> None:
     parts.free(first)
     assert (parts.allocator.used_bytes, parts.arena_bytes(away)) == (0, 0)
     assert parts.size_bytes(away) == 12
-    assert [parts.extent(run).frame_crc32c for run in parts.runs_of(away)] == [(1, 2), (3,)]
+    assert [parts.extents([run])[0].frame_crc32c for run in parts.runs_of(away)] == [(1, 2), (3,)]
     taken = len(parts.runs)
     parts.free(away)
     assert len(parts.runs) == taken - 2
@@ -142,12 +142,12 @@ def test_reused_run_keeps_no_metadata_of_the_previous_part() -> None:
             parts.describe_many([run], [frames], [packed(checksums)], [0])
         else:
             parts.describe(run, frames, packed(checksums), 0)
-        assert parts.extent(run) == Extent(0, frames, checksums, 0)
+        assert parts.extents([run])[0] == Extent(0, frames, checksums, 0)
         [span] = parts.spans([run], [1])
         assert (span.frame_sizes, span.frame_crc32c) == (frames, packed(checksums))
         (away,) = parts.offload([parts.join([run], owner=1)], [1])
         parts.free(run)
-        assert parts.extent(away) == Extent(0, frames, checksums, 0)
+        assert parts.extents([away])[0][1:] == (frames, checksums, 0)
         parts.free(away)
     assert not parts.runs.crcs
     assert not parts.runs.packed

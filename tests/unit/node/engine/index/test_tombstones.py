@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from kvorum.node.engine.clock import Clock
@@ -122,4 +120,4 @@ def offered(engine: Engine, peer: Engine, word: str, lag_ms: int | None = None) 
     """Return an engine's reply to a peer's block."""
     snapshot = peer.snapshot(NamespaceId("t", "chat"), key_of(word), 3_000)
     assert isinstance(snapshot, Snapshot)
-    return engine.handle(BeginReplica(replace(snapshot.block, sender_lag_ms=lag_ms)), 3_000)[0]
+    return engine.handle(BeginReplica(snapshot.block._replace(sender_lag_ms=lag_ms)), 3_000)[0]

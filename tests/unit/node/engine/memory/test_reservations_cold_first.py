@@ -9,7 +9,14 @@ import pytest
 from kvorum.node.engine.engine import Engine
 from kvorum.node.engine.events.base import Miss, NamespaceId
 from kvorum.node.engine.events.blocks import BeginReadBatch, EndRead, PartSpan
-from kvorum.node.engine.events.tiers import BeginDemote, BeginPromote, Cold, CommitPromote, SetCold
+from kvorum.node.engine.events.tiers import (
+    BeginDemote,
+    BeginPromote,
+    Cold,
+    CommitPromote,
+    NewCopy,
+    SetCold,
+)
 from kvorum.node.engine.memory.reservations import copied_first
 from kvorum.node.engine.settings import EngineSettings
 from tests.unit.node.engine.blocks import blocks_of
@@ -76,13 +83,13 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> Engine:
 
 def copy(engine: Engine, word: str, handle: int) -> None:
     group = lookup(engine, "chat", word).blocks[0].group
-    assert engine.handle(SetCold(SPACE, key_of(word), group, handle), 0)[0]
+    assert engine.handle(SetCold(SPACE, [NewCopy(key_of(word), group, handle)]), 0)[0] == [True]
 
 
 def promote(engine: Engine, word: str) -> None:
-    grant, _ = engine.handle(BeginPromote(SPACE, key_of(word)), 0)
+    grant, _ = engine.handle(BeginPromote(SPACE, [key_of(word)]), 0)
     assert grant is not None
-    assert engine.handle(CommitPromote(grant.id), 0)[0]
+    assert engine.handle(CommitPromote(grant.grant_id), 0)[0]
     check_invariants(engine)
 
 

@@ -11,7 +11,13 @@ from kvorum.node.engine.engine import Engine
 from kvorum.node.engine.events.base import DropCold, Event, NamespaceId, Policy, ReplicaBlock
 from kvorum.node.engine.events.blocks import EndRead, Pin, SetQuota, Tick
 from kvorum.node.engine.events.cluster import GetDigest
-from kvorum.node.engine.events.tiers import BeginDemote, RestoreColdBatch, SetCold, SetColdCapacity
+from kvorum.node.engine.events.tiers import (
+    BeginDemote,
+    NewCopy,
+    RestoreColdBatch,
+    SetCold,
+    SetColdCapacity,
+)
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.tiers import disk_quotas
 from tests.unit.node.engine.invariants import check_invariants
@@ -56,7 +62,9 @@ class Node:
         batch = self.apply(BeginDemote(1 << 20))
         for block, _ in batch.blocks:
             self.writes += 1
-            if self.apply(SetCold(block.namespace, block.key, block.group, self.writes)):
+            if self.apply(
+                SetCold(block.namespace, [NewCopy(block.key, block.group, self.writes)])
+            ) == [True]:
                 self.disk[self.writes] = block
         if batch.grant_id:
             self.apply(EndRead(batch.grant_id))

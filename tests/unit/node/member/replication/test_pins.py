@@ -27,7 +27,7 @@ from kvorum.node.engine.events.blocks import (
     Tick,
 )
 from kvorum.node.engine.events.cluster import DropSlots, ListPins, MergePins, PinMark
-from kvorum.node.engine.events.tiers import BeginDemote, ForgetCold, SetCold
+from kvorum.node.engine.events.tiers import BeginDemote, ForgetCold, NewCopy, SetCold
 from kvorum.node.engine.index import pins
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.member.replication.pins import PinSender
@@ -313,7 +313,7 @@ def copy_to_disk(node, handles):
     """Give every block that needs one a cold copy, and return how many did."""
     grant_id, demotions = node.handle(BeginDemote(bytes_max=1 << 30, blocks_max=64, is_final=True))
     for one in demotions:
-        node.handle(SetCold(SPACE, one.block.key, one.block.group, next(handles)))
+        node.handle(SetCold(SPACE, [NewCopy(one.block.key, one.block.group, next(handles))]))
     if grant_id:
         node.handle(EndRead(grant_id))
     return len(demotions)

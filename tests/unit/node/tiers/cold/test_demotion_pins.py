@@ -32,7 +32,7 @@ async def pin(tiered, *numbers):
 
 
 def written(tiered, numbers):
-    return [one for one in numbers if tiered.driver.engine.cold_handle(SPACE, key(one))]
+    return [one for one in numbers if tiered.driver.engine.sources(SPACE, [key(one)])[0]]
 
 
 async def test_a_pin_waits_for_its_block_and_ancestors_and_nothing_else_is_written(tiered):

@@ -65,7 +65,7 @@ async def test_nothing_is_read_into_an_arena_that_is_being_replaced(tiered):
     tiered.driver.apply(LimitWriters(frozenset()))
     for purpose in (Purpose.READ, Purpose.COPY):
         with pytest.raises(OverloadedError, match="replacing"):
-            tiered.driver.apply(BeginPromote(SPACE, key(0), purpose, False))
+            tiered.driver.apply(BeginPromote(SPACE, [key(0)], purpose, False))
     await tiered.tiers.promote(SPACE, [key(0)])
     assert isinstance(tiered.ask(0), Cold)
     tiered.driver.apply(LimitWriters(None))

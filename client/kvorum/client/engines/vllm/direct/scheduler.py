@@ -18,6 +18,7 @@ import functools
 import itertools
 import math
 import time
+from array import array
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
@@ -542,9 +543,8 @@ class Scheduler(Planner[Hit]):
         self._saves[save_id] = _RunningSave(
             state, pages, lookup.extras, start, self.deletions.resets, audit
         )
-        token_ids = np.array(
-            state.request.all_token_ids[: blocks.stop * self._block_tokens], np.uint32
-        )
+        tokens = state.request.all_token_ids[: blocks.stop * self._block_tokens]
+        token_ids = np.frombuffer(array("I", tokens), np.uint32)  # NumPy is slower to convert
         timeout_s = _SAVE_BASE_S + len(pages) * self._page_bytes / BYTES_PER_S_MIN
         return Save(save_id, token_ids, lookup.extras, blocks.start, page_ids, timeout_s)
 

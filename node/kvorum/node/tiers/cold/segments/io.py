@@ -13,16 +13,14 @@ import mmap
 import os
 import threading
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import numpy as np
 
 from kvorum.core.checksum import FrameSums
-from kvorum.core.errors import ChecksumError, KvorumError
-from kvorum.node.engine.events.base import ReplicaBlock
-from kvorum.node.tiers.cold.segments.format import Record, header_length, padded, read_header
+from kvorum.core.errors import ChecksumError
+from kvorum.node.tiers.cold.segments.format import Record, header_length, padded
 from kvorum.node.tiers.cold.segments.threads import report_progress, transfer
 from kvorum.node.tiers.errors import ColdDiskError, disk_error
 from kvorum.node.tiers.parts import check_part, copy, verify_sums
@@ -247,8 +245,7 @@ class AlignedWriter:
             self._run = self._used
 
 
-@dataclass(frozen=True, slots=True)
-class RecordLocation:
+class RecordLocation(NamedTuple):
     """Location of a record: segment number, first granule and length in granules."""
 
     segment: int
@@ -259,8 +256,9 @@ class RecordLocation:
 class PayloadSource(Protocol):
     """Supplies the payload of a record being written."""
 
-    def verify(self, record: Record) -> None:
-        """Raise `ChecksumError` for corruption that `feed` does not detect. Runs beside `feed`."""
+    @property
+    def unverified(self) -> Sequence[memoryview]:
+        """The parts, unless `feed` verifies them. Another thread does so beside `feed`."""
 
     def feed(self, record: Record, target: AlignedWriter) -> None:
         """Append the payload; each part starts on a granule unless it is inline.
@@ -275,14 +273,8 @@ class PayloadSource(Protocol):
 class MemorySource:
     """Payload in memory, one view per part; it must not change until the write ends."""
 
-    def __init__(self, parts: Sequence[memoryview], offloader: Offloader | None = None) -> None:
-        self._parts = parts
-        self._offloader = offloader
-
-    def verify(self, record: Record) -> None:
-        """See `PayloadSource`."""
-        for data, (sizes, sums) in zip(self._parts, record.frames, strict=True):
-            check_part(data, sizes, sums, self._offloader)
+    def __init__(self, parts: Sequence[memoryview]) -> None:
+        self.unverified = self._parts = parts
 
     def feed(self, record: Record, target: AlignedWriter) -> None:
         """See `PayloadSource`."""
@@ -299,12 +291,11 @@ class MemorySource:
 class DecodingSource:
     """Payload in memory that the warm tier has compressed, for an uncompressed record."""
 
+    unverified = ()
+
     def __init__(self, parts: Sequence[memoryview], offloader: Offloader | None = None) -> None:
         self._parts = parts
         self._offloader = offloader
-
-    def verify(self, record: Record) -> None:
-        """Do nothing, because `feed` verifies what it decodes."""
 
     def feed(self, record: Record, target: AlignedWriter) -> None:
         """See `PayloadSource`."""
@@ -320,12 +311,11 @@ class DecodingSource:
 class FileSource:
     """Payload of the same record in another segment file."""
 
+    unverified = ()
+
     def __init__(self, disk: SegmentDirectory, place: RecordLocation) -> None:
         self._disk = disk
         self._place = place
-
-    def verify(self, record: Record) -> None:
-        """Do nothing, because `feed` verifies what it reads."""
 
     def feed(self, record: Record, target: AlignedWriter) -> None:
         """See `PayloadSource`."""
@@ -371,134 +361,6 @@ def scratch_buffer() -> memoryview:
     if found is None:
         found = _local.scratch = memoryview(mmap.mmap(-1, SCRATCH_BYTES))
     return found
-
-
-class ReadRequest(NamedTuple):
-    """A record to read: its location, its expected header and one buffer per part.
-
-    A compressed record is decoded, unless that is the form that `expected` describes.
-    """
-
-    place: RecordLocation
-    expected: Record
-    targets: Sequence[memoryview]
-
-
-def read_records(
-    disk: SegmentDirectory, wanted: Sequence[ReadRequest], offloader: Offloader | None = None
-) -> list[KvorumError | OSError | None]:
-    """Read and verify records; return None or an error for each.
-
-    The error is `ChecksumError` for a corrupt or unexpected record, `ColdDiskError` for a truncated
-    file, or `OSError`.
-    """
-    files: dict[int, int] = {}
-    try:
-        return [_try_read(disk, files, one, offloader) for one in wanted]
-    finally:
-        for fd in files.values():
-            disk.release(fd)
-            os.close(fd)
-
-
-def _try_read(
-    disk: SegmentDirectory, files: dict[int, int], one: ReadRequest, offloader: Offloader | None
-) -> KvorumError | OSError | None:
-    number = one.place.segment
-    try:
-        if number not in files:
-            files[number] = disk.open(number)
-        fd, expected, found = files[number], one.expected, None
-        if one.place.granules == expected.granules:
-            found = _read(fd, one.place, expected, one.targets)
-            _check_identity(found, expected)
-        if found is None or found.recoded != expected.recoded:
-            _read_recoded(fd, one, offloader)
-        for data, (sizes, sums) in zip(one.targets, expected.frames, strict=True):
-            check_part(data, sizes, sums, offloader)
-    except (KvorumError, OSError) as error:
-        return error
-    return None
-
-
-def _read_recoded(fd: int, one: ReadRequest, offloader: Offloader | None) -> None:
-    """Read a compressed record with one call, and decode its parts."""
-    memory = np.empty((one.place.granules + 1) * GRANULE_BYTES, np.uint8)
-    start = -memory.ctypes.data % GRANULE_BYTES
-    data = memory[start : start + one.place.granules * GRANULE_BYTES].data
-    read_exactly(fd, [data], one.place.granule * GRANULE_BYTES)
-    found = read_header(data)
-    _check_identity(found, one.expected)
-    for target, offset, size in zip(one.targets, found.offsets, found.part_bytes, strict=True):
-        decode(data[offset : offset + size], target, offloader)
-        report_progress()
-
-
-def _check_identity(found: Record, expected: Record) -> None:
-    if found.sequence != expected.sequence or _identity(found.block) != _identity(expected.block):
-        raise ChecksumError(
-            f"record does not match the index: expected sequence {expected.sequence}, found "
-            f"{found.sequence}",
-            field="cold_dir",
-        )
-
-
-def _identity(block: ReplicaBlock) -> tuple[object, ...]:
-    """Return the fields that identify a block's payload; its clock may have changed since."""
-    codecs = block.codecs if any(block.codecs) else ()
-    frames = (block.frame_sizes, block.frame_crc32c, codecs)
-    return (block.namespace, block.fingerprint_digest, block.key, block.group, *frames)
-
-
-def _read(
-    fd: int, place: RecordLocation, expected: Record, targets: Sequence[memoryview]
-) -> Record:
-    base = place.granule * GRANULE_BYTES
-    header = scratch_buffer()[: padded(expected.header_bytes)]
-    if expected.is_inline:
-        read_exactly(fd, [header], base)
-        for target, offset in zip(targets, expected.offsets, strict=True):
-            copy(target, header[offset : offset + target.nbytes])
-        return read_header(header)
-    if _fits_one_read(expected, targets):
-        _read_at_once(fd, base, header, targets)
-        return read_header(header)
-    read_exactly(fd, [header], base)
-    found = read_header(header)
-    for target, offset in zip(targets, expected.offsets, strict=True):
-        _read_by_copy(fd, base + offset, target)
-    return found
-
-
-def _fits_one_read(expected: Record, targets: Sequence[memoryview]) -> bool:
-    scratch = padded(expected.header_bytes) + GRANULE_BYTES * len(targets)
-    return scratch <= SCRATCH_BYTES and all(map(is_aligned, targets))
-
-
-def _read_at_once(fd: int, base: int, header: memoryview, targets: Sequence[memoryview]) -> None:
-    """Read header and parts with one call; only the last granule of each part is copied."""
-    scratch, used = scratch_buffer(), header.nbytes
-    views, tails = [header], []
-    for target in targets:
-        whole = target.nbytes // GRANULE_BYTES * GRANULE_BYTES
-        views.append(target[:whole])
-        if whole < target.nbytes:
-            tail = scratch[used : used + GRANULE_BYTES]
-            used += GRANULE_BYTES
-            views.append(tail)
-            tails.append((target[whole:], tail))
-    read_exactly(fd, views, base)
-    for rest, tail in tails:
-        copy(rest, tail[: rest.nbytes])
-
-
-def _read_by_copy(fd: int, offset: int, target: memoryview) -> None:
-    scratch = scratch_buffer()
-    for at in range(0, target.nbytes, SCRATCH_BYTES):
-        piece = target[at : at + SCRATCH_BYTES]
-        run = scratch[: padded(piece.nbytes)]
-        read_exactly(fd, [run], offset + at)
-        copy(piece, run[: piece.nbytes])
 
 
 def erase_records(disk: SegmentDirectory, number: int, places: Sequence[RecordLocation]) -> int:

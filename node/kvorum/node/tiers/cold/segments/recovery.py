@@ -34,16 +34,15 @@ from kvorum.node.tiers.cold.segments.format import (
 )
 from kvorum.node.tiers.cold.segments.io import (
     LOCK_FILE,
-    ReadRequest,
     RecordLocation,
     SegmentDirectory,
     erase_records,
     hole_bytes,
     read_exactly,
-    read_records,
     scratch_buffer,
     write_exactly,
 )
+from kvorum.node.tiers.cold.segments.reader import ReadRequest, read_records
 from kvorum.node.tiers.cold.segments.removals import ERASED, TOMBSTONE_BYTES, read_tombstones
 from kvorum.node.tiers.cold.segments.threads import report_progress
 from kvorum.node.tiers.errors import ColdDiskError, DirectoryInUseError

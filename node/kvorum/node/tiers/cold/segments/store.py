@@ -21,12 +21,11 @@ from kvorum.node.tiers.cold.segments.format import IndexRows, pack_record
 from kvorum.node.tiers.cold.segments.io import (
     DecodingSource,
     MemorySource,
-    ReadRequest,
     RecordLocation,
     SegmentDirectory,
-    read_records,
     supports_direct_io,
 )
+from kvorum.node.tiers.cold.segments.reader import ReadRequest, read_records
 from kvorum.node.tiers.cold.segments.recovery import (
     ExistingSegment,
     RecoveredSegment,
@@ -77,7 +76,7 @@ class SegmentStore:
         self._threads = threads
         self.retention = SegmentRetention(settings, now_ms, listener, threads)
         self.eraser = Eraser(self.retention, threads)
-        self._log = SegmentLog(settings, self.retention, self._threads)
+        self._log = SegmentLog(settings, self.retention, self._threads, offloader)
         self._queue = WriteQueue(settings, self._log.append)
         self._compactor = Compactor(settings, self.retention, self._queue, self._threads)
         self._erased: dict[int, set[int]] = {}
@@ -306,7 +305,7 @@ class SegmentStore:
         if isinstance(parts, DecodingSource):
             job = WriteJob(record, header, parts)
         else:
-            job = WriteJob(record, header, MemorySource(parts, self._offloader))
+            job = WriteJob(record, header, MemorySource(parts))
         if job.size > self.settings.bytes_max // 4:
             raise TooLargeError(
                 f"record of {job.size} bytes is too large for the cold tier",
@@ -332,7 +331,9 @@ class SegmentStore:
                     f"cold record {item[0]} no longer exists", field="cold_dir"
                 )
                 continue
-            wanted.append(ReadRequest(place, pack_record(item[1], item[0])[0], item[2]))
+            handle, block, targets = item
+            record, header = pack_record(block, handle)
+            wanted.append(ReadRequest(place, record, targets, header))
             issued.append((position, item))
         if not wanted:
             return []

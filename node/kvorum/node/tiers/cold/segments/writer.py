@@ -12,9 +12,10 @@ import mmap
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvorum.core.errors import KvorumError, OverloadedError, UnavailableError
+from kvorum.core.structures.columns import flattened
 from kvorum.node.runtime.storage.group_commit import GroupCommit
 from kvorum.node.tiers.cold.segments.format import Record
 from kvorum.node.tiers.cold.segments.io import (
@@ -29,14 +30,17 @@ from kvorum.node.tiers.cold.segments.recovery import write_footer
 from kvorum.node.tiers.cold.segments.retention import SegmentRetention
 from kvorum.node.tiers.cold.segments.threads import IoThreads, report_progress
 from kvorum.node.tiers.errors import ColdSpaceError, ColdStoreError, disk_error
+from kvorum.node.tiers.parts import check_parts
 from kvorum.node.tiers.settings import GRANULE_BYTES, WRITE_BYTES, SegmentSettings
+
+if TYPE_CHECKING:
+    from kvorum.offload import Offloader
 
 _FOOTER_SPARE = 3 * GRANULE_BYTES
 Outcomes = list["RecordLocation | KvorumError"]
 
 
-@dataclass(frozen=True, slots=True)
-class WriteJob:
+class WriteJob(NamedTuple):
     """A record to write, with its packed header and payload source."""
 
     record: Record
@@ -122,25 +126,33 @@ class ActiveFile:
         return RecordLocation(self.number, start // GRANULE_BYTES, job.record.granules)
 
 
-def _verify(jobs: Sequence[WriteJob]) -> dict[int, KvorumError]:
+def _verify(jobs: Sequence[WriteJob], offloader: Offloader | None) -> dict[int, KvorumError]:
     """Return the error of each corrupt job, by its position."""
-    mismatches = {}
-    for at, job in enumerate(jobs):
-        report_progress()
-        try:
-            job.source.verify(job.record)
-        except KvorumError as error:
-            mismatches[at] = error
-    return mismatches
+    report_progress()
+    unverified = [job for job in jobs if job.source.unverified]
+    parts = flattened(job.source.unverified for job in unverified)
+    try:
+        check_parts(parts, flattened(job.record.frames for job in unverified), offloader)
+    except KvorumError as error:
+        if len(jobs) == 1:
+            return {0: error}
+        each = [_verify([job], offloader) for job in jobs]
+        return {at: mismatch[0] for at, mismatch in enumerate(each) if mismatch}
+    return {}
 
 
 class SegmentLog:
     """Appends batches to the active segment, rotating files and enforcing the quota."""
 
     def __init__(
-        self, settings: SegmentSettings, retention: SegmentRetention, threads: IoThreads
+        self,
+        settings: SegmentSettings,
+        retention: SegmentRetention,
+        threads: IoThreads,
+        offloader: Offloader | None = None,
     ) -> None:
         self.next_segment = 1
+        self._offloader = offloader
         self._settings = settings
         self._retention = retention
         self._threads = threads
@@ -186,7 +198,7 @@ class SegmentLog:
         self, active: ActiveFile, jobs: Sequence[WriteJob]
     ) -> tuple[Outcomes, dict[int, KvorumError]]:
         """Return the results of `ActiveFile.append` and `_verify`, once both have ended."""
-        verifying = self._threads.submit(_verify, jobs)
+        verifying = self._threads.submit(_verify, jobs, self._offloader)
         try:
             outcomes = await self._threads.run(active.append, jobs)
         except OSError:

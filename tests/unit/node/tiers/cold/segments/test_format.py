@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from kvorum.core.errors import ChecksumError, TooLargeError
@@ -34,9 +32,9 @@ def test_header_round_trips_all_block_metadata(sizes: tuple[tuple[int, ...], ...
 
 def test_codecs_round_trip_and_all_raw_equals_no_codecs() -> None:
     made, _ = block(1, ((10,), (20,)))
-    coded = replace(made, codecs=(1, 0))
+    coded = made._replace(codecs=(1, 0))
     assert read_header(memoryview(pack_record(coded, 1)[1])).block == coded
-    raw = replace(made, codecs=(0, 0))
+    raw = made._replace(codecs=(0, 0))
     assert read_header(memoryview(pack_record(raw, 1)[1])).block == made
 
 
@@ -75,7 +73,7 @@ def test_truncated_header_raises_checksum_error(length: int) -> None:
 
 def test_a_block_with_too_many_frames_is_refused() -> None:
     made, _ = block(1, ((1,),))
-    huge = replace(made, frame_sizes=((1,) * 60_000,) * 5, frame_crc32c=((0,) * 60_000,) * 5)
+    huge = made._replace(frame_sizes=((1,) * 60_000,) * 5, frame_crc32c=((0,) * 60_000,) * 5)
     with pytest.raises(TooLargeError) as caught:
         pack_record(huge, 1)
     assert caught.value.field == "frame_sizes"

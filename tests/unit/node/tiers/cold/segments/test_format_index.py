@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -46,11 +45,11 @@ def records_of(pieces: list[IndexRows]) -> dict[int, tuple[int, int, ReplicaBloc
 
 @pytest.mark.parametrize("other", OTHERS)
 def test_index_rows_match_the_record_headers(other: dict[str, Any]) -> None:
-    made, _ = block(1, ((4, 4),), created=7)
-    blocks = [replace(block(number, ((4,),))[0], frame_sizes=made.frame_sizes,
-                      frame_crc32c=((number, 2**32 - 1),), created=7)
-              for number in range(COUNT)]  # fmt: skip
-    blocks[COUNT // 2] = replace(blocks[COUNT // 2], **other)
+    blocks = [
+        block(number, ((4, 4),), frame_crc32c=((number, 2**32 - 1),), created=7)[0]
+        for number in range(COUNT)
+    ]
+    blocks[COUNT // 2] = blocks[COUNT // 2]._replace(**other)
     records = [pack_record(one, 2**40 + number) for number, one in enumerate(blocks)]
     index = pack_index((3 * at, header) for at, (_, header) in enumerate(records))
     wanted = {

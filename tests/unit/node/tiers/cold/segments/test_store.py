@@ -6,7 +6,6 @@ import ctypes
 import mmap
 import os
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -243,7 +242,7 @@ async def test_bytes_of_a_failed_compaction_are_never_parsed_as_records(tmp_path
     made, parts = block(1, ((len(forged), 4_096),))
     parts[0][: len(forged)] = forged
     sums = frame_checksums(parts[0], (len(forged), 4_096))
-    [handle] = await opened.store.write([(replace(made, frame_crc32c=(sums,)), parts)])
+    [handle] = await opened.store.write([(made._replace(frame_crc32c=(sums,)), parts)])
     [good, dead] = [(await opened.write(2))[0], (await opened.write(3, size=3_500_000))[0]]
     await opened.store._log.seal()
     opened.store.drop(dead)
@@ -456,7 +455,7 @@ async def test_a_batch_is_verified_while_it_is_written(tmp_path, monkeypatch):
         return call
 
     with monkeypatch.context() as patch:
-        patch.setattr(io, "check_part", after_both(io.check_part))
+        patch.setattr(writer, "check_parts", after_both(writer.check_parts))
         patch.setattr(io, "write_all", after_both(io.write_all))
         [handle] = await opened.write(0)
     assert await opened.read(handle, 0) == payload(0, 65_536)
