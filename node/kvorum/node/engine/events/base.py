@@ -145,8 +145,7 @@ class Outcome(enum.Enum):
     STAGED = 3
 
 
-@dataclass(frozen=True, slots=True)
-class BlockInfo:
+class BlockInfo(NamedTuple):
     """A block's metadata in a `Stat` reply; this node's compression saves `saved_bytes` of it."""
 
     miss: Miss | None

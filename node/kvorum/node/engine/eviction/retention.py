@@ -111,6 +111,11 @@ class Leases:
         """Return the row's lease expiry; a past time if it has no lease."""
         return self._since_ms + self._ends[row]
 
+    def left_ms(self, rows: Sequence[int]) -> list[int]:
+        """Return how long each row's lease still lasts."""
+        passed = self._clock.now_ms - self._since_ms
+        return [end - passed if end > passed else 0 for end in gather(self._ends, rows)]
+
     def _offset(self, until_ms: int) -> int:
         now_ms = self._clock.now_ms
         if until_ms - now_ms >= LEASE_MS_END:

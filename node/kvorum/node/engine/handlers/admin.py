@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import repeat
+from operator import sub
+from typing import Final
+
 from kvorum.core import limits
+from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InvalidArgumentError, KvorumError
-from kvorum.core.structures.columns import sorted_by
+from kvorum.core.structures.columns import gather, group_sums, grouped, records, sorted_by, take
 from kvorum.core.validation import check_range
 from kvorum.node.engine.events.base import BlockInfo, Miss, ReplicateTombstone
 from kvorum.node.engine.events.blocks import ApplyTombstone, Delete, Pin, Prune, Stat
@@ -14,6 +20,8 @@ from kvorum.node.engine.index.namespaces import Namespace
 from kvorum.node.engine.index.table import NO_ROW
 from kvorum.node.engine.index.tombstones import RestoreTombstones
 from kvorum.node.engine.state import State
+
+_ABSENT: Final = {reason: BlockInfo(reason) for reason in Miss}
 
 
 class AdminHandler:
@@ -126,7 +134,13 @@ class AdminHandler:
         check_keys(event.keys, limits.BATCH_ITEMS_MAX)
         if namespace.digest != event.fingerprint_digest:
             return (BlockInfo(Miss.FINGERPRINT),) * len(event.keys)
-        return tuple(self._describe(namespace, key) for key in event.keys)
+        found = self._store.find_many(namespace, event.keys)
+        rows = [row for row in found if row is not None]
+        present = iter(self._describe(namespace, rows) if rows else ())
+        return tuple(
+            _ABSENT[self._history.reason(namespace, key)] if row is None else next(present)
+            for key, row in zip(event.keys, found, strict=True)
+        )
 
     def _reachable(self, namespace: Namespace, key: bytes) -> int | Miss:
         row = self._store.find(namespace, key)
@@ -158,22 +172,29 @@ class AdminHandler:
         record = namespace.record
         self._effects.append(ReplicateTombstone(record.id, key, slot, record.policy.replicas, hlc))
 
-    def _describe(self, namespace: Namespace, key: bytes) -> BlockInfo:
-        row = self._store.find(namespace, key)
-        if row is None:
-            return BlockInfo(self._history.reason(namespace, key))
-        rows, now_ms = self._rows, self._clock.now_ms
-        run = rows.run[row]
-        return BlockInfo(
-            None,
-            size_bytes=namespace.raw_bytes or self._parts.size_bytes(run),
-            parts=namespace.parts,
-            group=rows.group[row],
-            age_ms=now_ms - rows.stored_ms[row],
-            idle_ms=now_ms - rows.used_ms[row],
-            lease_ms=max(0, self._retention.leases.end_ms(row) - now_ms),
-            pinned=rows.pins[row] > 0,
-            digest=self._parts.digest(run),
-            saved_bytes=self._parts.size_bytes(run) - self._store.stored_bytes(row),
-            pin_s=self._pins.left_s(namespace, key) if rows.pins[row] else 0.0,
-        )
+    def _describe(self, namespace: Namespace, rows: list[int]) -> list[BlockInfo]:
+        table, parts, now_ms = self._rows, self._parts, self._clock.now_ms
+        runs = parts.runs_of_many(gather(table.run, rows))
+        sizes = group_sums(gather(parts.runs.length, runs), namespace.parts)
+        checksums = grouped(parts.checksums_of_many(runs), namespace.parts)
+        saved_bytes: Iterable[int] = repeat(0)
+        if parts.runs.recoded or self._store.copies.saved_bytes:
+            saved_bytes = map(sub, sizes, map(self._store.stored_bytes, rows))
+        pins = gather(table.pins, rows)
+        fields: dict[str, Iterable[object]] = {
+            "miss": repeat(None),
+            "size_bytes": repeat(namespace.raw_bytes) if namespace.raw_bytes else sizes,
+            "parts": repeat(namespace.parts),
+            "group": gather(table.group, rows),
+            "age_ms": [now_ms - stored_ms for stored_ms in gather(table.stored_ms, rows)],
+            "idle_ms": [now_ms - used_ms for used_ms in gather(table.used_ms, rows)],
+            "lease_ms": self._retention.leases.left_ms(rows),
+            "pinned": map(bool, pins),
+            "digest": map(crc32c, map(b"".join, checksums)),
+            "saved_bytes": saved_bytes,
+            "pin_s": [
+                self._pins.left_s(namespace, table.key[row]) if count else 0.0
+                for row, count in zip(rows, pins, strict=True)
+            ],
+        }
+        return records(BlockInfo, zip(*take(fields, BlockInfo._fields), strict=False))

@@ -190,8 +190,8 @@ class LookupHandler:
         is_plain[self._rows.all_flags[present] & UNREADABLE != 0] = False
         if table.crcs and not table.crcs.keys().isdisjoint(runs.ravel().tolist()):
             is_plain[:] = False  # they have several frames
-        if self._unread.rows:  # they are held for a read that the node can see
-            is_plain[np.isin(present, list(self._unread.rows))] = False
+        if self._unread.rows and len(present):  # held for a read that the node can see
+            is_plain[[row in self._unread.rows for row in rows[: len(present)]]] = False
         offsets = table.all_start[runs].astype(np.uint64) * GRANULE_BYTES
         sizes = table.all_length[runs] * is_plain
         return LocatedParts(offsets * is_plain, sizes, table.all_crc[runs], event.until_ms)

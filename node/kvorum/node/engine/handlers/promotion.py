@@ -132,6 +132,8 @@ class PromotionHandler:
         flags, lengths = self._rows.flags, self._parts.runs.length
         sizes: dict[int, int] = {}
         kind, left_bytes = 0, event.bytes_max
+        if event.purpose is Purpose.LOOKUP:  # it is retried until the share has room
+            left_bytes = min(left_bytes, self._share_bytes(event.purpose) - self._ahead_bytes)
         for position, row in enumerate(found):
             if row is None or row in self._promoting or not self._is_needed(row, event.purpose):
                 continue
@@ -224,8 +226,7 @@ class PromotionHandler:
         """Keep blocks that wait for their reader from taking the memory that stores need."""
         if event.purpose is Purpose.WARM and not event.is_ahead:
             return len(sizes)
-        limit = int(self._capacity_bytes * _AHEAD_SHARES.get(event.purpose, 0))
-        taken = self._unread.arena_bytes + self._reservations.staged_bytes
+        limit, taken = self._share_bytes(event.purpose), self._ahead_bytes
         count = bisect_right(list(accumulate(sizes)), limit - taken)
         if event.is_ahead and not count:
             raise OverloadedError(
@@ -234,6 +235,13 @@ class PromotionHandler:
                 limit=f"{limit} bytes",
             )
         return max(count, 1)
+
+    def _share_bytes(self, purpose: Purpose) -> int:
+        return int(self._capacity_bytes * _AHEAD_SHARES.get(purpose, 0))
+
+    @property
+    def _ahead_bytes(self) -> int:
+        return self._unread.arena_bytes + self._reservations.staged_bytes
 
     def _count_pinnable(self, rows: list[int], sizes: list[int]) -> int:
         """Return how many leading blocks the limit on pinned bytes allows; raise for none."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import groupby, islice
 from operator import attrgetter
 from typing import Any, Final
 
@@ -80,15 +80,19 @@ class ReplicaHandler:
 
     def describe(self, event: DescribeReplicas) -> tuple[list[ReplicaBlock], dict[int, Miss]]:
         """Describe blocks for a peer."""
-        blocks, misses = [], {}
-        for position, (name, key) in enumerate(event.blocks):
-            namespace = self._namespaces.find(name)
-            if namespace is None:
-                misses[position] = Miss.NEVER_STORED
-            elif (row := self._store.find(namespace, key)) is None:
-                misses[position] = self._history.reason(namespace, key)
-            else:
-                blocks.append(self._store.replica(namespace, row))
+        blocks: list[ReplicaBlock] = []
+        misses: dict[int, Miss] = {}
+        for name, run in groupby(enumerate(event.blocks), lambda item: item[1][0]):
+            keys = {position: key for position, (_, key) in run}
+            if (namespace := self._namespaces.find(name)) is None:
+                misses |= dict.fromkeys(keys, Miss.NEVER_STORED)
+                continue
+            found = self._store.find_many(namespace, list(keys.values()))
+            for (position, key), row in zip(keys.items(), found, strict=True):
+                if row is None:
+                    misses[position] = self._history.reason(namespace, key)
+            if rows := [row for row in found if row is not None]:
+                blocks += self._store.replicas(namespace, rows)
         return blocks, misses
 
     def begin(self, event: BeginReplica) -> ReplicaGrant | Outcome | KvorumError:

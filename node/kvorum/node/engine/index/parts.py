@@ -14,7 +14,6 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from kvorum.core.audit.stamps import HASH_MASK, stamp_bits
-from kvorum.core.checksum import crc32c
 from kvorum.core.structures.columns import (
     fill,
     flattened,
@@ -149,6 +148,12 @@ class PartTable:
         """Return the checksums of a part's frames, 4 little-endian bytes each."""
         crcs = self.runs.crcs.get(run)
         return self.runs.crc[run].to_bytes(4, "little") if crcs is None else crcs
+
+    def checksums_of_many(self, runs: Sequence[int]) -> list[bytes]:
+        """`checksums` for many runs."""
+        if self.runs.crcs.keys().isdisjoint(runs):
+            return list(map(_CRC.pack, gather(self.runs.crc, runs)))
+        return list(map(self.checksums, runs))
 
     def is_same(self, run: int, frames: tuple[int, ...], checksums: bytes, codec: int) -> bool:
         """Return whether the run has these frame sizes, checksums and codec."""
@@ -303,17 +308,10 @@ class PartTable:
         """`span` for many runs."""
         runs = self.runs
         frames = self._frame_sizes_of_many(numbers)
-        if runs.crcs.keys().isdisjoint(numbers):
-            crcs = list(map(_CRC.pack, gather(runs.crc, numbers)))
-        else:
-            crcs = list(map(self.checksums, numbers))
+        crcs = self.checksums_of_many(numbers)
         offsets = [start * GRANULE_BYTES for start in gather(runs.start, numbers)]
         lengths, codecs = gather(runs.length, numbers), gather(runs.codec, numbers)
         return records(PartSpan, zip(offsets, lengths, frames, crcs, groups, codecs, strict=True))
-
-    def digest(self, first: int) -> int:
-        """Return the CRC-32C of all packed frame checksums."""
-        return crc32c(b"".join(self.checksums(run) for run in self.runs_of(first)))
 
     def offload(self, resident: Sequence[int], owners: Sequence[int]) -> Sequence[int]:
         """Copy the metadata of parts to runs without arena memory; return each owner's first."""

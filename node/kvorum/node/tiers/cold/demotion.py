@@ -375,6 +375,8 @@ class Demoter:
         may_evict = not only_pins and (self.knows_use or self._is_final)
         if slots is None or (store.is_full and not may_evict):
             return batch
+        if not (only_pins or self._driver.engine.unwritten_blocks):  # saves a scan of the index
+            return batch
         share = self._driver.engine.settings.capacity_bytes // _ARENA_SHARES // self._drives.usable
         timely_bytes = max(drive.written_bytes_s * _ROUND_S, _ROUND_BYTES)
         size = int(min(self._settings.demote_bytes_max, timely_bytes, share))

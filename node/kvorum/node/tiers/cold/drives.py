@@ -12,6 +12,7 @@ import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -217,6 +218,12 @@ class Drives:
     def drive_of(self, handle: int) -> Drive:
         """Return the drive that has a record."""
         return self.all[handle >> SEQUENCE_BITS]
+
+    def leading(self, handles: Sequence[int]) -> tuple[Drive, int]:
+        """Return the drive of the first record, and how many leading records it has."""
+        number = handles[0] >> SEQUENCE_BITS
+        own = range(max(number << SEQUENCE_BITS, 1), (number + 1) << SEQUENCE_BITS)
+        return self.all[number], len(list(takewhile(own.__contains__, handles)))
 
     @property
     def needs_sync(self) -> bool:

@@ -18,7 +18,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice, repeat
+from itertools import chain, islice, repeat, takewhile
 from typing import Final, TypeAlias
 
 from kvorum.core.errors import ChecksumError, KvorumError, NamespaceNotFoundError, TooLargeError
@@ -41,12 +41,11 @@ from kvorum.node.tiers.settings import TieringSettings
 
 _Source: TypeAlias = "Drive | Decoder"
 
-_RUN_BLOCKS_MAX: Final = 64
+_RUN_BLOCKS_MAX: Final = 128
 _RUN_BYTES_MIN: Final = 8 << 20
 _RUN_BYTES_MAX: Final = 256 << 20
 """A segment of an 8B model."""
-_RUN_SHARES: Final = 8
-"""A stream's next run has one such share of the bytes before it."""
+_READ_RUN_SHARES: Final = 8
 _DECODED_BYTES: Final = 2 << 20
 """Of a run that is decoded, which takes a thread several times as long as a read."""
 _READS_MIN: Final = 3
@@ -83,6 +82,13 @@ class _Stream:
     purpose: Purpose
     until_s: float
     started_bytes: int = 0
+
+    @property
+    def run_bytes(self) -> int:
+        """The size of its next run. For a waiting reader, that is short beside the earlier ones."""
+        if self.purpose is Purpose.LOOKUP:
+            return min(max(self.started_bytes, 2 * _RUN_BYTES_MIN), _RUN_BYTES_MAX)
+        return min(max(self.started_bytes // _READ_RUN_SHARES, _RUN_BYTES_MIN), _RUN_BYTES_MAX)
 
 
 class Promoter:
@@ -194,9 +200,8 @@ class Promoter:
             if not stream.keys or now_s >= stream.until_s:
                 self._end(stream)
                 continue
-            wanted = min(max(stream.started_bytes // _RUN_SHARES, _RUN_BYTES_MIN), _RUN_BYTES_MAX)
             size = self._start_run(
-                stream.namespace, stream.keys, stream.purpose, wanted, is_ahead=True
+                stream.namespace, stream.keys, stream.purpose, stream.run_bytes, is_ahead=True
             )
             if size is None:
                 is_read = stream.purpose is not Purpose.LOOKUP
@@ -234,13 +239,11 @@ class Promoter:
 
     def _leading(self, namespace: NamespaceId, keys: list[bytes]) -> tuple[_Source | None, int]:
         """Return the first block's source, if any, and how many leading blocks have the same."""
-        first, *others = map(self._source, self._driver.engine.sources(namespace, keys))
-        return first, next((at for at, one in enumerate(others, 1) if one is not first), len(keys))
-
-    def _source(self, handle: int) -> _Source | None:
-        if handle == RECODED_SOURCE:
-            return self.decoder
-        return self._drives.drive_of(handle) if handle and self._drives is not None else None
+        handles = self._driver.engine.sources(namespace, keys)
+        if handles[0] > 0 and self._drives is not None:
+            return self._drives.leading(handles)
+        source = self.decoder if handles[0] == RECODED_SOURCE else None
+        return source, len(list(takewhile(handles[0].__eq__, handles)))
 
     def _start_run(
         self,

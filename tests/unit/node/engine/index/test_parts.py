@@ -7,7 +7,6 @@ import tracemalloc
 
 import pytest
 
-from kvorum.core.checksum import crc32c
 from kvorum.node.engine.engine import Engine
 from kvorum.node.engine.events.base import Condition, Extent, NamespaceId
 from kvorum.node.engine.events.blocks import BeginWriteBatch
@@ -93,7 +92,7 @@ def made(
 def test_a_digest_covers_the_checksums_of_all_parts_in_order() -> None:
     parts = PartTable(Allocator(16 * PAGE))
     first = parts.join([made(parts, (4, 4), (1, 2)), made(parts, (4,), (3,), codec=2)], owner=5)
-    assert parts.digest(first) == crc32c(bytes([1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0]))
+    assert parts.checksums_of_many(parts.runs_of(first)) == [packed((1, 2)), packed((3,))]
     assert (parts.size_bytes(first), parts.arena_bytes(first)) == (12, 2 * GRANULE_BYTES)
     second = parts.part(first, 1)
     assert parts.extents([second])[0] == Extent(GRANULE_BYTES, (4,), (3,), 2)

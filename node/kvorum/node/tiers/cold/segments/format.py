@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from itertools import compress, repeat
 from typing import Any, Final, NamedTuple
 
@@ -112,26 +113,13 @@ def pack_record(
     block: ReplicaBlock, sequence: int, recoded: tuple[int, ...] = ()
 ) -> tuple[Record, bytes]:
     """Return a block's record and packed header; raise `TooLargeError` for too many frames."""
-    codecs = block.codecs or repeat(0)
-    tail = b"".join(map(_pack_part, block.frame_sizes, block.frame_crc32c, codecs))
-    tail += struct.pack(f"<{len(recoded)}I", *recoded)
-    tenant, name = block.namespace.tenant.encode(), block.namespace.name.encode()
-    names = block.fingerprint_digest + block.key + block.parent + tenant + name
-    header_bytes = FIXED.size + len(names) + len(tail) + _U32.size
-    if header_bytes > HEADER_BYTES_MAX:
-        raise TooLargeError(
-            f"record header is too large: {header_bytes} bytes",
-            field="frame_sizes",
-            limit=f"{HEADER_BYTES_MAX} bytes",
-        )
-    part_bytes = recoded[::2] or tuple(map(sum, block.frame_sizes))
-    granules = _granules(header_bytes, part_bytes)
+    layout = _layout(block.namespace, block.frame_sizes, block.codecs, recoded[::2])
     fixed = FIXED.pack(
         MAGIC,
         VERSION,
         (_OVERWRITE if block.overwrite else 0) | (_RECODED if recoded else 0),
-        header_bytes,
-        granules,
+        layout.header_bytes,
+        layout.granules,
         sequence,
         block.group,
         block.clock,
@@ -139,14 +127,54 @@ def pack_record(
         block.created,
         block.index,
         block.slot,
-        len(block.frame_sizes),
-        len(tenant),
-        len(name),
-        0,
+        *layout.counts,
     )
-    body = fixed + names + tail
+    fields = [fixed, block.fingerprint_digest, block.key, block.parent, layout.names]
+    for (head, packer), checksums in zip(layout.parts, block.frame_crc32c, strict=True):
+        fields += head, packer.pack(*checksums)
+    if recoded:
+        fields.append(struct.pack(f"<{len(recoded)}I", *recoded))
+    body = b"".join(fields)
     header = body + _U32.pack(crc32c(body))
-    return Record(sequence, block, header_bytes, granules, recoded), header
+    return Record(sequence, block, layout.header_bytes, layout.granules, recoded), header
+
+
+class _Layout(NamedTuple):
+    """What the headers of all raw blocks of a namespace have in common.
+
+    Attributes:
+        counts: the last fields of `FIXED`.
+        parts: for each, the bytes before its checksums, and their format.
+    """
+
+    header_bytes: int
+    granules: int
+    counts: tuple[int, int, int, int]
+    names: bytes
+    parts: tuple[tuple[bytes, struct.Struct], ...]
+
+
+@lru_cache(maxsize=64)
+def _layout(
+    namespace: NamespaceId,
+    frame_sizes: tuple[tuple[int, ...], ...],
+    codecs: tuple[int, ...],
+    recoded_bytes: tuple[int, ...],
+) -> _Layout:
+    tenant, name = namespace.tenant.encode(), namespace.name.encode()
+    parts = tuple(map(_part_layout, frame_sizes, codecs or repeat(0)))
+    header_bytes = _NAMES_AT + len(tenant) + len(name)
+    header_bytes += sum(len(head) + packer.size for head, packer in parts)
+    header_bytes += _U32.size * (2 * len(recoded_bytes) + 1)
+    if header_bytes > HEADER_BYTES_MAX:
+        raise TooLargeError(
+            f"record header is too large: {header_bytes} bytes",
+            field="frame_sizes",
+            limit=f"{HEADER_BYTES_MAX} bytes",
+        )
+    granules = _granules(header_bytes, recoded_bytes or tuple(map(sum, frame_sizes)))
+    counts = len(frame_sizes), len(tenant), len(name), 0
+    return _Layout(header_bytes, granules, counts, tenant + name, parts)
 
 
 def read_header(data: memoryview) -> Record:
@@ -193,12 +221,11 @@ def header_length(data: memoryview) -> int:
     return header_bytes
 
 
-def _pack_part(sizes: tuple[int, ...], checksums: tuple[int, ...], codec: int) -> bytes:
+def _part_layout(sizes: tuple[int, ...], codec: int) -> tuple[bytes, struct.Struct]:
     uniform = len(sizes) > 0 and sizes.count(sizes[0]) == len(sizes)
     written = sizes[:1] if uniform else sizes
-    return PART.pack(codec, uniform, len(sizes)) + struct.pack(
-        f"<{len(written)}I{len(checksums)}I", *written, *checksums
-    )
+    head = PART.pack(codec, uniform, len(sizes)) + struct.pack(f"<{len(written)}I", *written)
+    return head, struct.Struct(f"<{len(sizes)}I")
 
 
 def _granules(header_bytes: int, part_bytes: tuple[int, ...]) -> int:

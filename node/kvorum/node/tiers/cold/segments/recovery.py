@@ -268,7 +268,8 @@ def _close(
     """Truncate a scanned file and append an index, so that it is scanned only once."""
     before = found.file_bytes
     headers = [
-        (granule, pack_record(record.block, record.sequence)[1]) for granule, record in records
+        (granule, pack_record(record.block, record.sequence, record.recoded)[1])
+        for granule, record in records
     ]
     try:
         # The index omits these, so they could not be found again.
