@@ -21,7 +21,7 @@ from kvorum.client.engines.shared.audit import link
 from kvorum.client.engines.vllm.direct import scheduler, shared_windows, worker
 from kvorum.client.engines.vllm.direct.messages import Load, part_of
 from kvorum.client.engines.vllm.planning import lookups, policies
-from kvorum.client.engines.vllm.waiting import idle
+from kvorum.client.engines.vllm.waiting import idle, prefetch
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.ops.remote_hits import RemoteHits
 from kvorum.client.transport.bulk.get import BulkGet
@@ -495,6 +495,23 @@ class TestRemoteHits:
         reader.settle()
         assert reader.starts[remote.request_id] == [STORED]
         assert network.copies == [[0, 1, 2, 3, 4]]
+
+    def test_a_load_starts_while_the_end_of_its_hit_is_copied(self, start, monkeypatch):
+        reader, copy = stored_elsewhere(start, PROMPT), RemoteHits.copy
+        has_pages = threading.Event()
+
+        async def hold_last_block(remote, meta, blocks, *args):
+            while blocks[0].index == 4 and not has_pages.is_set():  # another thread sets it
+                await asyncio.sleep(0.005)
+            return await copy(remote, meta, blocks, *args)
+
+        monkeypatch.setattr(prefetch, "copy_window", lambda blocks: min(len(blocks), 4))
+        monkeypatch.setattr(RemoteHits, "copy", hold_last_block)
+        request = reader.add(PROMPT)
+        reader.step_until(lambda: reader.used_pages)
+        has_pages.set()
+        reader.settle()
+        assert reader.starts[request.request_id] == [STORED]
 
     def test_a_copy_that_is_too_slow_is_recomputed_and_saved_on_this_host(self, start, monkeypatch):
         monkeypatch.setattr(policies, "_LOAD_BASE_S", 0.0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Mapping, Sequence
 
 from kvorum.client.api.sync import Client
@@ -9,6 +10,7 @@ from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
+from kvorum.core.errors import KvorumError
 from kvorum.core.keys import KnownKeys, named_block_key
 from kvorum.core.status.supply import Source
 
@@ -59,6 +61,12 @@ async def copy_to_home(
     """Have the home copy and lease a `copy_window`; see `RemoteHits.copy`. On the client's loop."""
     remote_hits = client.core.use().remote_hits
     return await remote_hits.copy(meta, blocks, limits.LEASE_S_DEFAULT, deadline)
+
+
+def release_at_home(client: Client, keys: Sequence[bytes]) -> None:
+    """Undo one lease at the home for each key, in the background. After a failure they expire."""
+    with contextlib.suppress(KvorumError):  # the client is closed
+        client.submit(client.core.operations.release_at_home(keys))
 
 
 async def delete(

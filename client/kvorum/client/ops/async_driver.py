@@ -454,6 +454,11 @@ class AsyncDriver:
                 raise error
         return {*failures.late, *failures.stalled, *(node for node, _ in failures.failed)}
 
+    async def release_at_home(self, keys: Sequence[bytes]) -> None:
+        """Undo one lease at the client's home for each key."""
+        if (meta := self.meta) is not None and meta.home is not None:
+            await self._lookups.release(meta, meta.home, keys)
+
     async def delete(
         self,
         tokens: Prompt,

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Final, NoReturn
 
@@ -23,7 +23,9 @@ from kvorum.client.transport.bulk.lookup import lookup, lookup_all
 from kvorum.client.transport.bulk.sessions import Transports
 from kvorum.client.transport.errors import parse_miss_reason
 from kvorum.client.transport.lookup_messages import LookupQuery, LookupResponse
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import Hit, NodeLease
+from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.keys import Chain
 from kvorum.core.lookups.block_states import STATE, with_cold_flags
@@ -123,8 +125,18 @@ class LookupRunner:
             await self.send_follow_ups()
 
     async def send_follow_ups(self) -> None:
-        """Send the queued requests now. They are hints, so a failed one is not repeated."""
-        requests = self._planner.take_follow_ups()
+        """Send the queued requests now."""
+        await self._send_hints(self._planner.take_follow_ups())
+
+    async def release(self, meta: ClusterMetadata, node: Member, keys: Sequence[bytes]) -> None:
+        """Undo one lease on a node for each key."""
+        for begin in range(0, len(keys), limits.LOOKUP_BLOCKS_MAX):
+            batch = tuple(keys[begin : begin + limits.LOOKUP_BLOCKS_MAX])
+            query = LookupQuery(meta, batch, 0, mode=LookupMode.RELEASE, quiet=True)
+            await self._send_hints([(node, query)])
+
+    async def _send_hints(self, requests: LookupRequests) -> None:
+        """A request that fails is not repeated."""
         if requests and self._bulk.enabled:
             requests.sort(key=lambda request: request[0].name)  # a node then wakes up once
             send = partial(lookup_all, self._bulk, requests, time.monotonic() + _SEND_S, QUIET_S)

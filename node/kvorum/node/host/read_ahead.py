@@ -260,7 +260,8 @@ class ReadAhead:
             return
         record, keys = hit.record, tuple(hit.keys[piece.start : piece.stop])
         slots = dict(zip(keys, hit.slots[piece.start : piece.stop], strict=True))
-        lease = Touch(record.id, record.fingerprint.digest(), keys, round(LEASE_S * 1000))
+        lease_ms = round(LEASE_S * 1000)
+        lease = Touch(record.id, record.fingerprint.digest(), keys, lease_ms, for_reader=True)
         try:
             await self._copy_and_adapt(record, slots)
             # A prompt's last blocks are evicted first, so the next piece could replace this one.

@@ -384,12 +384,16 @@ class DropOverwritten(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class Touch(Event["tuple[tuple[Miss | None, ...], int | None]"]):
-    """Count an access and lease blocks. Reply: each key's miss reason, and the lease expiry."""
+    """Count an access and lease blocks. Reply: each key's miss reason, and the lease expiry.
+
+    A lease that is taken `for_reader` also ends when the block's other leases are released.
+    """
 
     namespace: NamespaceId
     fingerprint_digest: bytes
     keys: tuple[bytes, ...]
     lease_ms: int
+    for_reader: bool = False
 
 
 @dataclass(frozen=True, slots=True)

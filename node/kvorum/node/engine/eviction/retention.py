@@ -86,10 +86,16 @@ class Leases:
         lessees[rows] = earlier + 1
         ends[rows] = np.maximum(ends[rows], until)
 
+    def uncount(self, rows: NDArray[np.int64]) -> None:
+        """Keep the last lease of `rows`, but expect no release of it."""
+        lessees = self._rows.all_lessees
+        counts = lessees[rows]
+        lessees[rows] = counts - ((counts > 0) & (counts < _LESSEES_MAX))
+
     def release(self, row: int) -> bool:
         """Undo one `extend`; return whether that ended the lease."""
         lessees = self._rows.lessees
-        if self.is_over(row) or lessees[row] == _LESSEES_MAX:  # the true count is unknown
+        if self.is_over(row) or lessees[row] in (0, _LESSEES_MAX):  # the maximum may be too low
             return False
         lessees[row] -= 1
         if lessees[row]:

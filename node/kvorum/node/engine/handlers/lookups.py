@@ -174,7 +174,10 @@ class LookupHandler:
                 misses.append(self._history.reason(namespace, key))
         self._use(found, is_end=True)
         self._reuse.refresh(event.keys)
-        return tuple(misses), self._lease(namespace, found, event.lease_ms)
+        until_ms = self._lease(namespace, found, event.lease_ms)
+        if event.for_reader and until_ms is not None:
+            self._defer(partial(self._retention.leases.uncount, np.array(found)))
+        return tuple(misses), until_ms
 
     def locate_parts(self, event: LocateParts) -> LocatedParts:
         """Return where the parts of present blocks are. Only NumPy loops over them."""

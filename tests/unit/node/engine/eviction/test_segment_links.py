@@ -19,6 +19,7 @@ from kvorum.node.engine.events.blocks import (
     Prune,
     Stat,
     Tick,
+    Touch,
     WriteSpan,
 )
 from kvorum.node.engine.events.cluster import SetMirroredSlots
@@ -164,6 +165,17 @@ def test_a_lease_ends_when_all_who_took_it_have_released_it(segments):
         node.lookup(LookupMode.RELEASE, segments=segments)
     assert isinstance(node.store("A", [0])[0], WriteSpan)
     check_invariants(node.engine)
+
+
+def test_a_lease_for_a_reader_lasts_until_that_reader_releases_its_own():
+    node, segments = Node(8), (0, 2)
+    node.announce_and_store(segments)
+    node.send(Touch(SPACE, DIGEST, keys_of(PROMPT, segments), 60_000, for_reader=True))
+    node.lookup(LookupMode.RELEASE, segments=segments)  # of a lease that was never taken
+    assert isinstance(node.store("A", [0])[0], ArenaFullError)
+    node.lookup(LookupMode.PEEK, segments=segments, lease_ms=60_000)
+    node.lookup(LookupMode.RELEASE, segments=segments)
+    assert isinstance(node.store("A", [0])[0], WriteSpan)
 
 
 def test_a_lease_with_too_many_holders_to_count_is_never_released():

@@ -392,6 +392,7 @@ class Planner(ABC, Generic[Found]):
     def _retire(self, state: RequestState[Found]) -> bool:
         """End a state's prefetch and count its tokens; return whether their origin is unknown."""
         self.load_policy.prefetcher.release(state.prefetch)
+        self.load_policy.prefetcher.end_load(state.prefetch)
         self.lookups.poll(state)
         self.token_report.count_unloaded(state)
         return self.token_report.count_unverified(state, would_save=self.save_policy.wants(state))

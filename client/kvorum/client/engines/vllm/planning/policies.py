@@ -99,6 +99,7 @@ class LoadPolicy:
         tokens = state.hit_tokens - state.local_tokens
         if arrived < wanted:
             state.load = LoadPhase.FAILED
+        self.prefetcher.end_load(state.prefetch)
         seconds += state.prefetch.waited_s
         self.break_even.observe_fetch(tokens, seconds * wanted / max(arrived, 1))
 

@@ -1,12 +1,15 @@
 """Copies the remote blocks of hits to the engine's host node while their requests queue.
 
 A request that took GPU pages first would hold them for as long as the network needs. So it gets
-none until its copy has ended, and vLLM admits the requests behind it meanwhile.
+none until its copy has nearly ended, and vLLM admits the requests behind it meanwhile.
 
 Copies start in the order of vLLM's queue, while those of requests without pages fit in the share of
 the arena that the host node has named. A request takes the share from those behind it, whose copies
 are repeated later. A `LoadQueue` limits the wait of a request that vLLM could admit: once computing
 has become faster, its copy is given up.
+
+The host node keeps the copied blocks under leases. Those are released after the load, or a burst of
+requests would fill the arena with blocks that it has already read.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from kvorum.client import Client
@@ -28,6 +32,7 @@ from kvorum.client.engines.shared.load_queue import LoadQueue
 from kvorum.client.lowlevel import access
 from kvorum.client.ops.remote_hits import copy_window
 from kvorum.client.types.results import LocatedBlock
+from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
@@ -35,8 +40,20 @@ _LOG: Final = logging.getLogger("vllm.kvorum")
 _RUNNING_MAX: Final = 2
 """The host node spreads one copy over many connections. The second hides the round trips."""
 _WINDOW_S: Final = 30.0
+_HEAD_START: Final = 0.75
+"""The share of a copy after which its load starts. PCIe is several times faster than a network, so
+both then end at about the same time."""
 DELAYED_REQUESTS_MAX: Final = 4
 """Counting all requests of a busy engine would leave a wait almost unlimited."""
+
+
+@dataclass(slots=True)
+class _Leases:
+    """How often a request has leased each block. Like the home, it counts anew after a lapse."""
+
+    client: Client
+    counts: Counter[bytes] = field(default_factory=Counter)
+    until_s: float = 0.0
 
 
 @dataclass(slots=True, eq=False)
@@ -48,7 +65,9 @@ class Prefetch:
         blocks: those of its hit that were on other nodes, as the lookup has found them.
         held: the leading ones that count towards the share, once the copy has started.
         copied: the keys of those that the home has confirmed.
+        leases: those that its copy and later lookups have taken on the copied blocks.
         has_ended: whether no further block will be copied.
+        is_loaded: whether its request has read the blocks, or never will.
         is_given_up: whether its request has stopped waiting for it.
         awaited_s: when its request first waited for it; 0 until then.
         waited_s: for how long it has waited.
@@ -58,11 +77,18 @@ class Prefetch:
     blocks: Sequence[LocatedBlock] = ()
     held: Sequence[LocatedBlock] = ()
     copied: set[bytes] = field(default_factory=set)
+    leases: _Leases | None = None
     running: Future[None] | None = None
     has_ended: bool = False
+    is_loaded: bool = False
     is_given_up: bool = False
     awaited_s: float = 0.0
     waited_s: float = 0.0
+
+    @property
+    def has_head_start(self) -> bool:
+        """Whether so much is copied that its load can run beside the rest."""
+        return len(self.copied) >= _HEAD_START * len(self.blocks)
 
     def missing(self, first_index: int) -> list[LocatedBlock]:
         """Return the blocks from an index of the prompt on that have not been copied."""
@@ -87,12 +113,12 @@ class Prefetcher:
 
     Args:
         waits: for the requests that vLLM could admit.
-        on_end: called in any thread when a copy has ended.
+        on_progress: called in any thread when a copy has advanced or ended.
     """
 
-    def __init__(self, waits: LoadQueue, on_end: Callable[[], None]) -> None:
+    def __init__(self, waits: LoadQueue, on_progress: Callable[[], None]) -> None:
         self.waits = waits
-        self._on_end = on_end
+        self._on_progress = on_progress
         self._engine = secrets.randbits(63) + 1
         self._lock = threading.RLock()  # a future may run its callback at once
         self._numbers = itertools.count()
@@ -108,12 +134,20 @@ class Prefetcher:
         access.request_prefetch_share(client, self._engine)
 
     def start(self, prefetch: Prefetch, client: Client, blocks: Sequence[LocatedBlock]) -> None:
-        """Queue the copy of those of a hit's blocks that are on other nodes, at most once."""
+        """Queue the copy of those of a hit's blocks that are on other nodes, at most once.
+
+        It follows each lookup of a request, which has leased the blocks that are already copied.
+        """
         meta = access.metadata(client)
         if meta is None or not access.prefetch_share_bytes(client):
             return
         remote = [block for block in blocks if meta.is_remote(block.nodes)]
         with self._lock:
+            if prefetch.copied:
+                at_home = {block.key for block in blocks if not meta.is_remote(block.nodes)}
+                self._add_leases(
+                    prefetch, client, [x.key for x in prefetch.blocks if x.key in at_home]
+                )
             if remote and not (prefetch.blocks or prefetch.has_ended):
                 prefetch.blocks = remote
                 self._queue(prefetch, client)
@@ -126,7 +160,7 @@ class Prefetcher:
 
         The wait delays only that request, but computing would delay all of the engine's `requests`.
         """
-        if prefetch.has_ended:
+        if prefetch.has_ended or prefetch.has_head_start:
             return False
         if prefetch not in self._awaited:
             tokens *= min(max(requests, 1), DELAYED_REQUESTS_MAX)
@@ -146,7 +180,7 @@ class Prefetcher:
 
     def step(self, now_s: float, tokens: int) -> bool:
         """Begin a step that computes `tokens`; return whether that has given up a copy."""
-        for prefetch in [one for one in self._awaited if one.has_ended]:
+        for prefetch in [one for one in self._awaited if one.has_ended or one.has_head_start]:
             self._end_wait(prefetch)
         late = self.waits.step(now_s, tokens)
         for prefetch in self._awaited.intersection(late):
@@ -154,14 +188,40 @@ class Prefetcher:
         return bool(late)
 
     def release(self, prefetch: Prefetch) -> None:
-        """End a copy and free its share, because its request has pages or needs none."""
+        """Free a copy's share, because its request has pages or needs none.
+
+        A copy with a head start continues until `end_load`, because the load needs the same blocks.
+        """
         with self._lock:
             prefetch.has_ended = True
             self._free_share(prefetch)
-            if prefetch.running is not None:
+            if prefetch.running is not None and not prefetch.has_head_start:
                 prefetch.running.cancel()
             self._start_next()
         self._end_wait(prefetch)
+
+    def end_load(self, prefetch: Prefetch) -> None:
+        """Let the home evict the copied blocks, because their request will not read them again."""
+        with self._lock:
+            prefetch.is_loaded = True
+            if prefetch.running is not None and prefetch.has_ended:
+                prefetch.running.cancel()
+            self._release_leases(prefetch)
+
+    def _add_leases(self, prefetch: Prefetch, client: Client, keys: Sequence[bytes]) -> None:
+        now_s = time.monotonic()
+        with self._lock:
+            if prefetch.leases is None or prefetch.leases.until_s < now_s:
+                prefetch.leases = _Leases(client)
+            prefetch.leases.counts.update(keys)
+            prefetch.leases.until_s = now_s + limits.LEASE_S_DEFAULT
+            if prefetch.is_loaded:  # a repeated lookup has ended after the load
+                self._release_leases(prefetch)
+
+    def _release_leases(self, prefetch: Prefetch) -> None:
+        leases, prefetch.leases = prefetch.leases, None
+        if leases is not None and time.monotonic() < leases.until_s:
+            access.release_at_home(leases.client, list(leases.counts.elements()))
 
     def _queue(self, prefetch: Prefetch, client: Client) -> None:
         heapq.heappush(self._queued, (prefetch.order, next(self._numbers), prefetch, client))
@@ -186,6 +246,7 @@ class Prefetcher:
         last = max(behind, key=lambda one: one.order)
         self._queue(last, self._holders[last])
         self._free_share(last)
+        self._release_leases(last)
         last.copied = set()
         last.has_ended = False
         return True
@@ -227,8 +288,9 @@ class Prefetcher:
         return blocks
 
     def _run(self, prefetch: Prefetch, client: Client, blocks: Sequence[LocatedBlock]) -> None:
+        on_copied = partial(self._on_copied, prefetch, client)
         try:
-            prefetch.running = client.submit(_copy(client, blocks, prefetch.copied))
+            prefetch.running = client.submit(_copy(client, blocks, on_copied))
         except KvorumError:  # the client is closed
             prefetch.has_ended = True
             return
@@ -239,6 +301,12 @@ class Prefetcher:
         self._running += 1
         prefetch.running.add_done_callback(lambda done: self._on_done(prefetch, done))
 
+    def _on_copied(self, prefetch: Prefetch, client: Client, keys: Sequence[bytes]) -> None:
+        with self._lock:
+            prefetch.copied.update(keys)
+            self._add_leases(prefetch, client, keys)
+        self._on_progress()
+
     def _on_done(self, prefetch: Prefetch, done: Future[None]) -> None:
         if not done.cancelled() and (error := done.exception()):
             _LOG.error("Kvorum prefetch failed", exc_info=error)
@@ -247,10 +315,12 @@ class Prefetcher:
             prefetch.has_ended = True
             self._running -= 1
             self._start_next()
-        self._on_end()
+        self._on_progress()
 
 
-async def _copy(client: Client, blocks: Sequence[LocatedBlock], copied: set[bytes]) -> None:
+async def _copy(
+    client: Client, blocks: Sequence[LocatedBlock], on_copied: Callable[[Sequence[bytes]], None]
+) -> None:
     """Copy blocks in order, until one is missing. The load reports why."""
     while blocks and (meta := access.metadata(client)):
         window = blocks[: copy_window(blocks)]
@@ -260,7 +330,7 @@ async def _copy(client: Client, blocks: Sequence[LocatedBlock], copied: set[byte
         except KvorumError:
             return
         arrived = [block.key for block, miss in zip(window, misses, strict=False) if not miss]
-        copied.update(arrived)
+        on_copied(arrived)
         if len(arrived) < len(window):
             return
         blocks = blocks[len(window) :]

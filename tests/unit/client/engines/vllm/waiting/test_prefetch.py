@@ -7,6 +7,7 @@ import pytest
 
 from kvorum.client.engines.shared.load_queue import LoadQueue
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch, Prefetcher
+from kvorum.client.lowlevel import access
 from kvorum.client.types.results import LocatedBlock
 
 BLOCK_BYTES = 1 << 30
@@ -36,6 +37,9 @@ class Engine:
         prefetch = Prefetch(order)
         self.prefetcher.start(prefetch, self._client, blocks_of(names, node))
         return prefetch
+
+    def look_up_again(self, prefetch, names):
+        self.prefetcher.start(prefetch, self._client, blocks_of(names, "home"))
 
     def _submit(self, copy):
         copy.close()
@@ -79,6 +83,21 @@ def test_an_urgent_request_takes_the_share_of_the_last_requests_in_the_queue():
     assert len(second.missing(0)) == 2
     engine.prefetcher.release(urgent)
     assert held(second) == "cd"
+
+
+def test_each_lease_on_copied_blocks_is_released_once_after_the_load(monkeypatch):
+    released = []
+    monkeypatch.setattr(access, "release_at_home", lambda _, keys: released.append(b"".join(keys)))
+    engine = Engine(share_blocks=4)
+    prefetch = engine.add("bc")
+    engine.prefetcher._on_copied(prefetch, engine._client, [b"b", b"c"])
+    engine.look_up_again(prefetch, "ab")
+    engine.prefetcher.release(prefetch)
+    assert not released  # its request has pages, but has yet to read the blocks
+    for _ in range(2):
+        engine.prefetcher.end_load(prefetch)
+    engine.look_up_again(prefetch, "abc")
+    assert released == [b"bbc", b"bc"]
 
 
 def test_a_running_copy_keeps_its_share_until_it_ends():
