@@ -61,9 +61,10 @@ async def test_lossless_blocks_are_written_compressed_and_restored(tmp_path, is_
             (copy := tmp_path / "copy").mkdir()
             for file in filter(lambda path: path.is_file(), tmp_path.iterdir()):
                 (copy / file.name).write_bytes(file.read_bytes())
-    async with running(tmp_path / "copy" if is_killed else tmp_path, memory=MIB) as (node, _):
-        assert node.driver.engine.saved_disk_bytes == saved_bytes
-        await assert_intact(node, range(20))
+    for _ in range(2):  # the second start reads the index that the first has added
+        async with running(tmp_path / "copy" if is_killed else tmp_path, memory=MIB) as (node, _):
+            assert node.driver.engine.saved_disk_bytes == saved_bytes
+            await assert_intact(node, range(20))
 
 
 async def test_other_policies_write_only_records_that_earlier_releases_read(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from unittest import mock
 
 import pytest
 
@@ -24,6 +25,7 @@ from kvorum.node.engine.events.load import LimitWriters
 from kvorum.node.engine.events.tiers import BeginPromote, Cold, Purpose
 from kvorum.node.engine.eviction.evictor import NEW_MS
 from kvorum.node.engine.tiers.read_buffers import UNREAD_MS
+from kvorum.node.tiers.cold import promotion
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.engine.invariants import check_invariants
 from tests.unit.node.fake_node import MIB, OPAQUE, SPACE
@@ -118,6 +120,36 @@ async def test_corrupt_buffer_is_read_from_disk_again(tiered):
     assert await tiered.get(0) == payload(0, SIZE)
 
 
+async def test_blocks_that_were_written_together_take_one_read(tiered):
+    with mock.patch.object(os, "preadv", wraps=os.preadv) as read:
+        await tiered.tiers.promote(SPACE, [key(number) for number in range(8)])
+    assert read.call_count == 1
+    for number in range(8):
+        assert tiered.ask(number) == payload(number, SIZE)
+
+
+async def test_corrupt_record_costs_only_its_own_block_of_a_run(tiered, tmp_path):
+    for path in tmp_path.glob("*.seg"):
+        if (offset := path.read_bytes().find(payload(3, SIZE))) >= 0:
+            with path.open("r+b") as file:
+                file.seek(offset + SIZE // 2)
+                file.write(b"damage")
+    await tiered.tiers.promote(SPACE, [key(number) for number in range(8)])
+    assert not tiered.is_present(3)
+    for number in {*range(8)} - {3}:
+        assert tiered.ask(number) == payload(number, SIZE)
+
+
+async def test_run_that_exceeds_the_free_memory_continues_in_buffers(tiered):
+    held = open_read(tiered, range(100 - ARENA_BLOCKS + 3, 100))
+    await tiered.tiers.promote(SPACE, [key(number) for number in range(8)])
+    assert tiered.count("promoted_blocks") == 3
+    assert tiered.count("buffered_blocks") == 5
+    for number in range(8):
+        assert tiered.ask(number) == payload(number, SIZE)
+    tiered.driver.apply(EndRead(held.grant_id))
+
+
 async def test_copy_for_a_peer_evicts_nothing(tiered):
     evicted = tiered.count("chilled_blocks")
     for number in range(50):
@@ -198,6 +230,7 @@ async def test_unread_blocks_become_evictable(tiered):
 @pytest.mark.slow
 @pytest.mark.smoke
 async def test_read_ahead_has_several_reads_in_flight(tmp_path, monkeypatch):
+    monkeypatch.setattr(promotion, "_RUN_BLOCKS_MAX", 8)
     tiered = await open_tiered(tmp_path, memory=32 * MIB, cold_bytes_max=256 * MIB)
     await tiered.fill(range(420))
     real, together, threads = os.preadv, threading.Barrier(4), set()
