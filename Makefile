@@ -236,6 +236,12 @@ $(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN
 
 $(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
 
+# A directory for PYTHONPATH, so that one benchmark can run it beside LMCache.
+$(VENV)/engines/mooncake.stamp: tests/engines/requirements/mooncake.txt $(VENV)/engines/vllm.stamp
+	@$(VENV)/engines/vllm/bin/python $(INSTALL) --quiet --no-deps --upgrade --target $(VENV)/engines/mooncake --requirement $<
+	@chmod +x $(VENV)/engines/mooncake/mooncake/mooncake_*
+	@touch $@
+
 # The first and the last minor version of Python 3 that each engine runs on. LiteLLM crashes on 3.11.
 PYTHONS_vllm    := 11 14
 PYTHONS_lmcache := $(PYTHONS_vllm)

@@ -22,7 +22,7 @@ from typing import Final
 
 from bench.serving import models, traffic
 from bench.serving.forked import saved_model
-from bench.serving.paced import baseline, measurement, workloads
+from bench.serving.paced import baseline, lone_hit, measurement, mooncake, workloads
 from bench.serving.paced.fleets import FLEETS
 from bench.serving.report import CPU_FIGURES, FIGURES, Row, describe, progress, summarize
 from bench.serving.systems import CACHE_GIB, SYSTEMS, Kvorum, KvorumWithDisk, System
@@ -38,16 +38,23 @@ _TITLES: Final = {
 }
 _WARM_UP_CONVERSATIONS: Final = 4
 _IS_READY: Final = "BENCH_SERVING_ENVIRONMENT"
+_IN_NETWORK_NAMESPACE: Final = (
+    *("unshare", "--map-root-user", "--net"),
+    *("sh", "-c", 'ip link set lo up && exec "$@"', "sh"),
+)
 
 
-def _enter_environment(engine: str) -> None:
-    """Replace this process by one in an engine's environment, unless that has happened."""
+def _enter_environment(systems: Sequence[str]) -> None:
+    """Replace this process by one in the systems' environment, unless that has happened."""
     if os.environ.get(_IS_READY):
         return
-    stamp = f".venv/engines/{engine}.stamp"
-    if not (ROOT / stamp).exists():
-        subprocess.run(["make", stamp], cwd=ROOT, stdout=sys.stderr, check=True)
+    engine = "lmcache" if "lmcache" in systems else "vllm"
+    for name in (engine, *{"mooncake"}.intersection(systems)):
+        stamp = f".venv/engines/{name}.stamp"
+        if not (ROOT / stamp).exists():
+            subprocess.run(["make", stamp], cwd=ROOT, stdout=sys.stderr, check=True)
     python = ROOT / ".venv" / "engines" / engine / "bin" / "python"
+    command = [str(python), "-m", "bench.serving", *sys.argv[1:]]
     variables = engine_environment() | {
         _IS_READY: "1",
         "TORCHDYNAMO_DISABLE": "1",  # compiling the sampler takes longer than a run
@@ -56,8 +63,11 @@ def _enter_environment(engine: str) -> None:
         "UCX_TLS": "tcp",  # between LMCache's servers, which would otherwise share memory
         "UCX_NET_DEVICES": "lo",
     }
+    if "mooncake" in systems:
+        variables["PYTHONPATH"] = str(mooncake.PACKAGES)
+        command = [*_IN_NETWORK_NAMESPACE, *command]
     os.chdir(ROOT)
-    os.execve(python, [python, "-m", "bench.serving", *sys.argv[1:]], variables)
+    os.execvpe(command[0], command, variables)
 
 
 def _unlimited_cached_tokens(directory: Path, count: int) -> int:
@@ -174,11 +184,23 @@ def _report_paced(flags: argparse.Namespace) -> str:
     return describe(title, rows, ("workload", "system"), measurement.COLUMNS)
 
 
+def _report_lone_hit(flags: argparse.Namespace) -> str:
+    rows = list(lone_hit.rows(flags.systems))
+    if flags.json:
+        return json.dumps({"gpu": "simulated", "rows": rows})
+    return describe("A lone hit of 128,000 tokens", rows, ("system", "source"), lone_hit.FIGURES)
+
+
 def _parse_flags() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.serving", description=__doc__)
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--models", nargs="+", choices=models.MODELS)
     mode.add_argument("--paced", action="store_true", help="simulate GPUs on three hosts")
+    mode.add_argument(
+        "--lone-hit",
+        action="store_true",
+        help="on those hosts, time a hit of 128,000 tokens from memory, a drive and another host",
+    )
     parser.add_argument(
         "--systems", nargs="+", help=f"{', '.join(SYSTEMS)}; with --paced: {', '.join(FLEETS)}"
     )
@@ -219,6 +241,8 @@ def _parse_flags() -> argparse.Namespace:
     if flags.baseline and (problem := baseline.problem(flags.baseline)):
         parser.error(f"--baseline: {problem}")
     known = FLEETS if flags.paced else SYSTEMS
+    if flags.lone_hit:
+        known = lone_hit.SYSTEMS
     flags.systems = [*dict.fromkeys(flags.systems or known)]
     if unknown := [name for name in flags.systems if name not in known]:
         parser.error(f"unknown system {unknown[0]!r}, expected one of {', '.join(known)}")
@@ -228,12 +252,15 @@ def _parse_flags() -> argparse.Namespace:
 def main() -> None:
     """Run the benchmark, and print its tables."""
     flags = _parse_flags()
-    _enter_environment("lmcache" if "lmcache" in flags.systems else "vllm")
+    _enter_environment(flags.systems)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    report = _report_paced if flags.paced else _report_computed
+    if flags.lone_hit:
+        report = _report_lone_hit
     # The forked processes inherit stdout, and vLLM logs there.
     with os.fdopen(os.dup(1), "w") as output:
         os.dup2(2, 1)
-        print(_report_paced(flags) if flags.paced else _report_computed(flags), file=output)
+        print(report(flags), file=output)
 
 
 if __name__ == "__main__":

@@ -19,9 +19,9 @@ import psutil
 from bench.serving import models
 from bench.serving.forked import ForkedLmcache, ForkedScript, ForkedVllm
 from bench.serving.paced import gpu
+from bench.serving.paced.mooncake import MooncakeStore
 from bench.serving.paced.workloads import (
     ENGINE_HOSTS,
-    GPU_CACHE_BYTES,
     HOST_DISK_BYTES,
     HOST_MEMORY_BYTES,
     HOSTS,
@@ -31,6 +31,7 @@ from bench.serving.systems import offload_config, process_trees, start_all, tree
 from bench.serving.traffic import Router
 from kvorum.client import AsyncAdmin
 from kvorum.client.cluster.status import member_statuses
+from kvorum.core.status.supply import add_supply
 from kvorum.placement.topology import Member
 from kvorum.tools.bench.certificates import Certificates
 from kvorum.tools.engine.server import kvorum_config
@@ -57,7 +58,7 @@ class Fleet:
 
     def __init__(self, model: Path, scale: Scale) -> None:
         self._arguments = [
-            *models.arguments(model, GPU_CACHE_BYTES, "bfloat16"),
+            *models.arguments(model, scale.gpu_cache_bytes, "bfloat16"),
             f"--block-size={gpu.PAGE_TOKENS}",
             "--shutdown-timeout=20",
         ]
@@ -239,6 +240,20 @@ class Lmcache(Fleet):
         return self._servers[host].transfer_config()
 
 
+class Mooncake(Fleet):
+    """Mooncake Store, through vLLM's own connector."""
+
+    def _start_cache(self) -> list[int]:
+        self._store = MooncakeStore(self._stack, self._directory)
+        return self._store.pids
+
+    def _transfer_config(self, _host: int) -> object:
+        return self._store.transfer_config()
+
+    def _variables(self, host: int) -> Mapping[str, str]:
+        return self._store.engine_variables(host)
+
+
 class _KvorumFleet(Fleet):
     """A cluster with mutual TLS."""
 
@@ -312,6 +327,10 @@ class KvorumHosts(_KvorumFleet):
                 return f"{name} sent blocks to other hosts, but none through its bulk port"
         return ""
 
+    def supplied_tokens(self) -> Counter[str]:
+        """Return the tokens that the engines have loaded so far, by `Source.counter`."""
+        return Counter(add_supply(self._counters(self._cluster.hosts).values()))
+
     def _start_cache(self) -> list[int]:
         self._start_cluster({}, hosts=HOSTS)
         self._loops_s: dict[int, float] = {}  # by process; a killed one keeps its last reading
@@ -333,7 +352,8 @@ class KvorumTier(KvorumHosts):
     """The same on the connector's tier route, whose host caches come on top of the arenas."""
 
     def _transfer_config(self, host: int) -> object:
-        return super()._transfer_config(host, route="tier", cpu_bytes_to_use=GPU_CACHE_BYTES)
+        host_cache_bytes = self._scale.gpu_cache_bytes
+        return super()._transfer_config(host, route="tier", cpu_bytes_to_use=host_cache_bytes)
 
 
 FLEETS: Final[Mapping[str, type[Fleet]]] = {
@@ -342,6 +362,7 @@ FLEETS: Final[Mapping[str, type[Fleet]]] = {
     "offload_fs": OffloadWithDisk,
     "offload_shared": OffloadWithSharedDisk,
     "lmcache": Lmcache,
+    "mooncake": Mooncake,
     "kvorum": Kvorum,
     "kvorum_tier": KvorumTier,
     "kvorum_hosts": KvorumHosts,

@@ -117,6 +117,16 @@ class PacedChecks:
         return sum(self._unpaid_s.popleft() for _ in range(len(self._unpaid_s)))
 
 
+class _Event:
+    """A CUDA event for Mooncake's connector. A step has written its pages before it returns."""
+
+    def record(self) -> None:
+        pass
+
+    def synchronize(self) -> None:
+        pass
+
+
 def install(counts_path: Path, tokens_per_s: float, step_tokens: int) -> None:
     """Replace vLLM's model runner in this process and in those that it forks."""
     import torch  # noqa: PLC0415  # only the forked processes have it loaded
@@ -127,6 +137,7 @@ def install(counts_path: Path, tokens_per_s: float, step_tokens: int) -> None:
 
     checks = PacedChecks(tokens_per_s)
     finite.FiniteCheck.launch = checks.launch
+    torch.cuda.Event = _Event
     _custom_ops._supports_onednn = False  # noqa: SLF001  # packing unused weights delays the start
     counts = map_counts(counts_path)
 

@@ -14,7 +14,6 @@ HOSTS: Final = 3
 ENGINE_HOSTS: Final = (0, 0, 1, 2)
 """The host of each engine."""
 LOST_HOST: Final = 2
-GPU_CACHE_BYTES: Final = 256 << 20
 HOST_MEMORY_BYTES: Final = 768 << 20
 HOST_DISK_BYTES: Final = 8 << 30
 
@@ -32,6 +31,7 @@ class Scale(NamedTuple):
         conversations: their number in `agents` and `random`.
         tokens_per_s: of each engine.
         step_tokens: a step's fixed cost, as the time of this many tokens.
+        gpu_cache_bytes: of each engine.
     """
 
     model: Mapping[str, Any]
@@ -40,6 +40,7 @@ class Scale(NamedTuple):
     turns: int
     tokens_per_s: int
     step_tokens: int
+    gpu_cache_bytes: int = 256 << 20
 
     @property
     def token_bytes(self) -> int:
