@@ -87,7 +87,7 @@ def _patch_machine_size() -> None:
 
 def _patch_drives() -> None:
     # A client does not import the node.
-    from kvorum.node.tiers.cold.segments import io  # noqa: PLC0415
+    from kvorum.node.tiers.cold.segments import io, reader  # noqa: PLC0415
 
     drives, copy = _Drives(io.GRANULE_BYTES), io.copy
 
@@ -95,7 +95,8 @@ def _patch_drives() -> None:
         if not (_is_in_arena(target) or _is_in_arena(source)):
             copy(target, source)
 
-    _replace(f"{io.__name__}.copy", copy_metadata)
+    for module in (io, reader):
+        _replace(f"{module.__name__}.copy", copy_metadata)
     _replace(f"{io.__name__}.write_all", drives.write)
     _replace(f"{io.__name__}.read_all", drives.read)
     _replace(f"{io.__name__}.SegmentDirectory.sync", lambda *_: None)

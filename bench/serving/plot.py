@@ -1,6 +1,6 @@
 """Plots the request rates of the benchmark with simulated GPUs, for the README.
 
-python -m bench.serving --paced --rounds 3 --json > serving.json
+python -m bench.serving --paced --long --workloads agents random --json > serving.json
 python -m bench.serving.plot docs/images/serving.png < serving.json
 """
 
@@ -21,6 +21,7 @@ _SYSTEMS: Final = {
     "offload_fs": ("vLLM offload to memory and disk", "0.7"),
     "offload_shared": ("vLLM offload to a shared directory", "0.7"),
     "lmcache": ("LMCache with disk and peers", "0.7"),
+    "mooncake": ("Mooncake Store over TCP", "0.7"),
     "kvorum_hosts": ("Kvorum, host nodes", "C0"),
     "kvorum_tier": ("Kvorum, host nodes, tier route", "#8fbbd9"),
     "kvorum": ("Kvorum, members over TLS", "#8fbbd9"),
@@ -42,11 +43,12 @@ def main(path: Path) -> None:
         if row["requests_per_s"]:
             rates[row["workload"], row["system"]].append(row["requests_per_s"])
     highest = max(map(max, rates.values()))
-    measured = {system for _, system in rates}
+    measured = {name for pair in rates for name in pair}
+    workloads = {workload: title for workload, title in _WORKLOADS.items() if workload in measured}
     systems = {system: style for system, style in _SYSTEMS.items() if system in measured}
     with open_figure(path, (10.5, 1.3 + 0.3 * len(systems))) as figure:
-        panels = figure.subplots(1, len(_WORKLOADS), sharex=True, sharey=True)
-        for axes, (workload, title) in zip(panels, _WORKLOADS.items(), strict=True):
+        (panels,) = figure.subplots(1, len(workloads), sharex=True, sharey=True, squeeze=False)
+        for axes, (workload, title) in zip(panels, workloads.items(), strict=True):
             for system, (label, color) in systems.items():
                 values = rates.get((workload, system), [0.0])
                 median = statistics.median(values)

@@ -155,6 +155,16 @@ def test_heads_and_arena_ranges_are_sent_in_order(make_rig, copies):
         rig.channel.send(b"head", [(len(DATA), 1)])
 
 
+def test_queued_frames_are_sent_in_order_with_the_next_one(make_rig):
+    rig = make_rig()
+    expected = b"a" + DATA[:MIB] + b"b" + DATA[7:9] + b"c"
+    assert rig.channel.queue(b"a", [(0, MIB)]) == 1 + MIB
+    rig.channel.queue(b"b", [(7, 2)])
+    assert rig.channel.send(b"c") == len(expected)
+    rig.run_until(lambda: len(rig.received) == len(expected))
+    assert rig.received == expected
+
+
 def test_requests_arrive_during_a_stalled_send_until_too_many_responses_wait(make_rig):
     rig = make_rig()
     rig.channel.send(b"head", [(0, len(DATA))])

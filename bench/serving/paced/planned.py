@@ -42,7 +42,7 @@ def hit_ratio(
         "requests-per-s": _ENGINES,
         "engines": _ENGINES,
         "gpus": 1,
-        "engine-cache": _ENGINES * workloads.GPU_CACHE_BYTES,
+        "engine-cache": _ENGINES * scale.gpu_cache_bytes,
         "running-requests": models.RUNNING_REQUESTS,
         "sticky": round(_STICKY[workload], 6),
         "same-zone": 1,
