@@ -202,7 +202,10 @@ def _parse_flags() -> argparse.Namespace:
         help="on those hosts, time a hit of 128,000 tokens from memory, a drive and another host",
     )
     parser.add_argument(
-        "--systems", nargs="+", help=f"{', '.join(SYSTEMS)}; with --paced: {', '.join(FLEETS)}"
+        "--systems",
+        nargs="+",
+        help=f"{', '.join(SYSTEMS)}; with --paced: {', '.join(FLEETS)}; "
+        f"with --lone-hit: {', '.join(lone_hit.SYSTEMS)}",
     )
     parser.add_argument("--workloads", nargs="+", choices=workloads.WORKLOADS, help="with --paced")
     parser.add_argument(

@@ -17,7 +17,13 @@ FIGURES: Final = (
     *("delivered", "requests_per_s", "ttft_p50_s", "ttft_p99_s", "itl_p99_s", "failed"),
     *CPU_FIGURES,
 )
-_NOT_MEDIANS: Final = {"delivered": min, "failed": sum, "wrong": sum, "checked_pages": sum}
+_NOT_MEDIANS: Final = {
+    "delivered": min,
+    "share_from_source": min,
+    "failed": sum,
+    "wrong": sum,
+    "checked_pages": sum,
+}
 _STARTED_S: Final = time.monotonic()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -46,17 +45,14 @@ def rows(systems: Sequence[str]) -> Iterator[Row]:
             with fleet.running():
                 samples = _measure(fleet)
                 wrong = fleet.gpu_counts().wrong_pages
-            for source, pairs in samples.items():
-                times_s, shares = zip(*pairs, strict=True)
-                figures = round(statistics.median(times_s), 3), round(min(shares), 3), wrong
-                yield {"system": system, "source": source} | dict(
-                    zip(FIGURES, figures, strict=True)
-                )
+            for source, measured in samples.items():
+                row: Row = {"system": system, "source": source}
+                yield row | report.summarize(measured, FIGURES[:2]) | {"wrong": wrong}
 
 
-def _measure(fleet: KvorumHosts) -> dict[str, list[tuple[float, float]]]:
+def _measure(fleet: KvorumHosts) -> dict[str, list[Row]]:
     """Return for each source the times, and the shares of the prompt that it has supplied."""
-    samples = defaultdict[str, list[tuple[float, float]]](list)
+    samples = defaultdict[str, list[Row]](list)
     shape = _TIMED + _LATER, _TOKENS + 1
     prompts = np.random.default_rng(0).integers(8, models.VOCABULARY, shape).tolist()
 
@@ -68,12 +64,13 @@ def _measure(fleet: KvorumHosts) -> dict[str, list[tuple[float, float]]]:
         ttft_s = send(engine, prompt)
         time.sleep(_SETTLE_S)
         supplied = fleet.supplied_tokens() - before
-        samples[source].append((ttft_s, supplied[source.counter] / _TOKENS))
+        share = supplied[source.counter] / _TOKENS
+        samples[source].append({"ttft_s": ttft_s, "share_from_source": share})
 
     for prompt in prompts[:_TIMED]:
         send(_WRITER, prompt)
         time.sleep(_SETTLE_S)
-        samples["gpu"].append((send(_WRITER, prompt), 1.0))
+        samples["gpu"].append({"ttft_s": send(_WRITER, prompt), "share_from_source": None})
         time_hit(_SAME_HOST, prompt, Source.MEMORY)
         time_hit(_OTHER_HOST, prompt, Source.REMOTE)
     with ThreadPoolExecutor(_LATER) as threads:
