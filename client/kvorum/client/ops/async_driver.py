@@ -312,6 +312,8 @@ class AsyncDriver:
         copies = HomeCopies(self.remote_hits, meta, call)
         while outcome.reason is not None and await copies.copy_next(outcome):
             outcome = await self._fetch_from(meta, call, outcome)
+            if time.monotonic() < call.deadline:
+                await self.release_at_home(copies.leased)  # the next copies may need the room
         if outcome.reason is not None and copies.is_late:
             outcome.reason = MissReason.TIMEOUT
         return outcome

@@ -243,10 +243,12 @@ class HomeCopies:
 
     Attributes:
         is_late: whether the last copy ran out of time.
+        leased: the keys of the blocks that the last copy has leased.
     """
 
     def __init__(self, remote: RemoteHits, meta: ClusterMetadata, call: FetchCall) -> None:
         self.is_late = False
+        self.leased: list[bytes] = []
         self._remote = remote
         self._meta = meta
         self._call = call
@@ -275,4 +277,5 @@ class HomeCopies:
             return False
         if misses:
             self.is_late = common_pb2.MISS_REASON_TIMEOUT in misses
-        return not all(misses)
+        self.leased = [block.key for block, miss in zip(blocks, misses, strict=False) if not miss]
+        return bool(self.leased)

@@ -143,7 +143,7 @@ class Prefetcher:
             return
         remote = [block for block in blocks if meta.is_remote(block.nodes)]
         with self._lock:
-            if prefetch.copied:
+            if prefetch.blocks:
                 at_home = {block.key for block in blocks if not meta.is_remote(block.nodes)}
                 self._add_leases(
                     prefetch, client, [x.key for x in prefetch.blocks if x.key in at_home]
@@ -190,12 +190,13 @@ class Prefetcher:
     def release(self, prefetch: Prefetch) -> None:
         """Free a copy's share, because its request has pages or needs none.
 
-        A copy with a head start continues until `end_load`, because the load needs the same blocks.
+        A copy with a head start continues, because the load needs the same blocks. After the load
+        it ends with its window: the leases of a cancelled one would be unknown.
         """
         with self._lock:
             prefetch.has_ended = True
             self._free_share(prefetch)
-            if prefetch.running is not None and not prefetch.has_head_start:
+            if prefetch.running is not None and not (prefetch.has_head_start or prefetch.is_loaded):
                 prefetch.running.cancel()
             self._start_next()
         self._end_wait(prefetch)
@@ -204,11 +205,12 @@ class Prefetcher:
         """Let the home evict the copied blocks, because their request will not read them again."""
         with self._lock:
             prefetch.is_loaded = True
-            if prefetch.running is not None and prefetch.has_ended:
-                prefetch.running.cancel()
             self._release_leases(prefetch)
+        self.release(prefetch)
 
     def _add_leases(self, prefetch: Prefetch, client: Client, keys: Sequence[bytes]) -> None:
+        if not keys:
+            return
         now_s = time.monotonic()
         with self._lock:
             if prefetch.leases is None or prefetch.leases.until_s < now_s:
@@ -290,7 +292,7 @@ class Prefetcher:
     def _run(self, prefetch: Prefetch, client: Client, blocks: Sequence[LocatedBlock]) -> None:
         on_copied = partial(self._on_copied, prefetch, client)
         try:
-            prefetch.running = client.submit(_copy(client, blocks, on_copied))
+            prefetch.running = client.submit(_copy(client, prefetch, blocks, on_copied))
         except KvorumError:  # the client is closed
             prefetch.has_ended = True
             return
@@ -319,10 +321,13 @@ class Prefetcher:
 
 
 async def _copy(
-    client: Client, blocks: Sequence[LocatedBlock], on_copied: Callable[[Sequence[bytes]], None]
+    client: Client,
+    prefetch: Prefetch,
+    blocks: Sequence[LocatedBlock],
+    on_copied: Callable[[Sequence[bytes]], None],
 ) -> None:
     """Copy blocks in order, until one is missing. The load reports why."""
-    while blocks and (meta := access.metadata(client)):
+    while blocks and not prefetch.is_loaded and (meta := access.metadata(client)):
         window = blocks[: copy_window(blocks)]
         deadline = time.monotonic() + _WINDOW_S
         try:
