@@ -233,12 +233,14 @@ async def test_read_ahead_has_several_reads_in_flight(tmp_path, monkeypatch):
     monkeypatch.setattr(promotion, "_RUN_BLOCKS_MAX", 8)
     tiered = await open_tiered(tmp_path, memory=32 * MIB, cold_bytes_max=256 * MIB)
     await tiered.fill(range(420))
-    real, together, threads = os.preadv, threading.Barrier(4), set()
+    real, readers, overlapping = os.preadv, set(), threading.Event()
 
     def wait_for_the_others(fd, views, offset):
-        if threading.get_ident() not in threads:
-            threads.add(threading.get_ident())
-            together.wait(20)
+        # Not a barrier, at which the reads after the first four would wait for four more.
+        readers.add(threading.get_ident())
+        if len(readers) >= 4:
+            overlapping.set()
+        assert overlapping.wait(20)
         return real(fd, views, offset)
 
     monkeypatch.setattr(os, "preadv", wait_for_the_others)
