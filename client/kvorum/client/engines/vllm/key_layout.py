@@ -34,7 +34,7 @@ class Rows(Protocol):
         """Tokens after a row that its KV depends on."""
 
     @property
-    def windows(self) -> Mapping[int, int]:
+    def windows(self) -> Mapping[int, int | None]:
         """By sparse group, the rows that a hit needs."""
 
 
@@ -64,7 +64,8 @@ def describe_keys(rows: Rows | None, variant: str) -> str:
     """Return an engine's `KeyLayout` as JSON; "" if that exceeds `LAYOUT_CHARS_MAX`."""
     layout = None
     if rows is not None:
-        layout = RowLayout({**rows.groups}, [*rows.part_bytes], rows.lookahead, {**rows.windows})
+        windows = {index: count for index, count in rows.windows.items() if count is not None}
+        layout = RowLayout({**rows.groups}, [*rows.part_bytes], rows.lookahead, windows)
     text = msgspec.json.encode(KeyLayout(1, variant, layout)).decode()
     return text if len(text) <= LAYOUT_CHARS_MAX else ""
 
