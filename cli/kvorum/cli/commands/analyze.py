@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import asdict
 from decimal import Decimal
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -39,7 +41,7 @@ _KINDS: Final = {
 
 
 @click.command("analyze")
-@click.argument("log", type=click.Path(allow_dash=True, dir_okay=False), default="-")
+@click.argument("log", type=click.Path(allow_dash=True), default="-")
 @click.option(
     "--tokenizer",
     metavar="NAME",
@@ -82,12 +84,13 @@ def command(  # noqa: PLR0913  # one per flag
 ) -> None:
     """Report the prefix reuse in a log of requests, and what breaks it.
 
-    LOG has OpenAI-style requests, LiteLLM's spend logs or block hashes in Mooncake's format. It is
-    JSON Lines, a JSON array or CSV, and may be gzipped; the default is standard input. Bad lines
-    are reported and skipped. No cluster is needed.
+    LOG has OpenAI-style requests, LiteLLM's spend logs, or a trace of Mooncake, Dynamo or aiperf.
+    It is JSON Lines, JSON or CSV, which may be gzipped, or a directory of such files; the default
+    is standard input. Bad lines are reported and skipped. No cluster is needed.
     """
     prices = PriceList(parse_price(list_price, "--list-price"))
-    with open_log(log) as file:
+    is_directory = log not in ("", "-") and Path(log).is_dir()
+    with nullcontext(Path(log)) if is_directory else open_log(log) as file:
         report = analyze(file, block_tokens=block_tokens, prices=prices, tokenizer=tokenizer)
     value = {
         "requests": report.requests,

@@ -72,3 +72,9 @@ def test_a_trace_has_no_column_and_no_causes_for_reordering(tmp_path, capsys):
     assert run(["analyze", str(path), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert (found["estimated"], found["hashed_requests"]) == (False, 3)
+
+
+def test_a_directory_gives_the_report_of_its_files(log, capsys):
+    assert run(["analyze", str(log.parent), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert (found["requests"], found["reordered"]["reused_tokens"]) == (5, 2_048 + 2 * 256)

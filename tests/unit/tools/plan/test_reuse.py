@@ -112,3 +112,11 @@ def test_notes_name_shortened_prompts_and_several_models(traffic_of):
     assert "2 models" in notes
     with pytest.raises(UsageError, match="no text of a prompt"):
         traffic_of(log[1:])
+
+
+def test_a_directory_of_sessions_is_one_traffic(tmp_path):
+    requests = [{"t": t, "in": BLOCK_TOKENS, "hash_ids": [1]} for t in (0, 3)]
+    for name in ("a.json", "b.json"):
+        (tmp_path / name).write_text(json.dumps({"block_size": BLOCK_TOKENS, "requests": requests}))
+    traffic = traffic_of_log(str(tmp_path), None, BLOCK_TOKENS)
+    assert (traffic.reuse, traffic.requests_per_s) == (0.5, None)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -74,7 +76,8 @@ def traffic_of_rates(
 
 def traffic_of_log(path: str, tokenizer: str | None, block_tokens: int) -> Traffic:
     """Return the traffic of a log, or of standard input for "-". Only whole blocks hit."""
-    with open_log(path) as file:
+    is_directory = path not in ("", "-") and Path(path).is_dir()
+    with nullcontext(Path(path)) if is_directory else open_log(path) as file:
         scan = scan_log(file, Encoder(tokenizer), block_tokens)
     if scan.shortened_requests and scan.unknown_tokens == scan.tokens:
         raise UsageError("the log has no text of a prompt", field="log", hint=" ".join(scan.notes))

@@ -32,7 +32,10 @@ _SHIFT: Final = np.uint64(31)
 
 
 class HashedRequest(NamedTuple):
-    """A request of a trace. `id_tokens` is 0 until it is known."""
+    """A request of a trace. `id_tokens` is 0 until it is known.
+
+    A request of a session has that session's number, from 1, and may lack its last ids.
+    """
 
     line: int
     model: str
@@ -41,18 +44,24 @@ class HashedRequest(NamedTuple):
     tokens: int
     ids: NDArray[np.uint64]
     id_tokens: int
+    session: int = 0
+
+    @property
+    def lacks_ids(self) -> bool:
+        """Whether a whole run of tokens has no id."""
+        return len(self.ids) < self.tokens // self.id_tokens
 
 
 def parse_hashed(line: int, model: str, record: Mapping[str, object]) -> HashedRequest:
     """Return the request of a record with `hash_ids`; raises `InvalidArgumentError`."""
     name = next(filter(record.__contains__, _LENGTHS), _LENGTHS[0])
-    tokens = _count(record, name)
-    id_tokens = _count(record, "block_size") if record.get("block_size") else 0
+    tokens = required_count(record, name)
+    id_tokens = required_count(record, "block_size") if record.get("block_size") else 0
     time = time_of(record)
     if "parent_chat_id" in record:  # Alibaba's Qwen traces are in seconds
         time *= 1_000
     scope = hash((model, str(record.get("cache_salt") or "")))
-    return HashedRequest(line, model, scope, time, tokens, _ids(record["hash_ids"]), id_tokens)
+    return HashedRequest(line, model, scope, time, tokens, parse_ids(record, "hash_ids"), id_tokens)
 
 
 def token_count(value: object) -> int | None:
@@ -65,15 +74,17 @@ def token_count(value: object) -> int | None:
     return None
 
 
-def _count(record: Mapping[str, object], name: str) -> int:
+def required_count(record: Mapping[str, object], name: str, minimum: int = 0) -> int:
+    """Return a field's number of tokens; raises `InvalidArgumentError`."""
     value = record.get(name)
-    if (count := token_count(value)) is None:
-        found = "missing" if value is None else shown(value)
-        raise InvalidArgumentError(f"{name} is {found}, expected 0 to {TOKENS_MAX} tokens")
+    if (count := token_count(value)) is None or count < minimum:
+        raise unexpected(name, value, f"{minimum} to {TOKENS_MAX} tokens")
     return count
 
 
-def _ids(value: object) -> NDArray[np.uint64]:
+def parse_ids(record: Mapping[str, object], name: str) -> NDArray[np.uint64]:
+    """Return a field's ids; raises `InvalidArgumentError`."""
+    value = record.get(name)
     if isinstance(value, list):
         with contextlib.suppress(TypeError, OverflowError):
             return np.frombuffer(array("Q", value), np.uint64)
@@ -81,7 +92,13 @@ def _ids(value: object) -> NDArray[np.uint64]:
             # The hash of a whole float, such as 7.0, is its integer.
             numbers = (one if isinstance(one, int) else hash(one) for one in value)
             return np.array([number & _MASK for number in numbers], np.uint64)
-    raise InvalidArgumentError(f"hash_ids is {shown(value)}, expected a list of numbers or strings")
+    raise unexpected(name, value, "a list of numbers or strings")
+
+
+def unexpected(place: str, value: object, expected: str) -> InvalidArgumentError:
+    """Return the error for a field of a record that is missing or invalid."""
+    found = "missing" if value is None else shown(value)
+    return InvalidArgumentError(f"{place} is {found}, expected {expected}")
 
 
 def infer_id_tokens(requests: Sequence[HashedRequest]) -> int:
@@ -109,7 +126,7 @@ def with_id_tokens(request: HashedRequest, inferred: int) -> HashedRequest:
     """Set the tokens per id, unless the record did; raises `InvalidArgumentError`."""
     size = request.id_tokens or inferred
     expected = -(-request.tokens // size)
-    if len(request.ids) not in (expected, request.tokens // size):
+    if not request.session and len(request.ids) not in (expected, request.tokens // size):
         raise InvalidArgumentError(
             f"{request.tokens} tokens need {expected} hash_ids of {size} tokens, "
             f"found {len(request.ids)}"

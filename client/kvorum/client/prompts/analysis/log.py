@@ -1,4 +1,4 @@
-"""Reads the records of a request log: JSON Lines, JSON that spans lines, or CSV."""
+"""Reads the records of a request log: JSON Lines, JSON that spans lines, CSV, or a directory."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import re
 import zlib
 from collections.abc import Iterator
 from itertools import islice
+from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple, TextIO, TypeAlias
 
+from kvorum.client.prompts.analysis.agent_traces import is_session, parse_session
 from kvorum.client.prompts.analysis.block_hashes import (
     HashedRequest,
     infer_id_tokens,
@@ -23,7 +25,9 @@ from kvorum.core.errors import InvalidArgumentError
 LINE_CHARS_MAX: Final = 64 << 20
 _READ_CHARS: Final = 1 << 20
 _PADDING: Final = "\ufeff\x1a \t\n,"
-_OPENING: Final = re.compile(r"\[\s*(\{|$)|\{$")
+_OPENING: Final = re.compile(r'\[\s*(\{|$)|\{$|\{.*\}\{"')
+"""Starts JSON that spans lines, or files that had no last line break and were concatenated."""
+_LOG_NAME: Final = re.compile(r"[^.].*\.(jsonl?|ndjson|csv)(\.gz)?", re.IGNORECASE)
 _BETWEEN_RECORDS: Final = re.compile(r"[\s,\[\]\ufeff\x1a]*")
 _CSV_HEADER: Final = re.compile(
     r'(?=.*\b(?:proxy_server_request|messages|hash_ids)\b)[\w" .-]+([,;\t])[\w" .,;\t-]*',
@@ -46,12 +50,45 @@ class BadLine(NamedTuple):
 Entry: TypeAlias = Request | HashedRequest | BadLine
 
 
-def read_log(file: BinaryIO) -> Iterator[Entry]:
-    """Yield the requests of a seekable file from its start. It may be gzipped, in any UTF."""
+def read_log(source: BinaryIO | Path) -> Iterator[Entry]:
+    """Yield the requests of a seekable file from its start, or of the files in a directory.
+
+    A file may be gzipped, and in any UTF.
+
+    Raises:
+        InvalidArgumentError: the directory has no log, or one that cannot be read.
+    """
+    return _read_directory(source) if isinstance(source, Path) else _read_sized(source)
+
+
+def _read_directory(directory: Path) -> Iterator[Entry]:
+    path = directory
+    try:
+        paths = [one for one in sorted(directory.iterdir()) if _LOG_NAME.fullmatch(one.name)]
+        if not (paths := list(filter(Path.is_file, paths))):
+            raise InvalidArgumentError(
+                f"{directory} has no log",
+                field="log",
+                hint="expected files named *.json, *.jsonl, *.ndjson or *.csv, with or without .gz",
+            )
+        for path in paths:
+            with path.open("rb") as file:
+                for entry in _read_sized(file):
+                    if isinstance(entry, BadLine):
+                        yield BadLine(entry.line, f"in {path.name}: {entry.reason}")
+                    else:
+                        yield entry
+    except OSError as error:
+        message = f"cannot read {path}: {error.strerror or error}"
+        raise InvalidArgumentError(message, field="log") from error
+
+
+def _read_sized(file: BinaryIO) -> Iterator[Entry]:
+    """Read a file, and give each request of a trace its tokens per id."""
     entries, id_tokens = _read_file(file), 0
     for entry in entries:
         batch = [entry]
-        if isinstance(entry, HashedRequest) and not id_tokens:
+        if isinstance(entry, HashedRequest) and not (id_tokens or entry.id_tokens):
             batch += islice(entries, _SAMPLE_ENTRIES)
             id_tokens = infer_id_tokens([one for one in batch if isinstance(one, HashedRequest)])
         for one in batch:
@@ -158,7 +195,11 @@ def _read_csv(text: TextIO, header: str, delimiter: str, number: int) -> Iterato
 def _entries(number: int, value: object) -> Iterator[Entry]:
     for record in records_of(value):
         try:
-            yield from parse_requests(number, record)
+            if is_session(record):
+                for one in parse_session(number, record):
+                    yield one if isinstance(one, HashedRequest) else BadLine(number, one.message)
+            else:
+                yield from parse_requests(number, record)
         except _ERRORS as error:
             yield BadLine(number, _reason(error))
 

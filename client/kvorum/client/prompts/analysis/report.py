@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from itertools import islice
+from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from kvorum.client.prompts.analysis.block_hashes import HashedRequest
@@ -97,15 +98,16 @@ class Report:
 
 
 def analyze(
-    file: BinaryIO,
+    file: BinaryIO | Path,
     *,
     block_tokens: int = limits.BLOCK_TOKENS_DEFAULT,
     prices: PriceList | None = None,
     tokenizer: str | None = None,
     percents: Sequence[int] = PERCENTS,
 ) -> Report:
-    """Analyse the log in a seekable file. Without a `tokenizer`, token counts are estimates.
+    """Analyse the log in a seekable file, or in the files of a directory.
 
+    Without a `tokenizer`, token counts are estimates.
     `percents`, from 0 to 100, are the keys of `Reuse.cache_tokens`.
 
     Raises:
@@ -135,7 +137,7 @@ def analyze(
     )
 
 
-def _again(file: BinaryIO, count: int) -> Iterator[Request | HashedRequest]:
+def _again(file: BinaryIO | Path, count: int) -> Iterator[Request | HashedRequest]:
     """Yield the requests of the first pass again. The log may have grown since."""
     for request in islice((one for one in read_log(file) if not isinstance(one, BadLine)), count):
         count -= 1

@@ -1,7 +1,7 @@
 """Turns a logged request of any common API into a sequence of text sections.
 
-All text of the prompt is counted. A record that may have more, in a field that is not understood or
-on the provider's server, is refused.
+All text that the engine's `frontend` keeps is counted. A record that may have more, in a field that
+is not understood or on the provider's server, is refused.
 """
 
 from __future__ import annotations
@@ -12,8 +12,13 @@ import json
 import re
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvorum.client.prompts.analysis import shortened
-from kvorum.client.prompts.analysis.block_hashes import HashedRequest, parse_hashed, token_count
+from kvorum.client.prompts.analysis import agent_traces, frontend, shortened
+from kvorum.client.prompts.analysis.block_hashes import (
+    HashedRequest,
+    parse_hashed,
+    token_count,
+    unexpected,
+)
 from kvorum.client.prompts.analysis.shortened import Cut
 from kvorum.client.prompts.analysis.times import time_of
 from kvorum.core.errors import InvalidArgumentError, shown
@@ -46,14 +51,15 @@ _SYSTEM: Final = (
 _STORED: Final = ("previous_response_id", "cachedContent", "cached_content")
 _NOT_PROMPT: Final = re.compile(
     "output|respons|result|completion|choices|answer|error|exception|trace|meta|header|usage"
-    "|info|hidden|proxy|status|tool_(calls|definitions)|generation",
+    "|info|hidden|proxy|status|tool_(calls|definitions)|generation|prediction"
+    "|chat_template",
     re.IGNORECASE,
 )
 _OTHER_SPANS: Final = re.compile(
     "SPAN|EVENT|AGENT|TOOL|CHAIN|RETRIEVER|EVALUATOR|GUARDRAIL|chain|tool|retriever|parser"
 )
 _ROLES: Final = {"human": "user", "gpt": "assistant", "ai": "assistant", "model": "assistant"}
-_CONTENTS: Final = ("content", "parts", "value", "text")
+_CONTENTS: Final = ("reasoning", "content", "parts", "value", "text")
 _CALL_FIELDS: Final = ("name", "tool_call_id", "tool_calls", "function_call", "refusal")
 _CACHE_MARKS: Final = ("cache_control", "cachePoint")
 _MEDIA: Final = re.compile(
@@ -78,7 +84,8 @@ class Section(NamedTuple):
 class Request(NamedTuple):
     """A request's sections in prompt order. Only requests of equal `scope` share prefixes.
 
-    The sections of a shortened prompt end at its `cut`. For `time`, see `time_of`.
+    The sections of a shortened prompt end at its `cut`. For `time`, see `time_of`, and for the last
+    three fields, `frontend`.
     """
 
     line: int
@@ -87,11 +94,14 @@ class Request(NamedTuple):
     sections: list[Section]
     time: float
     cut: Cut | None
+    kept_tokens: slice
+    template_options: int
+    caveats: frozenset[str]
 
 
 def records_of(value: object) -> list[object]:
     """Return the records of a list, a batch or a page of an API, or else the value itself."""
-    if isinstance(value, dict) and not _prompt_name(value):
+    if isinstance(value, dict) and not _prompt_name(value) and not agent_traces.is_session(value):
         value = value.get("requests") or value.get("data") or value
     return value if isinstance(value, list) else [value]
 
@@ -99,9 +109,11 @@ def records_of(value: object) -> list[object]:
 def parse_requests(line: int, record: object) -> list[Request] | list[HashedRequest]:
     """Return the requests of one record; raises `InvalidArgumentError`."""
     if not isinstance(record, dict):
-        raise _unexpected("the request", record, "an object")
+        raise unexpected("the request", record, "an object")
     if _OTHER_SPANS.fullmatch(kind := str(record.get("run_type") or record.get("type"))):
         raise InvalidArgumentError(f"a trace's {kind} is not a call of a model")
+    if event := agent_traces.dynamo_event(record):
+        return agent_traces.parse_dynamo(line, event)
     if "hash_ids" in record and not _prompt_name(record):
         ids = _decoded(record["hash_ids"])
         return [parse_hashed(line, _model(record), record | {"hash_ids": ids})]
@@ -120,15 +132,20 @@ def _parse_text(line: int, body: _Object) -> list[Request]:
         raise InvalidArgumentError(f"{stored} refers to text that is not in the log")
     model = _model(body)
     value = body.pop(name)
-    head, prompts = _pop_head(body), _prompts(value, name)
+    is_anthropic, is_responses = "system" in body and name == "messages", name == "input"
+    head = _pop_head(body, value, is_responses=is_responses)
+    if messages := _messages(value, name):
+        chat = frontend.chat_messages(
+            messages, is_anthropic=is_anthropic, is_responses=is_responses
+        )
+        prompts = [[_message(one, f"{name}[{at}]") for at, one in chat]]
+    else:
+        chat, prompts = [], _texts(value, name)
     head_chars = sum(len(one.text) + _SENTENCE_CHARS for one in head)
     if head_chars * len(prompts) > BATCH_CHARS_MAX:
         raise InvalidArgumentError(f"the prompts have over {BATCH_CHARS_MAX} characters")
     chars = head_chars + sum(len(one.text) for prompt in prompts for one in prompt)
-    for field, other in body.items():
-        is_other = not _NOT_PROMPT.search(field) and other != value
-        if is_other and _prose_chars(other) > max(chars / 10, _PARAGRAPH_CHARS):
-            raise InvalidArgumentError(f"cannot tell whether {shown(field)} is part of the prompt")
+    _check_other_fields(body, value, chars)
     for prompt in prompts:
         if sum(one.text.count("\ufffcmedia ") for one in head + prompt) > MEDIA_MAX:
             raise InvalidArgumentError(f"more than {MEDIA_MAX} images or files")
@@ -137,9 +154,24 @@ def _parse_text(line: int, body: _Object) -> list[Request]:
     # The count of a batch is that of all its prompts.
     prompt_tokens = (token_count(body.get("prompt_tokens")) or 0) if len(prompts) == 1 else 0
     if _SPEND_LOG_REQUEST in body and _is_last_turn(head + prompts[0], prompt_tokens):
-        return [Request(line, model, scope, [], time, Cut("last_turn", 0, prompt_tokens))]
-    parts = (_split_at_marker(head + prompt, prompt_tokens) for prompt in prompts)
-    return [Request(line, model, scope, sections, time, cut) for sections, cut in parts]
+        parts: list[tuple[list[Section], Cut | None]] = [([], Cut("last_turn", 0, prompt_tokens))]
+    else:
+        parts = [_split_at_marker(head + prompt, prompt_tokens) for prompt in prompts]
+    kept, options = frontend.kept_tokens(body), frontend.template_options(body)
+    caveats = frontend.caveats(chat, is_anthropic=is_anthropic)
+    return [
+        Request(line, model, scope, sections, time, cut, kept, options, caveats)
+        for sections, cut in parts
+    ]
+
+
+def _check_other_fields(body: _Object, prompt: object, prompt_chars: int) -> None:
+    """Refuse a record with much text in a field that may be part of the prompt."""
+    for field, other in body.items():
+        is_reply_format = field == "text" and isinstance(other, dict) and "format" in other
+        is_other = not _NOT_PROMPT.search(field) and not is_reply_format and other != prompt
+        if is_other and _prose_chars(other) > max(prompt_chars / 10, _PARAGRAPH_CHARS):
+            raise InvalidArgumentError(f"cannot tell whether {shown(field)} is part of the prompt")
 
 
 def _model(body: _Object) -> str:
@@ -162,7 +194,9 @@ def _unwrap_spend_log(row: _Object) -> _Object:
 
 def _is_last_turn(sections: list[Section], prompt_tokens: int) -> bool:
     """Return whether a single message is too short for the prompt. A token has a byte at least."""
-    if len(sections) != 1 or PLACEHOLDER.search(text := sections[0].text):
+    if len({one.place for one in sections}) != 1:
+        return False
+    if PLACEHOLDER.search(text := "".join(one.text for one in sections)):
         return False
     tokens_max = len(text.encode(errors="replace")) + _TEMPLATE_TOKENS_MAX
     return prompt_tokens > tokens_max and not shortened.find_marker(text)
@@ -209,32 +243,41 @@ def _decoded(value: object) -> object:
     return value
 
 
-def _pop_head(body: _Object) -> list[Section]:
+def _pop_head(body: _Object, messages: object, *, is_responses: bool) -> list[Section]:
     """Remove and return what precedes the messages."""
     head = []
     for name in _TOOLS:
         tools = _decoded(body.pop(name, None) or [])
+        tools = tools if isinstance(tools, list) else [tools]
+        if name == "tools":
+            tools = frontend.tools_in_effect(tools, messages, is_responses=is_responses)
         head += [
             Section(TOOL, f"{name}[{at}]", _json(_without_marks(tool)))
-            for at, tool in enumerate(tools if isinstance(tools, list) else [tools])
+            for at, tool in enumerate(tools)
         ]
     is_stored_prompt = isinstance(body.get("prompt"), dict)
     for name in ("prompt", *_SYSTEM) if is_stored_prompt else _SYSTEM:
-        if value := body.pop(name, None):
+        if value := frontend.system_text(body.pop(name, None)):
             head.append(Section("system", name, _content(value, name)))
     return head
 
 
-def _prompts(value: object, name: str) -> list[list[Section]]:
+def _messages(value: object, name: str) -> list[object]:
+    """Return the messages in a request's field `name`, or none if that has plain text."""
     if value == []:
         raise InvalidArgumentError(f"{name} is empty")
     if isinstance(value, str) and shortened.find_marker(value):
-        # In place of a list of messages, this is the start of its text form.
-        return [[Section(PROMPT, name, value)]]
+        return []  # in place of a list of messages, this is the start of its text form
     if name in ("messages", "conversations") or (name != "prompt" and _is_list_of(value, dict)):
         if not isinstance(value, list):
-            raise _unexpected(name, value, "a list")
-        return [[_message(one, f"{name}[{at}]") for at, one in enumerate(value)]]
+            raise unexpected(name, value, "a list")
+        return value
+    return []
+
+
+def _texts(value: object, name: str) -> list[list[Section]]:
+    if name == "input" and isinstance(value, str):
+        return [[Section("user", name, _content(value, name))]]
     batch: Any = value if name != "contents" and _is_list_of(value, str | list) else [value]
     texts = (
         "".join(f"\ufffctoken {token}\n" for token in prompt)
@@ -247,13 +290,13 @@ def _prompts(value: object, name: str) -> list[list[Section]]:
 
 def _message(message: object, place: str) -> Section:
     if not isinstance(message, dict):
-        raise _unexpected(place, message, "an object")
+        raise unexpected(place, message, "an object")
     role = message.get("role") or message.get("from") or ("user" if "parts" in message else None)
     if role is None and "type" in message:  # such as a call or its result in the Responses API
         kind = str(message["type"])
         return Section(_ROLES.get(kind, kind), place, _content(message, place))
     if not isinstance(role, str):
-        raise _unexpected(f"{place}.role", role, "a string")
+        raise unexpected(f"{place}.role", role, "a string")
     texts = [_content(message.get(name), f"{place}.{name}") for name in _CONTENTS]
     texts += [_data(message[name]) for name in _CALL_FIELDS if message.get(name)]
     for name, value in message.items():
@@ -275,7 +318,7 @@ def _content(content: object, place: str) -> str:
         texts = (_content(part, f"{place}[{at}]") for at, part in enumerate(content))
         return "\n".join(filter(None, texts))
     if not isinstance(content, dict):
-        raise _unexpected(place, content, "a string or a list of parts")
+        raise unexpected(place, content, "a string or a list of parts")
     part = {name: value for name, value in content.items() if name not in _CACHE_MARKS}
     if _is_media(part, is_part=True):
         return _placeholder(part)
@@ -345,8 +388,3 @@ def _json(value: object) -> str:
 
 def _is_list_of(value: object, kind: Any) -> bool:  # noqa: ANN401  # a type or a union
     return isinstance(value, list) and all(isinstance(one, kind) for one in value)
-
-
-def _unexpected(place: str, value: object, expected: str) -> InvalidArgumentError:
-    found = "missing" if value is None else shown(value)
-    return InvalidArgumentError(f"{place} is {found}, expected {expected}")

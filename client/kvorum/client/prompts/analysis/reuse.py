@@ -85,6 +85,8 @@ class BlockTrace:
         else:
             hashes = hashes[: -(-blocks * size // id_tokens)]
             whole = request.tokens // id_tokens * id_tokens // size
+        if request.lacks_ids:
+            blocks = whole = request.tokens // size
         self._hashes.frombytes(hashes.tobytes())
         self._prompts.extend((len(hashes), max(id_tokens, size), blocks, whole))
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import BinaryIO, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.client.prompts.analysis.block_hashes import TOKENS_MAX, HashedRequest
+from kvorum.client.prompts.analysis.frontend import CAVEATS
 from kvorum.client.prompts.analysis.log import BadLine, read_log
 from kvorum.client.prompts.analysis.requests import Request
 from kvorum.client.prompts.analysis.reuse import BlockTrace, Ints, Replay
@@ -36,6 +38,7 @@ class Scan:
         unknown_tokens: tokens of shortened prompts that count as misses.
         order: the requests' numbers in the order of arrival, which is that of `replay`.
         times_ms: their times since the first, or None without usable timestamps.
+        requests_per_s: the mean rate, or None unless those times are on one clock.
         notes: sentences on what limits the figures.
     """
 
@@ -49,19 +52,54 @@ class Scan:
     bad_lines: list[BadLine]
     order: Ints
     times_ms: NDArray[np.float64] | None
+    requests_per_s: float | None
     replay: Replay
     notes: tuple[str, ...]
 
+
+class _Caveats:
+    """Counts the requests whose real reuse or time may differ from what the log shows."""
+
+    def __init__(self) -> None:
+        self._requests = Counter[str]()
+        self._first_options: dict[str, int] = {}
+        self._lacking_ids = 0
+        self._sessions_from_zero: set[int] = set()
+
+    def add(self, request: Request | HashedRequest) -> None:
+        if isinstance(request, HashedRequest):
+            self._lacking_ids += request.lacks_ids
+            if request.session and request.time == 0:
+                self._sessions_from_zero.add(request.session)
+            return
+        self._requests.update(request.caveats)
+        model, options = request.model[: limits.NAME_CHARS_MAX], request.template_options
+        if self._first_options.setdefault(model, options) != options:
+            self._requests["options"] += 1
+
     @property
-    def requests_per_s(self) -> float | None:
-        """The mean rate, or None without usable timestamps."""
-        if self.times_ms is None:
-            return None
-        return 1_000 * (self.requests - 1) / float(self.times_ms[-1])
+    def has_one_clock(self) -> bool:
+        return len(self._sessions_from_zero) <= 1
+
+    def notes(self) -> Iterator[str]:
+        for kind, text in CAVEATS.items():
+            if self._requests[kind]:
+                yield f"{self._requests[kind]:,} of the requests {text}"
+        if self._lacking_ids:
+            yield (
+                f"{self._lacking_ids:,} of the requests have too few hash_ids for their length. "
+                "The rest of each counts as a miss."
+            )
+        if not self.has_one_clock:
+            yield (
+                f"{len(self._sessions_from_zero):,} sessions count their times from their own "
+                "starts. So the log has no request rate, and the cache sizes are those for all of "
+                "them at once."
+            )
 
 
 def scan_log(
-    file: BinaryIO,
+    file: BinaryIO | Path,
     encoder: Encoder,
     block_tokens: int,
     on_text: Callable[[Request], None] | None = None,
@@ -76,12 +114,14 @@ def scan_log(
     models, id_sizes = Counter[str](), Counter[int]()
     shortened, unknown_tokens = Counter[str](), Counter[str]()
     bad_lines, bad_count = list[BadLine](), 0
+    caveats = _Caveats()
     for entry in read_log(file):
         if isinstance(entry, BadLine):
             bad_count += 1
             bad_lines += [entry][: BAD_LINES_MAX - len(bad_lines)]
             continue
         models[entry.model[: limits.NAME_CHARS_MAX]] += 1
+        caveats.add(entry)
         times.append(entry.time)
         if isinstance(entry, HashedRequest):
             trace.add_hashed(entry)
@@ -103,8 +143,10 @@ def scan_log(
         _shortened_note(kind, count, unknown_tokens[kind] / max(tokens, 1))
         for kind, count in shortened.most_common()
     ]
+    notes += caveats.notes()
     if id_sizes:
         notes.append(_hashed_note(id_sizes, len(times), block_tokens))
+    rate = None if times_ms is None else 1_000 * (len(times) - 1) / float(times_ms.max())
     return Scan(
         requests=len(times),
         tokens=tokens,
@@ -116,6 +158,7 @@ def scan_log(
         bad_lines=bad_lines,
         order=order,
         times_ms=None if times_ms is None else times_ms[order],
+        requests_per_s=rate if caveats.has_one_clock else None,
         replay=trace.replay(order),
         notes=tuple(notes),
     )
@@ -123,6 +166,8 @@ def scan_log(
 
 def add_text(trace: BlockTrace, request: Request, encoded: bytes) -> tuple[int, int]:
     """Append a request to a trace; return its numbers of known and of unknown tokens."""
+    if request.cut is None and request.kept_tokens != slice(None):
+        encoded = memoryview(encoded).cast("q")[request.kept_tokens].tobytes()
     known, unknown = len(encoded) // TOKEN_BYTES, 0
     if (cut := request.cut) is not None:
         unknown = cut.prompt_tokens - known
@@ -137,7 +182,8 @@ def _no_request(bad_lines: list[BadLine]) -> InvalidArgumentError:
     return InvalidArgumentError(
         f"the log has no request{first}",
         field="log",
-        hint="expected one JSON request per line, or a JSON array of requests",
+        hint="expected one JSON request per line, a JSON array of requests, or a trace; "
+        "that of Dynamo needs its request_end events",
     )
 
 

@@ -1,5 +1,6 @@
 """Traces of block hashes give the figures of the prompts that they were made from."""
 
+import gzip
 import io
 import json
 from random import Random
@@ -7,6 +8,8 @@ from random import Random
 import pytest
 
 from kvorum.client.prompts.analysis import analyze
+from kvorum.client.prompts.analysis.log import read_log
+from kvorum.core.errors import InvalidArgumentError
 
 
 def run(records, **options):
@@ -97,3 +100,97 @@ def test_only_the_text_of_a_mixed_log_is_reordered():
     assert mixed.reordered.tokens == alone.reordered.tokens + 512 > mixed.current.tokens
     assert mixed.causes[0].lost_tokens == alone.causes[0].lost_tokens
     assert "in 2 of the requests" in mixed.notes[0]
+
+
+def dynamo(ids, at_ms=0, **fields):
+    replay = {"trace_block_size": 128, "input_length": 128 * len(ids), "input_sequence_hashes": ids}
+    request = {"request_received_ms": 1_790_000_000_000 + at_ms, "replay": replay}
+    event = {"schema": "dynamo.request.trace.v1", "event_type": "request_end", "request": request}
+    return event | fields
+
+
+def call(ids, t=0, model="m"):
+    return {"t": t, "type": "s", "model": model, "in": 128 * len(ids) + 5, "hash_ids": ids}
+
+
+def subagent(t, *requests):
+    return {"t": t, "type": "subagent", "requests": requests}
+
+
+def session(*requests, **fields):
+    return {"id": "s", "block_size": 128, "requests": requests, **fields}
+
+
+def test_dynamos_trace_has_one_request_for_each_request_end():
+    others = [
+        dynamo([], event_type=kind) for kind in ("tool_end", "request_payload", "router_selection")
+    ]
+    wrapped = {"timestamp": 9, "event": dynamo([1 << 63, 2, 3], 500)}
+    found = run([wrapped, *others, dynamo([1 << 63, 2])])
+    assert (found.requests, found.bad_lines) == (2, [])
+    assert (found.current.tokens, found.requests_per_s) == (256, 2)
+    with pytest.raises(InvalidArgumentError, match="request_end"):
+        run(others)
+
+
+@pytest.mark.parametrize(("scope", "blocks"), [(None, 2), ("local", 2), ("global", 5)])
+def test_ids_are_shared_within_their_scope_and_model(scope, blocks):
+    one = session(call([1]), subagent(1, call([1, 2], 1), call([1], 2, "small")))
+    found = run([one | {"hash_id_scope": scope} if scope else one] * 2)
+    assert (found.models, found.bad_lines) == ({"m": 4, "small": 2}, [])
+    assert found.current.tokens == 128 * blocks
+
+
+@pytest.mark.parametrize(("start", "rate"), [(0, None), (1, 1)])
+def test_sessions_have_a_rate_only_on_a_common_clock(start, rate):
+    found = run(session(call([1], t), call([1], t + 2)) for t in (0, start))
+    assert found.requests_per_s == rate
+    assert ("no request rate" in found.notes[0]) == (rate is None)
+
+
+def test_tokens_of_a_session_without_ids_miss_and_take_space():
+    short, surplus = call([1]) | {"in": 384}, call([1, 2, 3]) | {"in": 128}
+    found = run([session(short, {"t": 0, "in": 256}, short, surplus, call([1, 2]))])
+    assert (found.requests, found.current.tokens, found.current.cache_tokens[100]) == (5, 384, 384)
+    assert found.notes[0].startswith("3 of the requests have too few hash_ids")
+
+
+@pytest.mark.parametrize("times", [(10, 12, 13), (0, 2, 1)], ids=["absolute", "relative"])
+def test_a_subagents_times_count_from_the_session_or_from_its_own_start(times):
+    inner = subagent(times[1], call([3], times[2]))
+    data = json.dumps(session(call([1]), subagent(10, call([2], times[0]), inner), call([4], 11)))
+    assert [one.time for one in read_log(io.BytesIO(data.encode()))] == [0, 10_000, 13_000, 11_000]
+
+
+@pytest.mark.parametrize(
+    ("record", "reason"),
+    [
+        (dynamo([1], schema="dynamo.request.trace.v2"), "expected dynamo.request.trace.v1"),
+        (dynamo([1], request={"input_tokens": 9}), "request.replay is missing"),
+        (dynamo([None]), "input_sequence_hashes is"),
+        (session(call([1]), hash_id_scope="file"), "expected local or global"),
+        (session(call([1]), block_size=0), "block_size is 0"),
+        (session(7, hash_id_scope="local"), "requests[0] is 7"),
+        (session(subagent(0, {"t": 0})), "requests[0].requests[0]: in is missing"),
+        (session(call([1], "n/a")), "requests[0].t is 'n/a'"),
+    ],
+    ids=range(8),
+)
+def test_an_invalid_record_of_an_agent_trace_is_reported(record, reason):
+    found = run([dynamo([1]), record])
+    assert (found.requests, [one.line for one in found.bad_lines]) == (1, [2])
+    assert reason in found.bad_lines[0].reason
+
+
+def test_a_directory_is_read_file_by_file(tmp_path):
+    with pytest.raises(InvalidArgumentError, match="has no log"):
+        analyze(tmp_path)
+    data = json.dumps(session(call([1]), call([1, 2], 1)), indent=1)
+    (tmp_path / "a.json").write_text(data[:-20])
+    (tmp_path / "b.json").write_text(data, "utf-16")
+    (tmp_path / "c.json.gz").write_bytes(gzip.compress(data.encode()))
+    for name in ("README.md", "._b.json"):
+        (tmp_path / name).write_text("Not a log.")
+    found = analyze(tmp_path)
+    assert (found.requests, found.current.tokens, found.bad_line_count) == (4, 256, 1)
+    assert found.bad_lines[0].reason.startswith("in a.json: ")

@@ -211,8 +211,9 @@ TEXT = lines(BODIES)
         json.dumps({"requests": [{"params": body} for body in BODIES]}, indent=1).encode(),
         lines({"type": "GENERATION", "input": json.dumps(body)} for body in BODIES).encode(),
         TEXT.replace("\n", ",\n").encode(),
+        TEXT.replace("\n", "").encode(),
     ],
-    ids=range(15),
+    ids=range(16),
 )
 def test_every_log_encoding_and_format_gives_the_same_report(data):
     found = run_bytes(data)
@@ -227,7 +228,7 @@ def test_responses_and_completions_requests_are_analysed():
     ]
     found = run(same, block_tokens=1)
     assert 2 * found.current.tokens == found.tokens
-    found = run([{"prompt": [RULES, RULES]}, {"input": RULES}], block_tokens=1)
+    found = run([{"prompt": [RULES, RULES]}, {"prompt": RULES}], block_tokens=1)
     assert (found.requests, 3 * found.current.tokens) == (3, 2 * found.tokens)
 
 
