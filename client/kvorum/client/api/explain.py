@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.client.api.client import AsyncClient
+from kvorum.client.config.policy import Consistency
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.blocks import BlockId, block_ids
 from kvorum.client.ops.prefix import REASON_PRIORITY
@@ -18,6 +19,7 @@ from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.topology import NamespaceUse, NodeStatus
 from kvorum.core.errors import KvorumError
 from kvorum.core.extras import KeyExtras
+from kvorum.core.keys import KnownKeys
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.tokens import Tokens, token_array
 from kvorum.placement.topology import Member
@@ -64,6 +66,7 @@ class Explanation:
             stored.
         slot: of the first missing block.
         later_blocks: cached blocks after it, which a lookup cannot use.
+        age_s: for a full hit, the time since its newest block was stored.
     """
 
     block_tokens: int
@@ -75,15 +78,20 @@ class Explanation:
     shard: int | None = None
     later_blocks: int = 0
     replicas: tuple[ReplicaView, ...] = ()
+    age_s: float | None = None
 
 
-async def explain(client: AsyncClient, tokens: Tokens, extras: KeyExtras | None) -> Explanation:
+async def explain(
+    client: AsyncClient, tokens: Tokens | KnownKeys, extras: KeyExtras | None
+) -> Explanation:
     """Explain the result that a lookup of `tokens` would have now.
 
     Raises:
         KvorumError: the tokens are malformed, or the cluster is unreachable.
     """
-    stats, driver = await client.stat(tokens, extras=extras), client.use()
+    prompt = tokens if isinstance(tokens, KnownKeys) else token_array(tokens)
+    driver = client.use()
+    stats = await driver.stat(prompt, extras, Consistency.LINEARIZABLE)
     meta, deadline = await driver.begin()
     size, total = meta.fingerprint.block_tokens, len(stats)
     missing = (
@@ -91,9 +99,14 @@ async def explain(client: AsyncClient, tokens: Tokens, extras: KeyExtras | None)
     )
     found = next((stat.index for stat in missing), total)
     if found == total:
-        cause = None if stats else "TOO_SHORT"
-        return Explanation(block_tokens=size, blocks_total=total, blocks_found=found, cause=cause)
-    block = block_ids(meta, token_array(tokens), extras)[found]
+        return Explanation(
+            block_tokens=size,
+            blocks_total=total,
+            blocks_found=found,
+            cause=None if stats else "TOO_SHORT",
+            age_s=min((stat.age_s for stat in stats), default=None),
+        )
+    block = block_ids(meta, prompt, extras)[found]
     if meta.home is not None:  # other hosts report only the blocks that they have
         reason = stats[found].reason or MissReason.NEVER_STORED
         return Explanation(

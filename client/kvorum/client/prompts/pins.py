@@ -44,7 +44,10 @@ REQUEST_PREFIX: Final = "request/"
 """How the names of the pins that requests to an engine made start."""
 UNNAMED: Final = "#"
 """Precedes the generated name of such a pin. No given name has it."""
+COMMAND_PREFIX: Final = "command/"
+"""How the names of the pins of `kvorum pin` start. Their owners follow as they were given."""
 _STAGED_PREFIX: Final = "staged/"
+_OWNER_CHARS: Final = 8
 _STORED_WAIT_S: Final = 10.0
 _STAGED_S: Final = 600.0
 _POLL_S: Final = 0.02
@@ -121,9 +124,9 @@ class PinnedPrefixes:
         with self.store.best_effort():
             self.release_expired()  # first, because it fails at once during an outage
             keys = self.chains.keys(tokens, extras)
-            if prefill is not None and not self._is_stored(keys, 0.0):
+            if prefill is not None and not self.is_stored(keys, 0.0):
                 prefill(token_array(tokens).tolist())
-            if not self._is_stored(keys, 0.0 if prefill is None else _STORED_WAIT_S):
+            if not self.is_stored(keys, 0.0 if prefill is None else _STORED_WAIT_S):
                 _LOG.warning("prefix is not fully stored, check prefill and extras: name=%s", name)
                 return Pinned(0)
             self.hold(entry, keys, time.time() + lifetime_s)
@@ -361,8 +364,8 @@ class PinnedPrefixes:
             return pinned
         return max((common_prefix(keys, pin.keys[: pin.external]) for pin in pins), default=0)
 
-    def _is_stored(self, keys: Sequence[bytes], wait_s: float) -> bool:
-        """Return whether all blocks are present, waiting for an engine's background store."""
+    def is_stored(self, keys: Sequence[bytes], wait_s: float) -> bool:
+        """Internal: return whether all blocks are present, after up to `wait_s` for their saves."""
         deadline = time.monotonic() + wait_s
         while reasons := {
             stat.reason for stat in self.chains.stat(keys) if stat.reason is not None
@@ -393,6 +396,20 @@ def is_automatic(name: str, pin: Pin) -> bool:
 def is_named(name: str) -> bool:
     """Return whether the request that made a pin has given it a name."""
     return name.startswith(REQUEST_PREFIX) and UNNAMED not in name
+
+
+def label_of(entry: str) -> tuple[str, str] | None:
+    """Return the owner and the name that a list shows for an entry; None if it is temporary."""
+    if entry.startswith(_STAGED_PREFIX):
+        return None
+    if entry.count("/") != 2:
+        return "application", entry
+    kind, owner, name = entry.split("/")
+    if not entry.startswith(COMMAND_PREFIX):  # only the owner's hash is stored
+        owner = f"{'application' if kind == 'owner' else kind}:{owner[:_OWNER_CHARS]}"
+    if kind == "context" or UNNAMED in name:  # a shell would read a comment or a flag
+        name = name.lstrip(f"{UNNAMED}-")
+    return owner, name
 
 
 def _entry_name(name: str, owner: Id | None) -> str:

@@ -33,6 +33,21 @@ def request_keys(
     )
 
 
+def key_extras(
+    variant: str,
+    cache_salt: str | bytes | None,
+    adapter: str = "",
+    media: Sequence[MediaHash] = (),
+    tags: Sequence[tuple[str, str]] = (),
+) -> KeyExtras:
+    """Return what an engine with this `RequestKeys.variant` hashes besides a request's tokens."""
+    return KeyExtras(
+        cache_salt=digest(cache_salt or None, *tags) if cache_salt or tags else None,
+        adapter=variant + adapter or None,
+        media=media,
+    )
+
+
 class RequestKeys:
     """Computes what separates the KV of requests with equal tokens. Thread-safe.
 
@@ -113,15 +128,11 @@ class RequestKeys:
             raise FingerprintError(reason)
         if adapter == UNKNOWN:
             raise FingerprintError("its LoRA adapter cannot be identified")
-        is_salted = request.cache_salt or tags
-        return KeyExtras(
-            cache_salt=digest(request.cache_salt or None, *tags) if is_salted else None,
-            adapter=self.variant + adapter or None,
-            media=[
-                MediaHash(item.mm_position.offset, item.mm_position.length, identity)
-                for item, identity in zip(request.mm_features, media, strict=True)
-            ],
-        )
+        hashes = [
+            MediaHash(item.mm_position.offset, item.mm_position.length, identity)
+            for item, identity in zip(request.mm_features, media, strict=True)
+        ]
+        return key_extras(self.variant, request.cache_salt, adapter, hashes, tags)
 
 
 def _decoder_settings(media: Any, video_loader: str) -> list[object]:
