@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any
 
 import click
 
 from kvorum.cli.commands.data.options import FileAddress, file_options
+from kvorum.cli.commands.data.pins import single_copy_text
+from kvorum.cli.commands.data.prompt_options import token_prompt
 from kvorum.cli.groups import Group
 from kvorum.cli.options import admin_options, common_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import NUMBER
 from kvorum.client import AsyncAdmin
 from kvorum.client.admin.edges import EdgeInfo
-from kvorum.client.types.results import Pinned
 from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.errors import NotFoundError, UsageError
-from kvorum.tools.files.block_format import TokenArray
+from kvorum.tools.prompts.pins import PinSize
 from kvorum.tools.text import Table, format_count, format_size
 
 
@@ -67,24 +68,27 @@ def offload(*, share: float, connection: ConnectionOptions, as_json: bool) -> No
 @connection_options
 @common_options
 def pin(*, remove: bool, naming: FileAddress, connection: ConnectionOptions, as_json: bool) -> None:
-    """Protect a stored prefix, given as token ids, from eviction in the core and at the edges."""
+    """Protect a stored prefix, given as token ids, from eviction in the core and at the edges.
+
+    Unlike that of `kvorum pin`, the pin has no name, and `kvorum pins` does not list it.
+    """
     if not naming.by_tokens:
         raise UsageError(
             "the prefix is missing", field="--tokens", limit="--tokens or --token-file"
         )
-    tokens = cast("TokenArray", naming.key(None, "--tokens"))
-    with connection.for_key(naming.namespace, tokens) as client:
+    prompt = token_prompt(naming).resolved(connection)
+    with prompt.keys(connection) as keys:
+        blocks = keys.of(prompt.tokens or ())
         if remove:
-            blocks = Pinned(client.unpin(tokens, extras=naming.extras))
+            keys.chains.unpin(blocks, 0)
         else:
-            blocks = client.pin(tokens, extras=naming.extras)
-    if not blocks:
+            keys.chains.pin(blocks)
+        size = PinSize.of(keys.chains, blocks)
+    if not size.stored:
         raise NotFoundError("no block of the prefix is stored")
-    text = f"{'unpinned' if remove else 'pinned'} {format_count(blocks, 'block')}"
-    if blocks.single_copy:
-        text += f"; {blocks.single_copy} only on their host node until the members take them"
-    report = {"blocks": int(blocks), "pinned": not remove, "single_copy": blocks.single_copy}
-    print_result(as_json, report, text)
+    text = f"{'unpinned' if remove else 'pinned'} {format_count(size.stored, 'block')}"
+    report = {"blocks": size.stored, "pinned": not remove, "single_copy": size.single_copy}
+    print_result(as_json, report, text + single_copy_text(size))
 
 
 def offload_text(share: float, count: int) -> str:

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, Final
 
 import click
 
-from kvorum.cli.commands.data.options import FileAddress, file_options
+from kvorum.cli.commands.data.options import NAMESPACE_DEFAULT
+from kvorum.cli.commands.data.prompt_options import SOURCES, prompt_options
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.client import Client, KeyExtras
 from kvorum.client.api.explain import Explanation, ReplicaView, explain
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.tools.connection import ConnectionOptions
-from kvorum.tools.errors import ExitCode
+from kvorum.tools.errors import ExitCode, UsageError
 from kvorum.tools.files import block_format
-from kvorum.tools.files.block_format import TokenArray
 from kvorum.tools.files.local_io import TransferProgress
 from kvorum.tools.files.store import FileStore
+from kvorum.tools.prompts.keys import PromptHit
+from kvorum.tools.prompts.prompt import Prompt
 from kvorum.tools.text import Table, format_count, format_uptime
 
 _CAUSES: Final = {
@@ -75,41 +78,74 @@ _ON_HOSTS: Final = (
     "have evicted it, restarted or left."
 )
 _HIT: Final = (
-    "Every full block is cached. If a worker still misses, check its fingerprint, cache salt and "
-    "lookup budget, and look for a slow node in `kvorum status`."
+    "Every full block is cached now, perhaps by the request that missed. If a worker still misses, "
+    "check its cache salt and lookup budget, and look for a slow node in `kvorum status`."
 )
 
 
 @click.command("explain")
 @click.argument("name", required=False)
-@file_options
+@prompt_options
 @connection_options
 @acting_options
 @common_options
 def command(
-    *, name: str | None, naming: FileAddress, connection: ConnectionOptions, as_json: bool
+    *, name: str | None, prompt: Prompt, connection: ConnectionOptions, as_json: bool
 ) -> int:
-    """Say why a token list, or the file NAME, misses. Works in any namespace of the tenant.
+    """Say how much of a prompt, or of the file NAME, is cached, and why the rest is not.
 
-    Exits with 3 unless every full block is cached. It does not count as a use of the blocks.
+    Exits with 3 unless every full block is cached. It does not run the prompt, and does not count
+    as a use of the blocks. Without --url, the default namespace is that of files.
     """
-    key = naming.key(name, "NAME")
+    if (name is None) != (prompt.tokens is not None or prompt.has_request):
+        raise UsageError(
+            "exactly one name or prompt is required", field="NAME", limit=f"NAME, {SOURCES}"
+        )
+    if name is not None and (prompt.request.cache_salt or prompt.extras != KeyExtras()):
+        raise UsageError(
+            "--cache-salt, --adapter and --media do not apply to a name",
+            field="NAME",
+            limit=SOURCES,
+        )
+    if prompt.has_request:
+        prompt.require_server()
+    elif name is not None or prompt.server is None:
+        prompt = replace(prompt, namespace=prompt.namespace or NAMESPACE_DEFAULT)
+    tokens = 0
     try:
-        with connection.for_key(naming.namespace, key) as client:
-            found = _explain(client, key, naming.extras, connection.timeout_s)
+        if name is None:
+            prompt = prompt.resolved(connection)
+            tokens, hit = _explain_prompt(prompt, connection)
+        else:
+            with connection.files(str(prompt.namespace), create=False) as client:
+                found = _explain_file(client, name, connection.timeout_s)
+            hit = PromptHit(found, found.blocks_found * found.block_tokens)
     except NamespaceNotFoundError:
+        if prompt.namespace is None:
+            raise
         found = Explanation(block_tokens=0, blocks_total=0, blocks_found=0, cause="NO_NAMESPACE")
-    print_result(as_json, _value(naming.namespace, found), "\n".join(_lines(key, found)))
-    return ExitCode.OK if found.cause is None else ExitCode.NOT_FOUND
+        hit = PromptHit(found, 0)
+    print_result(as_json, _value(str(prompt.namespace), hit), "\n".join(_lines(name, tokens, hit)))
+    return ExitCode.OK if hit.blocks.cause is None else ExitCode.NOT_FOUND
 
 
-def _explain(
-    client: Client, key: str | TokenArray, extras: KeyExtras | None, timeout_s: float
-) -> Explanation:
-    """Explain a prompt, or the first incomplete chain of a named file."""
-    if not isinstance(key, str):
-        return client.run(explain(client.core, key, extras))
-    tokens = block_format.name_tokens(key)
+def _explain_prompt(prompt: Prompt, connection: ConnectionOptions) -> tuple[int, PromptHit]:
+    """Return the length of a prompt too. A system prompt alone stands for the start of requests."""
+    messages = prompt.request.messages
+    is_prefix = messages is not None and all(one.get("role") != "user" for one in messages)
+    with prompt.keys(connection) as keys:
+        if prompt.tokens is not None:
+            tokens = prompt.tokens
+        elif is_prefix:
+            tokens = prompt.prefixes(prompt.require_server().tokenize)[-1]
+        else:
+            tokens = prompt.require_server().tokenize(prompt.request)
+        return len(tokens), keys.explain(tokens, is_prefix=is_prefix)
+
+
+def _explain_file(client: Client, name: str, timeout_s: float) -> Explanation:
+    """Explain the first incomplete chain of a named file."""
+    tokens = block_format.name_tokens(name)
     found = client.run(explain(client.core, tokens, None))
     if found.cause is not None:
         return found
@@ -121,7 +157,8 @@ def _explain(
     return found
 
 
-def _value(namespace: str, found: Explanation) -> dict[str, Any]:
+def _value(namespace: str, hit: PromptHit) -> dict[str, Any]:
+    found = hit.blocks
     return {
         "namespace": namespace,
         "cause": found.cause,
@@ -130,7 +167,9 @@ def _value(namespace: str, found: Explanation) -> dict[str, Any]:
         "block_tokens": found.block_tokens,
         "blocks_total": found.blocks_total,
         "blocks_found": found.blocks_found,
-        "tokens_found": found.blocks_found * found.block_tokens,
+        "tokens_found": hit.tokens_found,
+        "tokens_without_window": hit.tokens_without_window,
+        "age_s": found.age_s,
         "later_blocks": found.later_blocks,
         "slot": found.slot,
         "shard": found.shard,
@@ -161,15 +200,20 @@ def _meaning(found: Explanation) -> str:
     return f"{meaning} No record of it remains, so it may also never have been stored."
 
 
-def _lines(key: str | TokenArray, found: Explanation) -> Iterator[str]:
-    first = found.blocks_found * found.block_tokens
-    if not isinstance(key, str) and found.block_tokens:
+def _lines(name: str | None, tokens: int, hit: PromptHit) -> Iterator[str]:
+    found, first = hit.blocks, hit.tokens_found + hit.tokens_without_window
+    if name is None and found.block_tokens:
         blocks = format_count(found.blocks_total, "block")
-        yield f"cached: {first} of {key.size} tokens, {found.blocks_found} of {blocks}"
+        yield f"cached: {hit.tokens_found} of {tokens} tokens, {found.blocks_found} of {blocks}"
+    if found.age_s is not None:
+        yield f"newest block: stored {format_uptime(found.age_s)} ago"
+    if hit.tokens_without_window:
+        more = format_count(hit.tokens_without_window, "more token")
+        yield f"unusable without a sliding window or recurrent state at their end: {more}"
     if found.slot is not None:
-        what = (
-            key if isinstance(key, str) else f"tokens {first} to {first + found.block_tokens - 1}"
-        )
+        what = name or f"tokens {first} to {first + found.block_tokens - 1}"
+        if hit.lacks_only_window:
+            what = f"the window or state at token {first}"
         yield f"first miss: {what}, in slot {found.slot} of shard {found.shard}"
     yield _meaning(found) if found.cause is None else f"cause: {found.cause}. {_meaning(found)}"
     if found.later_blocks:

@@ -87,7 +87,7 @@ def token_options(function: FunctionT) -> FunctionT:
         metavar="FILE",
         help="The same, from a JSON list or a NumPy .npy file.",
     )
-    @click.option("--cache-salt", help="With token ids: only the same salt finds the file.")
+    @click.option("--cache-salt", help="The cache salt of the prompt or token ids.")
     @click.option("--adapter", help="With token ids: identity of an adapter.")
     @click.option(
         "--media",

@@ -1,0 +1,86 @@
+"""`kvorum pins`: lists the pins of operators, applications, requests and shared contexts."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import groupby
+from typing import Any, Final
+
+import click
+
+from kvorum.cli.commands.data.prompt_options import namespace_option
+from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.output import print_result
+from kvorum.client import AsyncAdmin
+from kvorum.tools.connection import ConnectionOptions, resolve_namespace, run_admin
+from kvorum.tools.prompts.pins import PinInfo, PinSize, list_pins, open_store
+from kvorum.tools.text import Table, format_size, format_uptime
+
+store_option: Final = click.option(
+    "--store",
+    default="prompts",
+    show_default=True,
+    help="Name of the PromptStore that records the pins. Engines use the default.",
+)
+
+
+@click.command("pins")
+@namespace_option
+@store_option
+@connection_options
+@acting_options
+@common_options
+def command(
+    *, namespace: str | None, store: str, connection: ConnectionOptions, as_json: bool
+) -> None:
+    """List the pins of `kvorum pin`, applications, requests and shared contexts."""
+    if namespace is not None:
+        name = namespace = resolve_namespace(connection, namespace)
+        run_admin(connection, lambda admin: admin.namespace(name))  # a typo is not an empty list
+    with open_store(connection, store) as opened:
+        pins = list_pins(opened, namespace, lambda _owner, _name: True)
+    models = {x.namespace: list(x.names) for x in run_admin(connection, AsyncAdmin.models)}
+    reports = [pin_report(pin) | {"models": models.get(pin.namespace, [])} for pin in pins]
+    print_result(as_json, {"pins": reports}, "\n\n".join(_tables(pins, models)) or "no pins")
+
+
+def pin_report(pin: PinInfo) -> dict[str, Any]:
+    """Return the JSON form of a pin."""
+    ends = None
+    if pin.expires_at < math.inf:
+        ends = datetime.fromtimestamp(pin.expires_at, UTC).isoformat(timespec="seconds")
+    return {
+        "namespace": pin.namespace,
+        "name": pin.name,
+        "owner": pin.owner,
+        "blocks": pin.size.blocks,
+        "pinned_blocks": pin.size.pinned,
+        "single_copy": pin.size.single_copy,
+        "bytes": pin.size.size_bytes,
+        "ends": ends,
+    }
+
+
+def single_copy_text(size: PinSize) -> str:
+    """Return a clause about the blocks that would not outlast their host, if there are any."""
+    if not size.single_copy:
+        return ""
+    return f"; {size.single_copy} only on their host node until the members take them"
+
+
+def _tables(pins: Sequence[PinInfo], models: dict[str, list[str]]) -> Iterator[str]:
+    columns = ("name", "owner", "size", "blocks", "ends")
+    for namespace, group in groupby(pins, lambda pin: pin.namespace):
+        rows: list[tuple[str, ...]] = []
+        for pin in group:
+            size = pin.size
+            blocks = f"{size.pinned} of {size.blocks}" if size.pinned < size.blocks else size.blocks
+            left_s = max(0.0, pin.expires_at - time.time())
+            ends = "never" if left_s == math.inf else f"in {format_uptime(left_s)}"
+            rows.append((pin.name, pin.owner, format_size(size.size_bytes), str(blocks), ends))
+        names = ", ".join(models.get(namespace, ()))
+        title = f"{names} ({namespace})" if names else namespace
+        yield f"{title}\n{Table(title, columns, rows, ('name', 'owner', 'ends')).plain()}"

@@ -1,0 +1,55 @@
+"""`kvorum unpin`: ends a pin, given its name or its prompt."""
+
+from __future__ import annotations
+
+import click
+
+from kvorum.cli.commands.data.pins import pin_report, store_option
+from kvorum.cli.commands.data.prompt_options import SOURCES, prompt_options
+from kvorum.cli.options import acting_options, common_options, connection_options
+from kvorum.cli.output import print_result
+from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.errors import UsageError
+from kvorum.tools.prompts.pins import list_pins, open_store, unpin
+from kvorum.tools.prompts.prompt import Prompt
+
+
+@click.command("unpin")
+@click.argument("name", required=False)
+@prompt_options
+@click.option("--owner", help="As `kvorum pins` shows it; needed if several have such a pin.")
+@store_option
+@connection_options
+@acting_options
+@common_options
+def command(
+    *,
+    name: str | None,
+    prompt: Prompt,
+    owner: str | None,
+    store: str,
+    connection: ConnectionOptions,
+    as_json: bool,
+) -> None:
+    """End the pin NAME, or the one that `kvorum pin` has made of a prompt without --name.
+
+    Blocks that another pin needs stay pinned. --url or --namespace is needed only if several
+    models have such a pin.
+    """
+    if (name is None) != (prompt.tokens is not None or prompt.has_request):
+        raise UsageError(
+            "exactly one name or prompt is required", field="NAME", limit=f"NAME, {SOURCES}"
+        )
+    suffix = f"-{prompt.digest()}"
+
+    def is_selected(its_owner: str, its_name: str) -> bool:
+        is_named = its_name.endswith(suffix) if name is None else its_name == name
+        return is_named and owner in (None, its_owner)
+
+    if prompt.namespace or prompt.server:
+        prompt = prompt.resolved(connection)
+    with open_store(connection, store) as opened:
+        pins = list_pins(opened, prompt.namespace, is_selected)
+        unpin(opened, pins)
+    text = "\n".join(f"unpinned {pin.name} of {pin.owner}" for pin in pins)
+    print_result(as_json, {"unpinned": [pin_report(pin) for pin in pins]}, text)

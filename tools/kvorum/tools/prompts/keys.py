@@ -1,0 +1,150 @@
+"""Derives the block keys of a prompt as the engines of its namespace do."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from kvorum.client import Client, KeyExtras
+from kvorum.client.api.explain import Explanation, explain
+from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.client.engines.vllm.key_layout import RowLayout, parse_keys
+from kvorum.client.engines.vllm.provenance.request_keys import key_extras
+from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from kvorum.client.lowlevel import access
+from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.lowlevel.opaque import OpaqueOps
+from kvorum.client.types.results import Hit, LocatedBlock
+from kvorum.core.fingerprint import KEYED_ADAPTER
+from kvorum.core.keys import KnownKeys, slot_of
+from kvorum.tools.errors import UnsupportedError
+
+_VLLM: Final = "vllm "
+"""Starts the `rope` of vLLM's fingerprints."""
+
+
+@dataclass(frozen=True, slots=True)
+class PromptHit:
+    """What an engine would find of a prompt.
+
+    Attributes:
+        blocks: those that the longest possible hit needs.
+        tokens_found: the hit.
+        tokens_without_window: later tokens whose full attention is stored, but not the sliding
+            window or recurrent state at their end.
+        lacks_only_window: whether those reach as far as a hit could.
+    """
+
+    blocks: Explanation
+    tokens_found: int
+    tokens_without_window: int = 0
+    lacks_only_window: bool = False
+
+
+class PromptKeys:
+    """The keys of the prompts with one salt, adapter and media in the namespace of `client`.
+
+    Args:
+        client: stays the caller's.
+        key_layout: that of the namespace's `ModelInfo`.
+        extras: as the engine's caller gives them.
+        tags: see `TransferLimits`.
+
+    Attributes:
+        is_vllm: whether the namespace is that of vLLM's connector.
+        has_rows: whether its engines take the tier route.
+        step_tokens: a hit ends at a multiple of this.
+
+    Raises:
+        UnsupportedError: the keys do not follow from the tokens in a known way.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        key_layout: str,
+        extras: KeyExtras | None,
+        tags: Sequence[tuple[str, str]] = (),
+    ) -> None:
+        self.client = client
+        self.chains = ChainOps(client)
+        layout = parse_keys(key_layout) if key_layout else None
+        self.is_vllm = layout is not None or client.fingerprint.rope.startswith(_VLLM)
+        self._extras = extras = extras or KeyExtras()
+        if self.is_vllm:
+            variant, adapter = layout.variant if layout else "", str(extras.adapter or "")
+            self._extras = key_extras(variant, extras.cache_salt, adapter, extras.media, tags)
+        self._rows = _row_store(client, layout.rows) if layout and layout.rows else None
+        self.has_rows = self._rows is not None
+        self.step_tokens = self._rows.round_up(1) if self._rows else self.chains.block_tokens
+        if not self.has_rows and client.fingerprint.adapter.startswith(KEYED_ADAPTER):
+            raise UnsupportedError(
+                f"no engine has reported how it derives the keys of {client.namespace}",
+                hint="upgrade the cluster, and restart an engine with this release of Kvorum"
+                if self.is_vllm
+                else "SGLang and LMCache have keys of their own",
+            )
+
+    def hit_end(self, tokens: int) -> int:
+        """Return the longest hit within a prefix of this length."""
+        return self._rows.hit_end(tokens) if self._rows else tokens - tokens % self.step_tokens
+
+    def of(self, prefix: Sequence[int]) -> list[bytes]:
+        """Return the keys of the blocks that this hit needs."""
+        if self._rows:
+            return self._rows.restored_keys(prefix, self._extras)
+        return self.chains.keys(prefix, self._extras)
+
+    def explain(self, tokens: Sequence[int], *, is_prefix: bool) -> PromptHit:
+        """Explain a prompt, or with `is_prefix` the start of longer ones."""
+        # The tier route keeps its window or state before a prompt's last token.
+        usable = len(tokens) - (self.has_rows and not is_prefix)
+        keys = KnownKeys(tuple(self.of(tokens[:usable])), self.chains.block_tokens)
+        blocks = self.client.run(explain(self.client.core, keys, None))
+        blocks, end = replace(blocks, block_tokens=self.step_tokens), self.hit_end(usable)
+        if self._rows is None or blocks.cause is None:
+            found = end if self._rows else blocks.blocks_found * self.step_tokens
+            return PromptHit(blocks, found)
+        rows = self._rows.find(tokens, self._extras, is_counted=False)
+        if (found := rows.restorable(end)) == end > 0:  # in other values than the usual ones
+            total = blocks.blocks_total
+            blocks = Explanation(
+                block_tokens=self.step_tokens, blocks_total=total, blocks_found=total
+            )
+        unusable = max(0, min(rows.tokens, end) - found)
+        return PromptHit(blocks, found, unusable, found < end == found + unusable)
+
+
+class _StatOps(OpaqueOps):
+    """Lookups that neither lease blocks nor count as their use."""
+
+    def lookup(self, names: Sequence[bytes], *_: object, **__: object) -> list[LocatedBlock | None]:
+        """Return each block; None if it is missing."""
+        stats = ChainOps(self._client).stat(self.keys(names))
+        meta = access.metadata(self._client)
+        zone = meta.zone if meta and meta.zone_only else None
+        return [
+            LocatedBlock(x.index, x.key, slot_of(x.key), x.group, x.size_bytes, x.parts, ())
+            if x.reason is None and (zone is None or zone in x.zones)
+            else None
+            for x in stats
+        ]
+
+    def lookup_prefix(self, names: Sequence[bytes], *_: object, **__: object) -> Hit:
+        """Return the leading blocks that are present."""
+        blocks = [*self.lookup(names), None]
+        return Hit(0, tuple(filter(None, blocks[: blocks.index(None)])))
+
+
+class _StatStore(KeyedStore):
+    """A store on a tool's client, which only names and locates values."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self._ops = _StatOps(client)
+
+
+def _row_store(client: Client, layout: RowLayout) -> RowStore:
+    groups = {index: RowGroup(*group) for index, group in layout.groups.items()}
+    return RowStore(_StatStore(client), groups, layout.part_bytes, layout.lookahead, layout.windows)
