@@ -38,7 +38,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
-from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics
+from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics, model_metrics
 from kvorum.offload import OffloadSettings
 from kvorum.system.exposition import Metric
 from kvorum.tools.errors import MEANING
@@ -413,6 +413,7 @@ SECTIONS: Final[dict[str, Callable[[], str]]] = {
     "node metrics": lambda: "\n".join(
         f"### {title}\n\n{metrics(listed)}" for title, listed in catalog.SECTIONS.items()
     ),
+    "model metrics": lambda: metrics(model_metrics.METRICS),
     "audit metrics": lambda: metrics(audit_metrics.METRICS),
     "autoscaler metrics": lambda: metrics(autoscaler_metrics.METRICS),
     "host metrics": lambda: metrics(HOST_METRICS),

@@ -13,7 +13,7 @@ from kvorum.client.monitoring import metrics
 from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
-from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics
+from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics, model_metrics
 
 ROOT = Path(__file__).parents[1]
 ALERTS = (ROOT / "deploy/prometheus/alerts.yml").read_text()
@@ -57,6 +57,7 @@ def test_only_existing_metrics_are_named(path):
         for metric in (
             *catalog.METRICS,
             *audit_metrics.METRICS,
+            *model_metrics.METRICS,
             *autoscaler_metrics.METRICS,
             *metrics.METRICS,
             *EDGE_METRICS,

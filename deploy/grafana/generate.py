@@ -33,6 +33,8 @@ MEMBERS: Final = 'member!=""'
 ALL_HOSTS: Final = 'member=""'
 """With `MEMBERS`, it separates the series of the metrics that both kinds of node export."""
 HOSTS: Final = f'{ALL_HOSTS}, host=~"$host"'
+MODEL: Final = "cluster, tenant, cache_namespace, model"
+SUPPLIED: Final = 'entry=~"memory|disk|remote"'
 HOSTS_SHOWN: Final = 10
 HOST_PREFIXED: Final = (
     *("ready", "resident_memory_bytes", "evicted_blocks_total"),
@@ -363,6 +365,38 @@ def scaling() -> dict[str, Sequence[Panel]]:
     }
 
 
+def model_tokens(by: str, extra: str = "", window: str = "$__rate_interval") -> str:
+    """Return the prompt tokens per second. Each member of shard 0 exports the same series."""
+    rates = f"rate({series('model_prompt_tokens_total', extra)}[{window}])"
+    return f"sum by ({by}) (max by ({MODEL}, entry) ({rates}))"
+
+
+def gpus_saved() -> str:
+    """Return the GPUs that each model would need to compute its supplied tokens."""
+    cost_s = f"max by ({MODEL}) ({series('model_prefill_gpu_seconds_per_token')})"
+    return f"{model_tokens(MODEL, SUPPLIED)} * {cost_s}"
+
+
+def models() -> list[Panel]:
+    """Return the panels of the models' accounts of prompt tokens."""
+    name, hour = "{{model}}", partial(model_tokens, window="1h")
+    share = f"{hour(MODEL, SUPPLIED)} / {hour(MODEL)}"
+    entries = f"{hour(f'{MODEL}, entry')} / ignoring (entry) group_left {hour(MODEL)} > 0"
+    gain = f"max by ({MODEL}) ({series('model_doubling_gain_ratio')})"
+    engines = f"max by ({MODEL}, state) ({series('model_engines')}) > 0"
+    return [
+        graph("Supplied, of the last hour's prompt tokens", "percentunit", {name: share}),
+        graph("GPUs saved per model", "short", {name: gpus_saved()}),
+        graph("Gain of hosts of twice the size", "percentunit", {name: gain}),
+        graph(
+            "Where the last hour's prompt tokens came from, or why they were computed",
+            "percentunit",
+            {"{{model}}: {{entry}}": entries},
+        ).span(16),
+        graph("Running engines", "short", {"{{model}}: {{state}}": engines}),
+    ]
+
+
 def cost() -> list[Panel]:
     """Return the panels that compare the GPU time saved with the traffic between zones."""
 
@@ -375,12 +409,15 @@ def cost() -> list[Panel]:
 
     restored = with_edges("restored_bytes_total")
     crossed = with_edges("zone_traffic_bytes_total", 'caller_zone!="(unknown)"')
-    gpus = f"{restored} / {highest('gpu_kv_bytes_per_second')}"
+    gpus = f"(sum({gpus_saved()}) or {restored} / {highest('gpu_kv_bytes_per_second')})"
     money = {
         "GPU time saved": f"{gpus} * {highest('gpu_price_per_hour')}",
         "between zones": f"{crossed} * 3600 / 1e9 * {highest('cross_zone_price_per_gigabyte')}",
     }
-    note = "At the prices of `kvorum prices`. The nodes' own cost is not included."
+    note = (
+        "At the prices of `kvorum prices`, and at its rate unless vLLM has measured one. "
+        "The nodes' own cost is not included."
+    )
     return [
         graph("Saving and transfer cost per hour", "short", money, note=note),
         graph("GPUs saved", "short", {"GPUs": gpus}, note=note),
@@ -471,6 +508,7 @@ def cache() -> dashboard.Dashboard:
             numbers("Blocks, all copies", "short", blocks, total("blocks")),
             numbers("Evicted blocks", "ops", evicted("", ALL_HOSTS), evicted("", MEMBERS)),
         ],
+        "Models": models(),
         "Supplied to engines": supplied(),
         "Lookups, including hits that no engine loaded": [
             graph(

@@ -274,7 +274,7 @@ static PyObject *locate_blocks(PyObject *const *context, PyObject *const *args) 
 
 /* The function of `kvorum.client.types.results`. context: Hit, and the descriptors of its slots */
 static PyObject *full_hit(PyObject *const *context, PyObject *const *args) {
-    enum { FIELDS = 13 };
+    enum { FIELDS = 14 };
     PyObject **slots = fields_of(context[1], FIELDS);
     if (!slots || !PyType_Check(context[0]))
         return NULL;
@@ -283,7 +283,7 @@ static PyObject *full_hit(PyObject *const *context, PyObject *const *args) {
         return NULL;
     PyObject **rest = PySequence_Fast_ITEMS(defaults);
     PyObject *values[FIELDS] = {args[0], args[1], Py_None, args[2], args[3], args[4], args[5],
-                                args[6], rest[0], rest[1], rest[2], args[7], rest[3]};
+                                args[6], rest[0], rest[1], rest[2], args[7], rest[3], Py_None};
     PyTypeObject *type = (PyTypeObject *)context[0];
     PyObject *hit = type->tp_alloc(type, 0);
     for (size_t at = 0; hit && at < FIELDS; at++) {

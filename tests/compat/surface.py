@@ -30,7 +30,7 @@ from kvorum.node.config import NodeConfig
 from kvorum.node.control.reporting import catalog
 from kvorum.node.edge.status import EDGE_METRICS
 from kvorum.node.host.status import HOST_METRICS
-from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics
+from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics, model_metrics
 from kvorum.placement.cluster_file_schema import ClusterDocument
 from tests.integration.support.release import REPOSITORY
 
@@ -130,6 +130,7 @@ def describe_metrics():
         "host": (*HOST_METRICS, *catalog.SHARED_METRICS),
         "edge": EDGE_METRICS,
         "audit": audit_metrics.METRICS,
+        "model": model_metrics.METRICS,
         "autoscaler": autoscaler_metrics.METRICS,
         "client": client_metrics.METRICS,
     }

@@ -7,6 +7,7 @@ import contextlib
 import os
 import secrets
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +42,8 @@ from tests.engines.lmcache.server import lmcache_command
 
 _START_S: Final = 300.0
 _STATUS_S: Final = 30.0
+_ACCOUNT_S: Final = 12.0
+"""Twice the interval of the engines' reports."""
 _SOCKET_SHARE_MAX: Final = 0.05
 """Of the bytes between engines and their host nodes."""
 
@@ -131,6 +134,10 @@ class Fleet:
             cache_cpu_s=self._cpu_s(self._cache_pids),
             data_loop_cpu_s=self._data_loop_cpu_s(),
         )
+
+    def account(self, _prompt_tokens: int) -> Counter[str]:
+        """Return the cache's account of all prompts, once that has their tokens, if it has one."""
+        return Counter()
 
     def problem(self) -> str:
         """Return how the system has not run as described; empty if it has."""
@@ -257,11 +264,27 @@ class Mooncake(Fleet):
 class _KvorumFleet(Fleet):
     """A cluster with mutual TLS."""
 
+    disk_bytes = HOST_DISK_BYTES
+
+    def account(self, prompt_tokens: int) -> Counter[str]:
+        async def request() -> Counter[str]:
+            async with AsyncAdmin(self._cluster.endpoints, tls=self._certificates.tls) as admin:
+                models = (model for node in await admin.status() for model in node.models)
+            totals = (Counter(model["total"]["tokens"]) for model in models if model["total"])
+            return max(totals, key=Counter.total, default=Counter())
+
+        deadline_s = time.monotonic() + _ACCOUNT_S
+        while (found := asyncio.run(request())).total() < prompt_tokens:
+            if time.monotonic() > deadline_s:
+                break
+            time.sleep(0.5)
+        return found
+
     def _start_cluster(self, node_flags: Mapping[str, str], **shape: int) -> None:
         self._certificates = Certificates(self._directory / "tls")
         settings = LocalSettings(
             memory_bytes=HOST_MEMORY_BYTES,
-            disk_bytes=HOST_DISK_BYTES,
+            disk_bytes=self.disk_bytes,
             node_flags={**self._certificates.flags, **node_flags},
             start_s=_START_S,
             drain_s=0.1,
@@ -356,6 +379,12 @@ class KvorumTier(KvorumHosts):
         return super()._transfer_config(host, route="tier", cpu_bytes_to_use=host_cache_bytes)
 
 
+class KvorumMemory(KvorumHosts):
+    """Host nodes without drives, which are too small for the conversations."""
+
+    disk_bytes = 0
+
+
 FLEETS: Final[Mapping[str, type[Fleet]]] = {
     "none": Fleet,
     "offload": Offload,
@@ -365,5 +394,6 @@ FLEETS: Final[Mapping[str, type[Fleet]]] = {
     "mooncake": Mooncake,
     "kvorum": Kvorum,
     "kvorum_tier": KvorumTier,
+    "kvorum_memory": KvorumMemory,
     "kvorum_hosts": KvorumHosts,
 }

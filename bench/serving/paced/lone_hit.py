@@ -18,7 +18,7 @@ from bench.serving.report import Row
 from bench.serving.traffic import Turn
 from kvorum.core.status.supply import Source
 
-SYSTEMS: Final = tuple(name for name, fleet in FLEETS.items() if issubclass(fleet, KvorumHosts))
+SYSTEMS: Final = ("kvorum_tier", "kvorum_hosts")
 FIGURES: Final = ("ttft_s", "share_from_source", "wrong")
 _TOKENS: Final = 128_000
 _SCALE: Final = workloads.LONG._replace(

@@ -29,7 +29,10 @@ COLUMNS: Final = (
     "wrong",
     "network_bytes_per_computed",
 )
-FIGURES: Final = (*COLUMNS, "plan_hit_ratio", "checked_pages", "computed_tokens", "network_bytes")
+FIGURES: Final = (
+    *(*COLUMNS, "plan_hit_ratio", "checked_pages", "computed_tokens", "network_bytes"),
+    *("accounted", "evicted_tokens", "missed_tokens"),
+)
 _CPU_FIGURES: Final = (*report.CPU_FIGURES, "data_loop_cpu_s")
 _QUIET_S: Final = 0.5
 _QUIET_BYTES: Final = 4 << 20
@@ -91,7 +94,8 @@ def _measure(fleet: Fleet, workload: str, scale: Scale) -> tuple[Row, list[traff
 def _send(
     fleet: Fleet, requests: workloads.Conversations, *, loses_host: bool = False
 ) -> tuple[traffic.Run, Counter[str]]:
-    """Return the responses, and the increase of `Fleet.totals` with the network's bytes."""
+    """Return the responses, and the increase of `Fleet.totals`, with the network and account."""
+    earlier = fleet.account(0)
     network, before = NetworkMeter(fleet.machines()), fleet.totals()
 
     def lose_host() -> None:
@@ -104,6 +108,9 @@ def _send(
     totals = fleet.totals() - before
     if not run.answered or not totals["computed_tokens"]:
         raise EngineError(f"no request ran on a simulated GPU: {run.errors[:1]}")
+    prompt_tokens = sum(len(turn.prompt) for turn in run.answered)
+    account = fleet.account(earlier.total() + prompt_tokens) - earlier
+    totals.update(accounted_tokens=account.total(), evicted_tokens=account["evicted"])
     return run, totals + Counter(network_bytes=network.total_bytes)
 
 
@@ -156,15 +163,20 @@ def figures_of(
     """Return a workload's figures.
 
     A token is a hit if no GPU computed it. vLLM's `cached_tokens` would also count failed loads.
-    `busiest_gpu` is the share of the run in which that GPU computed.
+    `busiest_gpu` is the share of the run in which that GPU computed. `accounted` is the share of
+    the prompt tokens in the cache's account, and `missed_tokens` are reusable, but did not hit.
     """
+    prompt_tokens = sum(len(turn.prompt) for turn in run.answered)
     computed = totals["computed_tokens"]
     cached = max(sum(map(workloads.kv_tokens, run.answered)) - computed, 0)
     reusable = workloads.reusable_tokens(requests)
     computed_bytes = computed * token_bytes
     gpus_s = [seconds for name, seconds in totals.items() if name.startswith("gpu-")]
     return {
-        "hit_ratio": round(cached / sum(len(turn.prompt) for turn in run.answered), 4),
+        "hit_ratio": round(cached / prompt_tokens, 4),
+        "accounted": round(totals["accounted_tokens"] / prompt_tokens, 4) or None,
+        "evicted_tokens": totals["evicted_tokens"],
+        "missed_tokens": max(reusable - cached, 0),
         "delivered": round(cached / reusable, 4) if reusable else None,
         **run.figures(),
         **{name: round(totals[name] / len(run.answered), 4) for name in _CPU_FIGURES},

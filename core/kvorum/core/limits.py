@@ -131,6 +131,14 @@ USAGE_REPORTER_BYTES: Final = 16
 """Size of a reporter's id."""
 USAGE_SPANS_MAX: Final = 1_024
 """Spans per usage report."""
+ENGINE_COUNTS_MAX: Final = 64
+"""Entries of an engine's account in a usage report."""
+MODEL_NAMES_MAX: Final = 8
+"""Served names of one namespace. The least recently reported ones are dropped."""
+MODEL_NAME_CHARS_MAX: Final = 256
+"""A served name. A longer one is cut at its start."""
+KEY_LAYOUT_CHARS_MAX: Final = 4_096
+"""An engine's description of its keys."""
 USAGE_SPAN_REQUESTS_MAX: Final = 1_048_576
 """Requests per span."""
 AUDIT_NAME_BYTES_MAX: Final = 128

@@ -11,6 +11,7 @@ from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from kvorum.v1 import audit_pb2 as _audit_pb2
 from kvorum.v1 import common_pb2 as _common_pb2
 from kvorum.v1 import shard_pb2 as _shard_pb2
+from kvorum.v1 import usage_pb2 as _usage_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -502,6 +503,7 @@ class GetNodeStatusResponse(_message.Message):
     PROTOCOL_LEVEL_FIELD_NUMBER: _builtins.int
     PROTOCOL_LEVEL_MAX_FIELD_NUMBER: _builtins.int
     TENANT_QUOTAS_FIELD_NUMBER: _builtins.int
+    MODELS_FIELD_NUMBER: _builtins.int
     state: Global___MemberState.ValueType
     """Its state."""
     uptime_s: _builtins.float
@@ -586,6 +588,12 @@ class GetNodeStatusResponse(_message.Message):
     def tenant_quotas(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """For an operator, every tenant with its quota in bytes per node; 0 for no limit."""
 
+    @_builtins.property
+    def models(self) -> _containers.RepeatedCompositeFieldContainer[_usage_pb2.ModelStatus]:
+        """The caller's namespaces that engines use: at most 256, those with running engines first. Empty
+        unless the node has a replica of the control group.
+        """
+
     def __init__(
         self,
         *,
@@ -617,10 +625,11 @@ class GetNodeStatusResponse(_message.Message):
         protocol_level: _builtins.int = ...,
         protocol_level_max: _builtins.int = ...,
         tenant_quotas: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        models: _abc.Iterable[_usage_pb2.ModelStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "prices", b"prices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "audits", b"audits", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "prices", b"prices", "protocol_level", b"protocol_level", "protocol_level_max", b"protocol_level_max", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "tenant_quotas", b"tenant_quotas", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answerer", b"answerer", "arena_bytes", b"arena_bytes", "audits", b"audits", "blocks", b"blocks", "counters", b"counters", "groups", b"groups", "hot_slots", b"hot_slots", "http_url", b"http_url", "lookup_hits", b"lookup_hits", "lookup_misses", b"lookup_misses", "loop_delay_s", b"loop_delay_s", "misses", b"misses", "models", b"models", "namespaces", b"namespaces", "peers", b"peers", "pinned_bytes", b"pinned_bytes", "prices", b"prices", "protocol_level", b"protocol_level", "protocol_level_max", b"protocol_level_max", "resident_bytes", b"resident_bytes", "round_trip_s", b"round_trip_s", "shard", b"shard", "staged_bytes", b"staged_bytes", "state", b"state", "tenant_quotas", b"tenant_quotas", "uptime_s", b"uptime_s", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

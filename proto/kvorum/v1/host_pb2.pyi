@@ -1187,6 +1187,7 @@ class LocateResponse(_message.Message):
     HOSTS_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    LOSS_FIELD_NUMBER: _builtins.int
     is_partial: _builtins.bool
     """Whether another member may know holders that this one does not."""
     @_builtins.property
@@ -1197,20 +1198,55 @@ class LocateResponse(_message.Message):
     def holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each id, the position of its holder in `hosts`, from 1; 0 for none."""
 
+    @_builtins.property
+    def loss(self) -> Global___BlockLoss:
+        """For a prompt without a holder: what became of the blocks of `ids`."""
+
     def __init__(
         self,
         *,
         hosts: _abc.Iterable[Global___Host] | None = ...,
         holders: _abc.Iterable[_builtins.int] | None = ...,
         is_partial: _builtins.bool = ...,
+        loss: Global___BlockLoss | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["loss", b"loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders", "hosts", b"hosts", "is_partial", b"is_partial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders", "hosts", b"hosts", "is_partial", b"is_partial", "loss", b"loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LocateResponse: _TypeAlias = LocateResponse  # noqa: Y015
+
+@_typing.final
+class BlockLoss(_message.Message):
+    """Why the blocks after a prompt's hit are missing. The numbers may be estimates."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    RECENT_BLOCKS_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """A cause of the account of prompt tokens, such as "evicted"; "new" if no host has had them."""
+    blocks: _builtins.int
+    """The number of blocks that it applies to."""
+    recent_blocks: _builtins.int
+    """The leading ones of those that hosts of twice the size would still have."""
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        blocks: _builtins.int = ...,
+        recent_blocks: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cause", b"cause", "recent_blocks", b"recent_blocks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BlockLoss: _TypeAlias = BlockLoss  # noqa: Y015
 
 @_typing.final
 class ListHostsRequest(_message.Message):
@@ -1396,21 +1432,27 @@ class LookupRemoteResponse(_message.Message):
 
     RUNS_FIELD_NUMBER: _builtins.int
     PREFETCH_BYTES_FIELD_NUMBER: _builtins.int
+    LOSS_FIELD_NUMBER: _builtins.int
     prefetch_bytes: _builtins.int
     """With `runs` and `engine`: the bytes of such copies that the engine may keep in the arena."""
     @_builtins.property
     def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemoteRun]:
         """In the order of `keys`."""
 
+    @_builtins.property
+    def loss(self) -> Global___BlockLoss:
+        """For a prompt whose last block was not found: what became of those after `runs`."""
+
     def __init__(
         self,
         *,
         runs: _abc.Iterable[Global___RemoteRun] | None = ...,
         prefetch_bytes: _builtins.int = ...,
+        loss: Global___BlockLoss | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["loss", b"loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefetch_bytes", b"prefetch_bytes", "runs", b"runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["loss", b"loss", "prefetch_bytes", b"prefetch_bytes", "runs", b"runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

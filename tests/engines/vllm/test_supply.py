@@ -12,7 +12,8 @@ from kvorum.client.engines.vllm.waiting.prefetch import Prefetcher
 from tests.engines.vllm.engine import intercept, start
 from tests.engines.vllm.models import save_family, tokens
 from tests.integration.support.settling import eventually
-from tests.integration.support.supply import push_to_disk, supplied
+from tests.integration.support.supply import push_to_disk, status_json, supplied
+from tests.integration.support.usage import flush
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -36,6 +37,13 @@ def counted_by_vllm(engine):
         elif one.name.startswith("vllm:prompt_tokens_") and "source" in one.labels:
             found[one.labels["source"]] += one.value
     return found
+
+
+def assert_each_source_once(cluster, capsys, engine):
+    flush(engine.client)
+    (model,) = (one for one in status_json(cluster, capsys)["models"] if one["names"])
+    account = model["last_hour"]["tokens"]
+    assert [account[name] for name in ("remote", "memory", "disk", "unreachable")] == [HIT] * 4
 
 
 @pytest.mark.parametrize("kind", ["llama", "gemma3_text"], ids=["direct", "tier"])
@@ -96,3 +104,4 @@ def test_only_loaded_tokens_count_and_vllm_names_their_source(
             intercept(monkeypatch, method, lose_holder, owner)
         assert check(lost, {})["local_compute"] == PROMPT
         assert fetches
+        assert_each_source_once(cluster, capsys, engine)

@@ -111,10 +111,11 @@ class SchedulerConnector(Connector):
         auditor = Auditor(self._options.audit, 16, is_enabled=True)
         provenance = self._monitor.provenance
         keys = RequestKeys(self._config, trusts_media_ids=self._options.trusted_media_ids)
+        idle, model = IdleWait(provenance.steps), self._options.weights_revision
         self._scheduler = Scheduler(
             self._options,
             session,
-            EngineContext(keys, provenance, auditor, IdleWait(provenance.steps), lambda: False),
+            EngineContext(keys, provenance, auditor, idle, lambda: False, model=model),
             pool=self._cache.block_pool,
             page_tokens=PAGE_TOKENS,
             page_bytes=PAGE_BYTES,

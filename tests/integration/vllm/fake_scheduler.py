@@ -76,7 +76,7 @@ class FakeScheduler:
         (self.running if request.status is Status.RUNNING else self.waiting).remove(request)
         request.status = status
         tables = self.kv_cache_manager.get_block_ids(request_id)
-        self.connector.request_finished_all_groups(request, tables)
+        _, request.response = self.connector.request_finished_all_groups(request, tables)
         if not is_loading or request_id in self.finished_recving_kv_req_ids:
             self.kv_cache_manager.free(self.requests.pop(request_id))
 

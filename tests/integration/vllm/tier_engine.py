@@ -169,7 +169,7 @@ class TierEngine:
         self.scheduler = self.offloading.manager.scheduler = TierScheduler(
             settings,
             self.rows,
-            EngineContext(keys, self.provenance, auditor, idle, lambda: False),
+            EngineContext(keys, self.provenance, auditor, idle, lambda: False, model=model),
             primary=self.host_cache,
             movers=self.movers,
             audited_groups=AuditedGroups(set(spans)),
@@ -232,7 +232,7 @@ class TierEngine:
         request.status = status
         self.requests.remove(request)
         self._finished.append(request.request_id)
-        self.scheduler.finished(request)
+        request.response = self.scheduler.finished(request)
 
     def reset_host_cache(self):
         self.hooks.before_reset()

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from kvorum.client.types.results import LocatedBlock
+from kvorum.client.types.results import Hit, LocatedBlock
 from kvorum.consensus.machines.control.audit import EngineEntry
 from kvorum.core.audit import rules
 from kvorum.core.audit.ledger import Ledger, Report
@@ -123,7 +123,7 @@ class HostStore:
             if not (found := self._locate(at, key_of(name))):
                 break
             blocks += found
-        return blocks, None
+        return Hit(0, tuple(blocks))
 
     def _locate(self, index, key):
         version = None if self.is_late else self._cluster.find(key, self._host)

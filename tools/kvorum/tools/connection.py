@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kvorum.client import AsyncAdmin, Client, ClientSettings, NamespacePolicy, Tls
+from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError, shown
 from kvorum.core.fingerprint import Fingerprint
-from kvorum.tools.errors import FileError
+from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.files import block_format
 
 T = TypeVar("T")
@@ -58,11 +59,12 @@ class ConnectionOptions:
         return self.opened(namespace, block_format.FINGERPRINT, create=create, policy=policy)
 
     def for_key(self, namespace: str, key: str | block_format.TokenArray) -> Client:
-        """Return a connected client for a file's name, or for token ids in any namespace."""
+        """Return a connected client for a file's name, or for token ids of any model."""
         if isinstance(key, str):
             return self.files(namespace, create=False)
-        info = run_admin(self, lambda admin: admin.namespace(namespace))
-        return self.opened(namespace, info.fingerprint, create=False)
+        name = resolve_namespace(self, namespace)
+        info = run_admin(self, lambda admin: admin.namespace(name))
+        return self.opened(name, info.fingerprint, create=False)
 
     def opened(
         self,
@@ -122,3 +124,30 @@ def run_admin(
             return await work(admin)
 
     return asyncio.run(run())
+
+
+def resolve_namespace(connection: ConnectionOptions, name: str, tenant: str = "") -> str:
+    """Return the namespace that has `name`, or else serves it; an unknown name is unchanged.
+
+    Raises:
+        UsageError: several namespaces have that served name.
+    """
+
+    async def find(admin: AsyncAdmin) -> list[str]:
+        try:
+            await admin.namespace(name, tenant=tenant)
+        except (NamespaceNotFoundError, InvalidArgumentError):  # a served name may be any text
+            models = [one for one in await admin.models() if tenant in ("", one.tenant)]
+            return [one.namespace for one in models if name in one.names]
+        except KvorumError:  # the command's own call reports that
+            pass
+        return [name]
+
+    found = run_admin(connection, find) if name else []
+    if len(found) > 1:
+        raise UsageError(
+            f"{len(found)} namespaces serve {shown(name)}: {', '.join(found)}",
+            field="namespace",
+            hint="name one of them; `kvorum namespace list` shows their engines and last use",
+        )
+    return found[0] if found else name

@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
     import rich.table
 
 _PADDING = 3
+_FOLDED_CHARS_MIN = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
     """A table of text; the columns in `left` are left-aligned and the others right-aligned.
 
-    On a narrow terminal, the columns in `folded` continue on further lines.
+    `fitted` sets `limits`, the width of each column. Longer text continues on further lines.
     """
 
     title: str
     columns: tuple[str, ...]
     rows: list[tuple[str, ...]]
     left: Collection[str] = ()
-    folded: Collection[str] = ()
+    limits: tuple[int, ...] = ()
 
     @property
     def widths(self) -> list[int]:
@@ -35,19 +36,39 @@ class Table:
         """Return the table without one of its columns."""
         at = self.columns.index(column)
         rows = [row[:at] + row[at + 1 :] for row in self.rows]
-        return Table(
-            self.title, self.columns[:at] + self.columns[at + 1 :], rows, self.left, self.folded
-        )
+        return Table(self.title, self.columns[:at] + self.columns[at + 1 :], rows, self.left)
 
     def fitted(self, width: int, dispensable: Collection[str]) -> Table:
-        """Drop `dispensable` columns, in order, until the table fits into `width`."""
+        """Drop `dispensable` columns, in order, until the table fits into `width`.
+
+        If that is not enough, wrap headings and then text. Figures are never cut, so the last
+        columns are dropped after that.
+        """
         table = self
         for column in dispensable:
-            if sum(table.widths) + _PADDING * len(table.columns) + 1 <= width:
-                break
-            if column in table.columns:
+            if column in table.columns and table.excess(table.widths, width) > 0:
                 table = table.without(column)
-        return table
+        while len(table.columns) > 1 and table.excess(table.wrapped(width), width) > 0:
+            table = table.without(table.columns[-1])
+        return replace(table, limits=tuple(table.wrapped(width)))
+
+    def excess(self, widths: Collection[int], width: int) -> int:
+        """Return by how much columns of these widths exceed the `width` of a terminal."""
+        return sum(widths) + _PADDING * len(self.columns) + 1 - width
+
+    def wrapped(self, width: int) -> list[int]:
+        """Return the widths of the columns, narrowed towards `width` as far as they may be."""
+        widths = self.widths
+        for at, column in enumerate(self.columns):
+            needed = max(map(len, ["", *column.split(), *(row[at] for row in self.rows)]))
+            widths[at] = max(needed, widths[at] - max(self.excess(widths, width), 0))
+        texts = [at for at, column in enumerate(self.columns) if column in self.left]
+        while texts and self.excess(widths, width) > 0:
+            widest = max(texts, key=widths.__getitem__)
+            if widths[widest] <= _FOLDED_CHARS_MIN:
+                break
+            widths[widest] -= 1
+        return widths
 
     def plain(self) -> str:
         """Return the table as lines of aligned columns, without its title."""
@@ -73,10 +94,10 @@ class Table:
             title_style="bold",
             box=rich.box.SIMPLE_HEAD,
         )
-        for column in self.columns:
+        for at, column in enumerate(self.columns):
             side: Literal["left", "right"] = "left" if column in self.left else "right"
-            if column in self.folded:
-                table.add_column(column, justify=side, overflow="fold")
+            if self.limits:
+                table.add_column(column, justify=side, overflow="fold", width=self.limits[at])
             else:
                 table.add_column(column, justify=side, no_wrap=True)
         for row in self.rows:
@@ -97,6 +118,16 @@ def format_size(count: float) -> str:
 def format_count(count: int, word: str) -> str:
     """Return `count` with `word`, pluralized by "s"."""
     return f"{count} {word}{'' if count == 1 else 's'}"
+
+
+def format_span(seconds: float) -> str:
+    """Format an amount of time with at least two significant digits."""
+    value, unit = next(
+        (seconds / size, unit)
+        for size, unit in ((3_600, "h"), (60, "min"), (1, "s"), (0.001, "ms"))
+        if seconds >= size or unit == "ms"
+    )
+    return f"{value:,.1f} {unit}" if seconds else "0 s"
 
 
 def format_uptime(seconds: float) -> str:

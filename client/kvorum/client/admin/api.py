@@ -16,6 +16,7 @@ from kvorum.client.admin.credentials import Credentials
 from kvorum.client.admin.edges import Edges
 from kvorum.client.admin.failover import FailoverCaller, RequestT, ResponseT
 from kvorum.client.admin.hosts import HostInfo, drain_host, host_health, list_hosts
+from kvorum.client.admin.models import ModelInfo, model_info, model_reports
 from kvorum.client.admin.policies import Policies
 from kvorum.client.admin.removals import UnconfirmedNode, wait_removed
 from kvorum.client.admin.shards import Shards
@@ -23,7 +24,7 @@ from kvorum.client.admin.tuning import ClusterTuning
 from kvorum.client.cluster.checks import NodeHealth, node_health
 from kvorum.client.cluster.discovery import MapDiscovery
 from kvorum.client.cluster.load import LoadReports
-from kvorum.client.cluster.status import node_statuses
+from kvorum.client.cluster.status import member_statuses, node_statuses
 from kvorum.client.config import environment
 from kvorum.client.config.policy import Consistency, NamespacePolicy, check_consistency
 from kvorum.client.config.settings import ClientSettings, Tls, call_metadata
@@ -310,6 +311,13 @@ class AsyncAdmin:
         """Return the status of every node."""
         cluster_map, digest = await self._discovery.current(None)
         return await node_statuses(self._rpc, cluster_map, digest, self._timeout_s)
+
+    async def models(self) -> list[ModelInfo]:
+        """Internal: return the namespaces that engines use, as far as any member responds."""
+        cluster_map, digest = await self._discovery.current(None)
+        members = cluster_map.shard_members(0)
+        nodes = await member_statuses(self._rpc, members, digest, self._timeout_s)
+        return list(map(model_info, model_reports(nodes)))
 
     async def health(self, *nodes: str) -> list[NodeHealth]:
         """Return the checks of the named members and host nodes, or of all members.

@@ -25,6 +25,7 @@ from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.audit_status import describe_audit
 from kvorum.v1.context import request_context
+from kvorum.v1.model_status import describe_model
 
 _SLOW_S: Final = 0.25
 """A node that has not sent its status after this long is pinged."""
@@ -98,6 +99,7 @@ async def _status(
         protocol_level=response.protocol_level,
         protocol_level_max=response.protocol_level_max,
         tenant_quotas=dict(response.tenant_quotas),
+        models=tuple(map(describe_model, response.models)),
     )
 
 

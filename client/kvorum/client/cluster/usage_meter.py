@@ -2,6 +2,7 @@
 
 Recording only counts equal deliveries. The background task later finds their hot-pool tokens and
 sums them into spans, so that memory and reports grow with the distinct lengths, not the traffic.
+An engine's reports also have its account of prompt tokens.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import secrets
 import threading
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
@@ -86,6 +87,9 @@ class UsageMeter:
         self._deliveries: dict[_Delivery, list[Any]] = {}  # each has its count and its blocks
         self._held_blocks = 0
         self._spans: Counter[_Span] = Counter()
+        self._engine: usage_pb2.EngineReport | None = None
+        self._is_engine_due = False
+        self._account: Counter[str] = Counter()
         self._dropped = 0
         self._hot_keys: frozenset[bytes] = frozenset()
         self._hot_version = 0
@@ -96,6 +100,7 @@ class UsageMeter:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._recorded = asyncio.Event()
         self._is_idle = True
+        self._has_warned = False
 
     def record_fetch(self, hit: Hit, blocks: int, layers: tuple[int, int] | None) -> None:
         """Count those of a hit's first `blocks` that no earlier fetch of its lookup delivered.
@@ -127,6 +132,19 @@ class UsageMeter:
             with self._lock:
                 self._add(blocks, first_token, end_token, False)
 
+    def describe_engine(self, engine: usage_pb2.EngineReport) -> None:
+        """Send this with every report from now on, and the first of them at once."""
+        with self._lock:
+            self._engine = engine
+            self._is_engine_due = True
+            self._wake()
+
+    def record_account(self, counts: Mapping[str, int]) -> None:
+        """Add to the account of the engine that has been described."""
+        with self._lock:
+            self._account.update(counts)
+            self._wake()
+
     def _add(self, blocks: Sequence[LocatedBlock], first: int, end: int, continued: bool) -> None:
         if not self._enabled:
             return
@@ -138,6 +156,9 @@ class UsageMeter:
         self._held_blocks += len(blocks) or 1
         if self._held_blocks > HELD_BLOCKS_MAX:
             self._match_hot_pool()
+        self._wake()
+
+    def _wake(self) -> None:
         if self._is_idle and self._loop is not None:
             self._is_idle = False
             with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -162,7 +183,11 @@ class UsageMeter:
 
     @property
     def _has_usage(self) -> bool:
-        return bool(self._deliveries or self._spans or self._unconfirmed)
+        return bool(self._deliveries or self._spans or self._unconfirmed) or self._has_engine_news
+
+    @property
+    def _has_engine_news(self) -> bool:
+        return self._engine is not None and bool(self._is_engine_due or self._account)
 
     async def run(self) -> NoReturn:
         """Report until cancelled. Sleeps while there is no usage."""
@@ -176,6 +201,8 @@ class UsageMeter:
             if not self._hot_version:
                 with contextlib.suppress(KvorumError):
                     await self._refresh_hot_pool()
+            if self._is_engine_due:
+                await self._try_report()
             await asyncio.sleep(REPORT_INTERVAL_S * random.uniform(0.5, 1.0))  # noqa: S311  # jitter
             await self._try_report()
             self._log_dropped()
@@ -183,6 +210,9 @@ class UsageMeter:
     async def close(self, meta: ClusterMetadata | None) -> None:
         """Send the remaining usage with this metadata, after `run` has ended. Never raises."""
         self._meta = meta or self._meta
+        if self._engine is not None and self._meta is not None:
+            self._engine.has_stopped = True
+            self._is_engine_due = True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S):
                 for _ in range(_CLOSE_ROUNDS):
@@ -214,7 +244,9 @@ class UsageMeter:
                     await self._call(lambda stub: stub.ReportUsage, self._unconfirmed)
                     self._unconfirmed = None
         except InvalidArgumentError as error:  # a retry would block all later reports
-            _LOG.warning("usage report rejected: %s", error)
+            level = logging.DEBUG if self._has_warned else logging.WARNING
+            _LOG.log(level, "usage report rejected: %s", error)
+            self._has_warned = True
             self._unconfirmed = None
             return False
         except KvorumError as error:
@@ -231,10 +263,19 @@ class UsageMeter:
                 self._spans[span] -= count
                 if not self._spans[span]:
                     del self._spans[span]
-        if not spans:
-            return None
-        sequence = next(self._sequences)
-        return usage_pb2.ReportUsageRequest(reporter=self._reporter, sequence=sequence, spans=spans)
+            if not (spans or self._has_engine_news):
+                return None
+            report = usage_pb2.ReportUsageRequest(
+                reporter=self._reporter,
+                sequence=next(self._sequences),
+                spans=spans,
+                engine=self._engine,
+            )
+            if self._engine is not None:
+                report.engine.counts.update(self._account)
+                self._account.clear()
+                self._is_engine_due = False
+        return report
 
     async def _refresh_hot_pool(self) -> None:
         request = usage_pb2.GetHotKeysRequest(known_version=self._hot_version)

@@ -13,6 +13,7 @@ from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import KnownKeys, named_block_key
 from kvorum.core.status.supply import Source
+from kvorum.v1 import usage_pb2
 
 
 def metadata(client: Client) -> ClusterMetadata | None:
@@ -43,6 +44,19 @@ def record_usage(client: Client, blocks: Sequence[LocatedBlock], start: int, end
 def record_supply(client: Client, tokens: Mapping[Source, int], prompt_tokens: int | None) -> None:
     """Count the tokens that an engine has loaded for a prompt, whose length may be unknown."""
     client.core.operations.tallies.record_supply(tokens, prompt_tokens)
+
+
+def describe_engine(client: Client, engine: int, model: str, key_layout: str) -> None:
+    """Report that the engine with this id serves a model, if that has a name, from now on."""
+    name = "".join(char if char.isprintable() else "?" for char in model)
+    models = [name[-limits.MODEL_NAME_CHARS_MAX :]] if name else []
+    report = usage_pb2.EngineReport(id=engine, models=models, key_layout=key_layout)
+    client.core.operations.usage.describe_engine(report)
+
+
+def record_account(client: Client, counts: Mapping[str, int]) -> None:
+    """Add to that engine's account of prompt tokens."""
+    client.core.operations.usage.record_account(counts)
 
 
 def request_prefetch_share(client: Client, engine: int) -> None:

@@ -82,10 +82,8 @@ class OpaqueOps:
             found[block.index] = block
         return found
 
-    def lookup_prefix(
-        self, names: Sequence[bytes], tokens: int, budget_s: float | None
-    ) -> tuple[Sequence[LocatedBlock], MissReason | None]:
-        """Lease and return the leading blocks of a prompt that are present, and why they end."""
+    def lookup_prefix(self, names: Sequence[bytes], tokens: int, budget_s: float | None) -> Hit:
+        """Lease and return the leading blocks of a prompt that are present."""
         keys = OpaqueKeys(names, tokens, independent=False)
         budget_s = budget_s or self._driver.planner.settings.lookup_budget_s
         call = LookupCall(
@@ -94,7 +92,7 @@ class OpaqueOps:
         hit = self._client.run_lookup(call)
         if isinstance(hit.located, PartLocations):
             self._locations.add(names[: len(hit.blocks)], hit.located)
-        return hit.blocks, hit.reason
+        return hit
 
     def store(
         self, blocks: Sequence[OpaqueBlock], tokens: int, after: Sequence[bytes] | None = None

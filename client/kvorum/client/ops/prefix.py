@@ -14,6 +14,7 @@ from kvorum.client.transport.lookup_messages import Span
 from kvorum.client.types.results import ColdBlock, LocatedBlock
 from kvorum.core.keys import slot_of
 from kvorum.core.lookups.block_states import COLD_FLAGS, STATE, STATE_BYTES, with_cold_flags
+from kvorum.core.lookups.loss import RECORDED, Loss
 from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.native import accelerated
 
@@ -204,6 +205,14 @@ class PrefixMerge:
                     reasons = reported[node][(first - begin) * STATE_BYTES :: STATE_BYTES]
             reasons = reasons.replace(b"\0", default).ljust(end - first, default)
             yield (responders or nodes)[0], reasons
+
+    def loss(self, reason: MissReason | None) -> Loss | None:
+        """Return the blocks after the hit of which the nodes have a record, like the first."""
+        if reason is None or reason not in RECORDED:
+            return None
+        reasons = b"".join(reasons for _, reasons in self.misses(reason))
+        recorded, _, _ = reasons.partition(bytes([MissReason.NEVER_STORED]))
+        return Loss(RECORDED[reason], len(recorded))
 
     def _incomplete(self) -> Iterable[int]:
         """Return the positions of the spans with a block that is not in the hit."""

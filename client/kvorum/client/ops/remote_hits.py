@@ -31,10 +31,13 @@ from kvorum.core import limits
 from kvorum.core.errors import ChecksumError, DeadlineError, KvorumError
 from kvorum.core.keys import Chain
 from kvorum.core.lookups.block_states import STATE_BYTES
+from kvorum.core.lookups.loss import Loss
 from kvorum.core.lookups.miss_reason import MissReason
+from kvorum.core.status.account import Cause
 from kvorum.placement.topology import Member
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
 from kvorum.v1.context import request_context
+from kvorum.v1.losses import loss_of
 from kvorum.wire.connections.call import AsyncCall, Call
 from kvorum.wire.connections.connection import Connection
 from kvorum.wire.connections.stream import Timeouts
@@ -65,7 +68,7 @@ def copy_window(blocks: Sequence[LocatedBlock]) -> int:
 
 
 class RemoteHits:
-    """Calls the home. After any failure of a lookup, the hit stays as it is.
+    """Calls the home. After any failure of a lookup, the hit keeps its blocks.
 
     Attributes:
         engine: set to a random number by a caller that copies hits before it fetches them.
@@ -81,13 +84,13 @@ class RemoteHits:
         """Add the blocks of other hosts to a hit."""
         home, lookup = query.meta.home, _RemoteLookup(query, chain, hit, budget)
         if home is None or lookup.deadline <= lookup.sent_at:
-            return hit
+            return lookup.failed(Cause.TOO_SLOW)
         request, response = lookup.request(self.engine), host_pb2.LookupRemoteResponse()
         try:
             stub = self._rpc.link(home).host.LookupRemote
             await self._call(home, Method.LOOKUP_REMOTE, stub, request, response, lookup.deadline)
-        except KvorumError:
-            return hit
+        except KvorumError as error:
+            return lookup.failed(_cause_of(error))
         return self._accept(lookup, response)
 
     def extend_blocking(
@@ -96,7 +99,7 @@ class RemoteHits:
         """`extend` in the caller's thread; None if that needs gRPC."""
         home, lookup = query.meta.home, _RemoteLookup(query, chain, hit, budget)
         if home is None or lookup.deadline <= lookup.sent_at:
-            return hit
+            return lookup.failed(Cause.TOO_SLOW)
         pool = self._bulk.pool(home)
         if pool is None or not pool.takes_calls:
             return None
@@ -105,7 +108,7 @@ class RemoteHits:
         try:
             response = run_on_connection(self._bulk, home, conn, partial(self._look_up_on, lookup))
         except KvorumError as error:
-            return None if error.field == CALLS_FIELD else hit
+            return None if error.field == CALLS_FIELD else lookup.failed(_cause_of(error))
         return None if response is None else self._accept(lookup, response)
 
     def _look_up_on(self, lookup: _RemoteLookup, conn: Connection) -> host_pb2.LookupRemoteResponse:
@@ -169,6 +172,10 @@ class RemoteHits:
         response.CopyFrom(await self._rpc.unary_untracked(home.name, stub, request, timeout_s))
 
 
+def _cause_of(error: KvorumError) -> Cause:
+    return Cause.TOO_SLOW if isinstance(error, DeadlineError) else Cause.UNREACHABLE
+
+
 def _exchange(request: Message, response: Message, call: Call) -> None:
     """Make a unary call, and fill `response`."""
     call.send([memoryview(request.SerializeToString())], last=True)
@@ -206,6 +213,10 @@ class _RemoteLookup:
             engine=engine,
         )
 
+    def failed(self, cause: Cause) -> Hit:
+        """Return the hit of a lookup that has not reached the other hosts."""
+        return replace(self._hit, loss=Loss(cause, len(self._query.keys) - len(self._hit.blocks)))
+
     def extended(self, response: host_pb2.LookupRemoteResponse) -> Hit:
         query, chain, hit = self._query, self._chain, self._hit
         blocks = list(hit.blocks)
@@ -213,7 +224,7 @@ class _RemoteLookup:
             if chain.independent or block.index == len(blocks):
                 blocks.append(block)
         if len(blocks) == len(hit.blocks):
-            return hit
+            return replace(hit, loss=_merged(hit.loss, loss_of(response.loss)))
         lease_until = self.sent_at + query.lease_ms / 1000 if query.lease_ms else None
         return replace(
             hit,
@@ -221,7 +232,21 @@ class _RemoteLookup:
             blocks=tuple(sorted(blocks)),
             reason=None if len(blocks) == len(query.keys) else hit.reason,
             lease_until=hit.lease_until or lease_until,
+            loss=loss_of(response.loss),
         )
+
+
+def _merged(at_home: Loss | None, in_directory: Loss) -> Loss:
+    """Combine two records of the same blocks. The home's is exact, but covers only its own."""
+    if at_home is None or in_directory.cause in (Cause.TOO_SLOW, Cause.NOT_WORTH_LOADING):
+        return in_directory
+    blocks = max(at_home.blocks, in_directory.blocks)
+    if Cause.REMOVED in (at_home.cause, in_directory.cause):
+        return Loss(Cause.REMOVED, blocks)
+    if in_directory.cause is Cause.EVICTED:
+        return Loss(Cause.EVICTED, blocks, in_directory.recent_blocks)
+    # The home has evicted them, and either has yet to publish that, or a lost host has a copy.
+    return Loss(Cause.EVICTED, at_home.blocks, at_home.blocks if in_directory.blocks else 0)
 
 
 def _parse(

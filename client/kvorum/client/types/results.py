@@ -14,6 +14,7 @@ from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.shm import PartLocations, ShmLocations
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import KvorumError, LeaseExpiredError
+from kvorum.core.lookups.loss import Loss
 from kvorum.core.lookups.miss_reason import MissReason, WireEnum
 from kvorum.native import accelerated
 from kvorum.wire.connections.shared_memory import SharedMemory
@@ -91,6 +92,7 @@ class Hit:
         located: internal: locations of the blocks in a local node's shared memory, if any.
         billed: internal: holds a bit mask of the blocks that have been billed, which copies made by
             `dataclasses.replace` share. None if fetches of this hit are not billed.
+        loss: internal: what became of the blocks after it, if a node has reported that.
     """
 
     tokens: int
@@ -106,6 +108,7 @@ class Hit:
     zones: tuple[tuple[str, ...], ...] = ()
     located: ShmLocations | PartLocations | None = field(default=None, compare=False, repr=False)
     billed: list[int] | None = field(default_factory=lambda: [0], compare=False, repr=False)
+    loss: Loss | None = field(default=None, compare=False, repr=False)
 
     def __bool__(self) -> bool:
         return self.tokens > 0

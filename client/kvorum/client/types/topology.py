@@ -203,6 +203,8 @@ class NodeStatus:
         protocol_level: the cluster's protocol level, as a member knows it.
         protocol_level_max: the highest level that the member's release supports.
         tenant_quotas: with the admin token, every tenant's quota in bytes per node; 0 for none.
+        models: the calling tenant's namespaces that engines use, with their served names, engines
+            and accounts of prompt tokens. Only the members of shard 0 have them.
     """
 
     info: NodeInfo
@@ -232,6 +234,7 @@ class NodeStatus:
     protocol_level: int = 0
     protocol_level_max: int = 0
     tenant_quotas: Mapping[str, int] = field(default_factory=dict)
+    models: tuple[Mapping[str, Any], ...] = ()
 
     @property
     def reachable(self) -> bool:

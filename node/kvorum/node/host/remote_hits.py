@@ -10,6 +10,8 @@ from typing import Final
 from kvorum.core import limits
 from kvorum.core.keys import blocks_per_segment, slot_of
 from kvorum.core.lookups.lookup_mode import LookupMode
+from kvorum.core.lookups.loss import Loss
+from kvorum.core.status.account import Cause
 from kvorum.node.control.holders.locator import Locator
 from kvorum.node.control.holders.peers import HostPeers, as_holder, blocks_message, is_host
 from kvorum.node.control.holders.remote_blocks import Copy, FoundRun, RemoteBlocks, Source
@@ -51,9 +53,13 @@ class RemoteHits(RemoteBlocks):
 
     async def find_prefix(
         self, record: NamespaceRecord, keys: Sequence[bytes], first: int, lease_ms: int
-    ) -> AsyncIterator[FoundRun]:
-        """Yield the blocks of a prompt from position `first` on, up to one that no node has."""
+    ) -> AsyncIterator[FoundRun | Loss]:
+        """Yield the blocks of a prompt from position `first` on, up to one that no node has.
+
+        Then yield what became of that block and the later ones.
+        """
         unreachable, lacking = self._peers.unreachable(), set[str]()
+        has_stale_holder = False
         size = blocks_per_segment(record.fingerprint.block_tokens)
         for _ in range(_ROUNDS_MAX):
             if first == len(keys):
@@ -61,14 +67,16 @@ class RemoteHits(RemoteBlocks):
             wanted, ancestors = keys[first:][:_BATCH], keys[first - first % size : first]
             host = await self._locate_furthest(record, keys[first:], unreachable | lacking)
             found: list[Held] = []
-            if host is None or host.name in self._peers.health.avoided(time.monotonic()):
+            if isinstance(host, Loss) or host.name in self._peers.health.avoided(time.monotonic()):
                 found = await self._prefix_on_members(record, keys, first, lease_ms)
             if not found:
-                if host is None:
+                if isinstance(host, Loss):
+                    yield self._explained(host, record, [*ancestors, keys[first]], has_stale_holder)
                     return
-                stats = _leading(await self._describe(host, record, wanted, lease_ms, ancestors))
-                found = [Held(host, stat) for stat in stats]
+                stats = await self._describe(host, record, wanted, lease_ms, ancestors)
+                found = [Held(host, stat) for stat in _leading(stats)]
                 if not found:
+                    has_stale_holder |= bool(stats)
                     self._counters["stale_locations"] += 1
                     lacking.add(host.name)
                     continue
@@ -80,6 +88,17 @@ class RemoteHits(RemoteBlocks):
                 yield FoundRun(name, first, stats)
                 first += len(stats)
             lacking.clear()
+            has_stale_holder = False
+
+    def _explained(
+        self, loss: Loss, record: NamespaceRecord, keys: Sequence[bytes], has_stale_holder: bool
+    ) -> Loss:
+        """Correct the directory's loss of the last key: it takes any removal for an eviction."""
+        if loss.blocks and self._changes.has_named(record.id, keys):
+            return Loss(Cause.REMOVED, loss.blocks)
+        if has_stale_holder and loss.cause is Cause.UNREACHABLE:  # it has yet to publish that
+            return Loss(Cause.EVICTED, loss.blocks, loss.blocks)
+        return loss
 
     async def find_independent(
         self, record: NamespaceRecord, keys: Sequence[bytes], lease_ms: int
@@ -124,15 +143,16 @@ class RemoteHits(RemoteBlocks):
 
     async def _locate_furthest(
         self, record: NamespaceRecord, keys: Sequence[bytes], excluded: set[str]
-    ) -> host_pb2.Host | None:
+    ) -> host_pb2.Host | Loss:
         """The first request includes the avoided holders, so that a miss needs no second."""
         host = await self._locator.furthest(record, keys, excluded)
-        if host is None:
-            return None
+        if isinstance(host, Loss):
+            return host
         avoided = self._peers.health.avoided(time.monotonic())
         if host.name not in avoided:
             return host
-        return await self._locator.furthest(record, keys, excluded | avoided) or host
+        other = await self._locator.furthest(record, keys, excluded | avoided)
+        return host if isinstance(other, Loss) else other
 
     async def _prefix_on_members(
         self, record: NamespaceRecord, keys: Sequence[bytes], first: int, lease_ms: int

@@ -11,6 +11,8 @@ from typing import Final
 from kvorum.core import error_fields, limits
 from kvorum.core.errors import OverloadedError
 from kvorum.core.lookups.block_states import STATE
+from kvorum.core.lookups.loss import Loss
+from kvorum.core.status.account import Cause
 from kvorum.core.validation import check_count, check_range
 from kvorum.node.control.blocks.eventual import COPY_SHARE, EventualBlocks, check_digest
 from kvorum.node.control.holders.peers import requested_record
@@ -26,6 +28,7 @@ from kvorum.node.host.read_ahead import ReadAhead
 from kvorum.node.host.remote_hits import RemoteHits
 from kvorum.node.runtime.process import wait_for_event
 from kvorum.v1 import cache_pb2, common_pb2, host_pb2
+from kvorum.v1.losses import loss_message
 
 _TIMER_SLACK_S: Final = 0.005
 """An event loop rounds its timers, so one may fire this early."""
@@ -61,15 +64,19 @@ class HostBlocks(EventualBlocks):
         check_range(request.first, 0, len(keys) - 1, "first")
         for size in set(map(len, keys)):
             check_range(size, limits.KEY_BYTES, limits.KEY_BYTES, "keys", "bytes")
+        search: AsyncIterator[FoundRun | Loss]
         if request.independent:
             search = self._remote.find_independent(record, keys, request.lease_ms)
         else:
             search = self._remote.find_prefix(record, keys, request.first, request.lease_ms)
-        runs = await _in_time(search, context)
+        runs, loss = await _in_time(search, context)
         if runs and not request.independent:
             sizes = [stat.size_bytes for run in runs for stat in run.stats]
             self._read_ahead.remember(record, keys, request.first, sizes)
         response = host_pb2.LookupRemoteResponse()
+        missing = len(keys) - request.first - sum(len(run.stats) for run in runs)
+        if missing and not request.independent:
+            response.loss.CopyFrom(loss_message(loss or Loss(Cause.TOO_SLOW, missing)))
         if runs and request.engine:
             response.prefetch_bytes = self._read_ahead.prefetch_share(request.engine)
         for host, first, stats in runs:
@@ -92,7 +99,8 @@ class HostBlocks(EventualBlocks):
                 held = await self._remote.add_members(record, request, response.stats)
         absent = [at for at, stat in enumerate(response.stats) if stat.miss]
         search = self._remote.find_each(record, [request.blocks[at].key for at in absent], 0)
-        for run in await _in_time(search, context):
+        runs, _ = await _in_time(search, context)
+        for run in runs:
             response.stats[absent[run.first]].CopyFrom(run.stats[0])
         for block, stat in zip(request.blocks, response.stats, strict=True):
             is_unwritten = block.key not in held or self._pins.is_unwritten(record.id, block.key)
@@ -189,11 +197,17 @@ class HostBlocks(EventualBlocks):
                 await copy(record, {block.key: block.slot for block in blocks})
 
 
-async def _in_time(search: AsyncIterator[FoundRun], context: Context) -> list[FoundRun]:
+async def _in_time(
+    search: AsyncIterator[FoundRun | Loss], context: Context
+) -> tuple[list[FoundRun], Loss | None]:
     """Return what a search finds early enough for the response to reach the caller."""
     runs: list[FoundRun] = []
+    loss = None
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(COPY_SHARE * (context.time_remaining() or remaining_s())):
-            async for run in search:
-                runs.append(run)  # noqa: PERF401  # a timeout must keep the earlier ones
-    return sorted(runs, key=attrgetter("first"))
+            async for found in search:
+                if isinstance(found, Loss):
+                    loss = found
+                else:
+                    runs.append(found)
+    return sorted(runs, key=attrgetter("first")), loss

@@ -195,7 +195,7 @@ def make_server(
     resp = RespService(deps.node.authorizer, deps.keys, deps.membership)
     resp.add_to(server)
     usage_pb2_grpc.add_UsageServiceServicer_to_server(usage, server)
-    audit = AuditService(deps.node, deps.audit)
+    audit = AuditService(deps.node, deps.audit, deps.monitor.refusals)
     audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, server)
     health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
     reflection.enable_server_reflection(

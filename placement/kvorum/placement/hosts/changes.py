@@ -200,6 +200,10 @@ class Follower:
         numbers = (self._named.get(name, key) or 0 for key in keys)
         return max([self._unknown.get(name), *numbers])
 
+    def has_named(self, name: Name, keys: Iterable[bytes]) -> bool:
+        """Return whether a recent delete or overwrite has named any of the blocks."""
+        return any(self._named.get(name, key) for key in keys)
+
     def has_applied(self, number: int) -> bool:
         """Return whether this host may send blocks to one whose `last_change` is `number`."""
         return self._complete >= number

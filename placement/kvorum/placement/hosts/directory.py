@@ -15,8 +15,11 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
+from kvorum.core.lookups.loss import Loss
+from kvorum.core.status.account import Cause
 
 if TYPE_CHECKING:
+    from kvorum.placement.hosts.block_history import BlockHistory
     from kvorum.placement.hosts.location_table import LocationTable
 
 HOSTS_MAX: Final = 4_096
@@ -27,6 +30,9 @@ ENTRY_BYTES: Final = 10
 
 _ID_BYTES: Final = 8
 _SLOT_SHIFT: Final = 50
+_HISTORY_ENTRIES: Final = 4
+"""Locations for each cell of the history, which so adds a tenth to the directory's memory. In a
+full directory, it keeps some blocks of a long prompt for several turnovers."""
 _SWEPT_SHARE: Final = 1 / 8
 _REFILL_BELOW: Final = 0.95
 """A directory that is too small stays fuller than this, so it is not refilled again and again."""
@@ -84,6 +90,12 @@ class Directory:
             message = f"cannot allocate {self.entries_max * ENTRY_BYTES} bytes for the directory"
             raise OverloadedError(message, field="directory_max") from error
 
+    @cached_property
+    def _history(self) -> BlockHistory:
+        from kvorum.placement.hosts.block_history import BlockHistory  # noqa: PLC0415  # likewise
+
+        return BlockHistory(self.entries_max // _HISTORY_ENTRIES)
+
     @property
     def entries(self) -> int:
         """The locations, including those of closed listings."""
@@ -117,10 +129,18 @@ class Directory:
     def add(self, listing: int, ids: Sequence[int]) -> None:
         """Add blocks to an open listing, unless it has them."""
         self._table.add(listing, ids)
+        if len(ids):
+            self._history.add(ids)
 
     def remove(self, listing: int, ids: Sequence[int]) -> None:
         """Remove blocks from an open listing, if it has them."""
+        if len(ids):
+            self._history.remove(ids, self.entries - self._closed_entries())
         self._table.remove(listing, ids)
+
+    def recall(self, ids: Sequence[int]) -> Loss:
+        """Return what became of a prompt's blocks, from the first that no usable listing has."""
+        return self._history.recall(ids) if self._last_number else Loss(Cause.NEW, 0)
 
     def holders(self, block_id: int) -> list[int]:
         """Return the listings that have a block. The latest is first: it is likely in memory."""

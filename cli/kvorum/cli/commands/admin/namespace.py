@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import click
 
+from kvorum.cli.commands.status.models import models_of, use_cells
+from kvorum.cli.commands.status.tenants import namespace_totals
 from kvorum.cli.groups import Group
 from kvorum.cli.options import acting_options, common_options, connection_options, tenant_options
 from kvorum.cli.output import print_result
@@ -25,17 +27,23 @@ from kvorum.core.limits import (
     REPLICAS_DEFAULT,
     REPLICAS_MAX,
 )
-from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.connection import ConnectionOptions, resolve_namespace, run_admin
 from kvorum.tools.errors import NotFoundError, UsageError
 from kvorum.tools.removals import confirm_removal, stopped_text
 from kvorum.tools.text import Table, format_size
 
 _SHARE_REPLICAS: Final = {Locality.SPREAD, Locality.WRITER}
 
+_Used: TypeAlias = tuple[NamespaceInfo, dict[str, Any]]
+"""A namespace, and the further JSON keys of its use."""
+
 
 @click.group("namespace", cls=Group)
 def command() -> None:
-    """List, show, change, invalidate and delete the tenant's namespaces."""
+    """List, show, change, invalidate and delete the tenant's namespaces.
+
+    A NAME may also be the name under which vLLM serves a model, if only one namespace has it.
+    """
 
 
 @command.command("list")
@@ -43,44 +51,67 @@ def command() -> None:
 @tenant_options
 @common_options
 def list_all(*, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
-    """List the tenant's namespaces.
+    """List the tenant's namespaces, with their served names, engines, last use and size.
 
     Without a quorum it fails, after it has printed one member's list to standard error.
     """
 
-    async def work(admin: AsyncAdmin) -> list[NamespaceInfo]:
+    async def work(admin: AsyncAdmin) -> list[_Used]:
         try:
-            return await admin.namespaces(tenant=tenant)
+            return await _with_use(admin, await admin.namespaces(tenant=tenant))
         except UnavailableError:
             if not as_json:
                 with contextlib.suppress(KvorumError):
                     known = await admin.namespaces(tenant=tenant, consistency=Consistency.REPLICA)
-                    click.echo(f"warning: this list may be outdated\n{_listing(known)}", err=True)
+                    text = _listing(await _with_use(admin, known))
+                    click.echo(f"warning: this list may be outdated\n{text}", err=True)
             raise
 
     found = run_admin(connection, work)
-    print_result(as_json, {"namespaces": [_value(one) for one in found]}, _listing(found))
+    values = [_value(info) | use for info, use in found]
+    print_result(as_json, {"namespaces": values}, _listing(found))
 
 
-def _listing(found: list[NamespaceInfo]) -> str:
-    table = Table(
+async def _with_use(admin: AsyncAdmin, found: Sequence[NamespaceInfo]) -> list[_Used]:
+    nodes = await admin.status() if found else []
+    totals = namespace_totals(nodes)
+    models = {(model["tenant"], model["namespace"]): model for model in models_of(nodes)}
+    result = []
+    for info in found:
+        # An operator gets TENANT/NAME.
+        sizes = totals.get(f"{info.tenant}/{info.name}") or totals.get(info.name, {})
+        model = models.get((info.tenant, info.name), {})
+        use = {name: model.get(name) for name in ("names", "engines", "engine_names", "idle_s")}
+        use |= {name: sizes.get(name) for name in ("used_bytes", "disk_bytes")}
+        result.append((info, {"use": use}))
+    return result
+
+
+def _listing(found: Sequence[_Used]) -> str:
+    if not found:
+        return "there are no namespaces"
+    use = Table(
         "Namespaces",
+        ("namespace", "served as", "engines", "last use", "in memory", "on drives"),
+        [(info.name, *_use_row(one["use"])) for info, one in found],
+        ("namespace", "served as"),
+    )
+    policies = Table(
+        "Their policies",
         (
-            "namespace",
-            "tier",
-            "model",
-            "dtype",
-            "replicas",
-            "ttl",
-            "quota",
-            "codec",
-            "revision",
-            "locality",
+            *("namespace", "tier", "model", "dtype", "replicas", "ttl", "quota", "codec"),
+            *("revision", "locality"),
         ),
-        [_row(one) for one in found],
+        [_row(info) for info, _ in found],
         ("namespace", "tier", "model", "dtype", "codec", "locality"),
     )
-    return table.plain() if found else "there are no namespaces"
+    return f"{use.plain()}\n\n{policies.plain()}"
+
+
+def _use_row(use: Mapping[str, Any]) -> tuple[str, ...]:
+    sizes = (use["used_bytes"], use["disk_bytes"])
+    cells = ("unknown" if size is None else format_size(size) for size in sizes)
+    return *use_cells(use if use["engines"] else None), *cells
 
 
 @command.command("show")
@@ -89,10 +120,19 @@ def _listing(found: list[NamespaceInfo]) -> str:
 @tenant_options
 @common_options
 def show(*, name: str, tenant: str, connection: ConnectionOptions, as_json: bool) -> None:
-    """Show the fingerprint and policy of the namespace NAME."""
-    value = _value(run_admin(connection, lambda admin: admin.namespace(name, tenant=tenant)))
+    """Show the use, the policy and the fingerprint of the namespace NAME."""
+    name = resolve_namespace(connection, name, tenant)
+
+    async def work(admin: AsyncAdmin) -> list[_Used]:
+        return await _with_use(admin, [await admin.namespace(name, tenant=tenant)])
+
+    [(info, use)] = run_admin(connection, work)
+    value = _value(info) | use
     flat = {key: each for key, each in value.items() if not isinstance(each, dict)}
     lines = [f"{key}: {each}" for key, each in flat.items()]
+    heads = ("served as", "engines", "last use", "in memory", "on drives")
+    lines += map(": ".join, zip(heads, _use_row(value["use"]), strict=True))
+    lines += [f"engine: {engine}" for engine in value["use"]["engine_names"] or ()]
     for part in ("policy", "fingerprint"):
         lines += [f"{part}.{key}: {each}" for key, each in value[part].items()]
     print_result(as_json, value, "\n".join(lines))
@@ -165,6 +205,7 @@ def update(
     given = {key: value for key, value in changes.items() if value is not None}
     if not given:
         raise UsageError("no policy flag was given", field="--ttl", limit="at least one change")
+    name = resolve_namespace(connection, name, tenant)
 
     async def work(admin: AsyncAdmin) -> tuple[NamespaceInfo, NamespaceInfo]:
         before = await admin.namespace(name, tenant=tenant, consistency=Consistency.LINEARIZABLE)
@@ -253,6 +294,7 @@ def invalidate(
     *, name: str, if_generation: int, connection: ConnectionOptions, as_json: bool
 ) -> None:
     """Make everything stored in NAME so far unreadable, for example after a weight update."""
+    name = resolve_namespace(connection, name)
     done = run_admin(connection, lambda admin: admin.invalidate(name, if_generation=if_generation))
     text = f"{name} is now at generation {done.generation}"
     stopped = confirm_removal(connection, text, namespace=name)
@@ -274,6 +316,7 @@ def delete(*, name: str, yes: bool, connection: ConnectionOptions, as_json: bool
             hint="pass --yes",
             field="--yes",
         )
+    name = resolve_namespace(connection, name)
     if not yes:
         click.confirm(f"Delete {name} with everything in it?", abort=True, err=True)
     existed = run_admin(connection, lambda admin: admin.delete(name))

@@ -21,7 +21,7 @@ from kvorum.client.admin.billing import DailyUsage
 from kvorum.core.parsing.values import parse_date
 from kvorum.core.pricing import EXACT, PriceList, format_amount
 from kvorum.placement.cluster_file import DEFAULT_TENANT
-from kvorum.tools.connection import ConnectionOptions, run_admin
+from kvorum.tools.connection import ConnectionOptions, resolve_namespace, run_admin
 from kvorum.tools.errors import NotFoundError, UsageError
 from kvorum.tools.files.block_format import TokenArray
 from kvorum.tools.text import Table
@@ -60,6 +60,7 @@ def show(  # noqa: PLR0913  # one per flag
         raise UsageError("--csv and --json exclude each other", field="--csv")
     first = None if since is None else parse_date(since, "--since")
     last = None if until is None else parse_date(until, "--until")
+    namespace = resolve_namespace(connection, namespace, tenant)
     found = run_admin(
         connection,
         lambda admin: admin.billing.usage(
@@ -151,6 +152,7 @@ def set_prices(
     Usage that is already recorded keeps its cost.
     """
     wanted = PriceList(**values)
+    namespace = resolve_namespace(connection, namespace, tenant)
     run_admin(
         connection,
         lambda admin: admin.billing.set_prices(wanted, tenant=tenant, namespace=namespace),
@@ -168,6 +170,7 @@ def remove_prices(
     *, tenant: str, namespace: str, connection: ConnectionOptions, as_json: bool
 ) -> None:
     """Remove a price list, so that the next more general one applies."""
+    namespace = resolve_namespace(connection, namespace, tenant)
     if not run_admin(
         connection, lambda admin: admin.billing.set_prices(None, tenant=tenant, namespace=namespace)
     ):
@@ -213,10 +216,11 @@ def add_hot(
             "the prefix is missing", field="--tokens", limit="--tokens or --token-file"
         )
     tokens = cast("TokenArray", naming.key(None, "--tokens"))
+    namespace = resolve_namespace(connection, naming.namespace, tenant)
     added = run_admin(
         connection,
         lambda admin: admin.billing.add_hot_prefix(
-            name, tokens, tenant=tenant, namespace=naming.namespace, extras=naming.extras
+            name, tokens, tenant=tenant, namespace=namespace, extras=naming.extras
         ),
     )
     print_result(as_json, asdict(added), f"{added.tokens} tokens of {name} are free")
@@ -232,6 +236,7 @@ def remove_hot(
     *, name: str, tenant: str, namespace: str, connection: ConnectionOptions, as_json: bool
 ) -> None:
     """Charge for the prefix NAME again."""
+    namespace = resolve_namespace(connection, namespace, tenant)
     if not run_admin(
         connection,
         lambda admin: admin.billing.remove_hot_prefix(name, tenant=tenant, namespace=namespace),

@@ -59,12 +59,13 @@ def command(
 ) -> None:
     """Show hit ratio and cost against shard count, and recommend a size.
 
-    With host nodes, also show what more memory or disk on them would gain.
+    With host nodes, first show what more memory or disk on them would gain.
     Settings that are not given are those of the autoscaler that ran last.
     """
     state = decode_state(run_admin(connection, lambda admin: admin.policies.get(STATE_POLICY)))
     stored = json.loads(state.settings) if state is not None and state.settings else None
     settings = read_settings(settings_file, assignments, defaults=stored)
+    is_single = len(run_admin(connection, lambda admin: admin.cluster_map()).members) == 1
     model, shards, reading = run_admin(
         connection, lambda admin: _measure(admin, settings, window_s)
     )
@@ -80,7 +81,8 @@ def command(
         result["directory_fill"] = reading.signals["directory_fill"]
         result["pin_fill"] = reading.signals["pin_fill"]
         result["host_growth"] = [one._asdict() for one in reading.host_growth]
-        text += f"\n\n{_describe_hosts(reading)}"
+        of_hosts = _describe_hosts(reading)
+        text = of_hosts if is_single else f"{of_hosts}\n\n{text}"
     print_result(as_json, result, text)
     if plot:
         draw(result, plot)

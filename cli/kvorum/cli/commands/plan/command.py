@@ -31,7 +31,7 @@ from kvorum.tools.plan.result import summarize
 @assumption_options
 @click.option(
     "--log",
-    type=click.Path(allow_dash=True, dir_okay=False),
+    type=click.Path(allow_dash=True),
     help="A request log, as for `kvorum analyze`; replaces --prompt-tokens and both --reuse flags.",
 )
 @click.option("--tokenizer", metavar="NAME", help="Counts the tokens of --log exactly.")

@@ -69,7 +69,7 @@ def _table(title: str, columns: tuple[str, ...], rows: list[tuple[str, ...]]) ->
     shown = rows[:ROWS_MAX]
     if omitted := len(rows) - len(shown):
         shown.append((f"{omitted} more in --json", *[""] * (len(columns) - 1)))
-    return Table(title, columns, shown, _LEFT, folded=("audits of", "namespace", "name"))
+    return Table(title, columns, shown, _LEFT)
 
 
 def _namespace(audit: _Json) -> str:

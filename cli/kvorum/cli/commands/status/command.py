@@ -1,4 +1,4 @@
-"""`kvorum status`: supplied tokens, health, fill and replication lag, as JSON or tables."""
+"""`kvorum status`: the models, health, fill and replication lag, as JSON or tables."""
 
 from __future__ import annotations
 
@@ -11,6 +11,12 @@ import click
 from kvorum.cli.commands.admin.edges import edge_reports, edge_table
 from kvorum.cli.commands.status.audits import audit_headline, audit_reports, audit_tables
 from kvorum.cli.commands.status.hosts import host_reports, host_tables, shown_hosts
+from kvorum.cli.commands.status.models import (
+    model_tables,
+    models_of,
+    saved_gpu_s_per_token,
+    use_cells,
+)
 from kvorum.cli.commands.status.tenants import namespace_totals, tenant_reports, tenant_table
 from kvorum.cli.options import common_options, connection_options, status_options
 from kvorum.cli.output import is_terminal, print_json
@@ -36,7 +42,8 @@ from kvorum.tools.health import (
     state_of,
     worst,
 )
-from kvorum.tools.text import Table, format_count, format_size, format_uptime
+from kvorum.tools.text import Table, format_count, format_size, format_span, format_uptime
+from kvorum.v1.model_status import limiting_resource, serving_problems
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 
 if TYPE_CHECKING:
@@ -59,10 +66,15 @@ _STYLES: Final = {
     "down": "bold red",
 }
 _LEFT: Final = frozenset(
-    {"node", "zone", "address", "state", "namespace", "behind", "group", "leader", "trouble"}
+    {"node", "zone", "address", "state", "namespace", "served as", "behind"}
+    | {"group", "leader", "trouble"}
 )
-_DISPENSABLE: Final = ("address", "arena", "memory", "shard", "up for", "blocks", "log", "term")
+_DISPENSABLE: Final = (
+    *("address", "arena", "memory", "shard", "up for", "blocks", "log", "term"),
+    *("to other zones", "lookup hits"),
+)
 """Columns to drop, in this order, on a narrow terminal."""
+_OF_ZONES: Final = ("zone", "behind", "to other zones", "between zones", "transfer cost")
 
 ReportSource: TypeAlias = "Callable[[], dict[str, Any]]"
 
@@ -92,12 +104,19 @@ def report(
     counters = {node.info.name: node.counters for node in ordered}
     counters |= {host.name: host.counters for host in hosts if not host.problem}
     counters |= {edge.name: edge.status.counters for edge in edges}
+    models = models_of(nodes)
     found = [*problems(ordered, idle), *arena_problems(counters)]
+    found += [(Health.DEGRADED, text) for text in serving_problems(models, of_hosts)]
+    supplied = supply_status([*(node.counters for node in nodes), host_total])
+    saved_s = saved_gpu_s_per_token(models)
+    measured_s = None if saved_s is None or supplied is None else saved_s * supplied["tokens"]
     return {
         "cluster": topology.cluster,
         "health": worst(found).value,
         "problems": [text for _, text in found],
-        "supplied": supply_status([*(node.counters for node in nodes), host_total]),
+        "models": models,
+        "limiting_resource": limiting_resource(host_total),
+        "supplied": supplied,
         "compression": compression_status(
             [
                 *({**node.counters, "used_bytes": node.used_bytes} for node in nodes),
@@ -134,7 +153,9 @@ def report(
         "absent_hosts": absent_hosts(name for node in nodes for name in node.counters),
         "host_total": host_total,
         "total": total,
-        "cost": _cost([*nodes, *(edge.status for edge in edges)], host_total, gib_price),
+        "cost": _cost(
+            [*nodes, *(edge.status for edge in edges)], host_total, gib_price, measured_s
+        ),
     }
 
 
@@ -144,9 +165,15 @@ def cluster_prices(nodes: Iterable[NodeStatus]) -> ZonePrices | None:
 
 
 def _cost(
-    nodes: Sequence[NodeStatus], host_total: dict[str, int], gib_price: float | None
+    nodes: Sequence[NodeStatus],
+    host_total: dict[str, int],
+    gib_price: float | None,
+    saved_gpu_s: float | None,
 ) -> dict[str, Any] | None:
-    """Compare the GPU time saved with the traffic between zones, since the nodes started."""
+    """Compare the GPU time saved with the traffic between zones, since the nodes started.
+
+    If no engine has measured that time, only a rate that an operator has set can give it.
+    """
     if (prices := cluster_prices(nodes)) is None:
         return None
     crossed = host_total["cross_zone_bytes"] + sum(
@@ -154,10 +181,13 @@ def _cost(
     )
     restored = host_total["restored_bytes"] + sum(restored_bytes(node.counters) for node in nodes)
     byte_price = prices.cross_zone_price / GB if gib_price is None else gib_price / _GIB
+    has_own_rate = prices.prefill_bytes_per_s != ZonePrices().prefill_bytes_per_s
+    if saved_gpu_s is None and (has_own_rate or not restored):
+        saved_gpu_s = restored / prices.prefill_bytes_per_s
     return {
         "restored_bytes": restored,
-        "saved_gpu_s": restored / prices.prefill_bytes_per_s,
-        "saved": restored / GB * prices.recompute_price,
+        "saved_gpu_s": saved_gpu_s,
+        "saved": None if saved_gpu_s is None else saved_gpu_s / 3_600 * prices.gpu_price,
         "cross_zone_bytes": crossed,
         "cross_zone_cost": crossed * byte_price if byte_price else None,
     }
@@ -255,11 +285,15 @@ def headline(report: dict[str, Any]) -> str:
     total, hosts = report["total"], report["host_total"]
     serving = f"{hosts['serving']} of {hosts['hosts']} hosts serving, " if hosts["hosts"] else ""
     slow = ", ".join(node["name"] for node in report["nodes"] if node["slow"])
-    return (
-        f"cluster {report['cluster']}, epoch {report['epoch']}: "
-        f"{total['nodes_up']} of {total['nodes']} nodes up in "
+    members = (
+        f", epoch {report['epoch']}: {total['nodes_up']} of {total['nodes']} nodes up in "
         f"{format_count(len(report['zones']), 'zone')} and "
-        f"{format_count(len(report['shards']), 'shard')}, {serving}"
+        f"{format_count(len(report['shards']), 'shard')},"
+    )
+    if total["nodes"] == 1:
+        members = f": member {report['nodes'][0]['state']},"
+    return (
+        f"cluster {report['cluster']}{members} {serving}"
         + _supply_headline(report)
         + (f", slow: {slow}" if slow else "")
         + audit_headline(report["audits"])
@@ -289,7 +323,11 @@ def _supply_table(report: dict[str, Any]) -> Table:
         names = ("tokens", *(f"{source}_tokens" for source in Source), "prompt_tokens")
         counts = (f"{supplied[name]:,}" for name in names)
         rows.append((*counts, _percent(report["total"]["hit_ratio"])))
-    return Table("Supplied to engines", (*heads, "prompt tokens", "lookup hit ratio"), rows)
+    title = "Supplied to all engines, since each node started"
+    table = Table(title, (*heads, "prompt tokens", "lookup hit ratio"), rows)
+    is_alone = report["total"]["nodes"] == 1 and len(report["hosts"]) <= 1
+    has_remote = supplied and supplied["remote_tokens"]
+    return table.without("from another host") if is_alone and not has_remote else table
 
 
 def _compression_table(report: dict[str, Any]) -> Table:
@@ -342,8 +380,11 @@ def tables(report: dict[str, Any]) -> list[Table]:
     )
     namespaces = Table(
         "Namespaces",
-        ("namespace", "blocks", "used", "lookup hits", "to other zones"),
-        [_namespace_row(use) for use in report["namespaces"]],
+        (
+            *("namespace", "served as", "engines", "last use", "blocks", "in memory", "on drives"),
+            *("lookup hits", "to other zones"),
+        ),
+        [_namespace_row(use, report["models"]) for use in report["namespaces"]],
         _LEFT,
     )
     problems = Table("Problems", ("trouble",), [(text,) for text in report["problems"]], _LEFT)
@@ -361,6 +402,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
     )
     found = (
         problems,
+        *model_tables(report["models"], report["limiting_resource"]),
         _supply_table(report),
         _compression_table(report),
         *audit_tables(report["audits"]),
@@ -369,14 +411,28 @@ def tables(report: dict[str, Any]) -> list[Table]:
         disks,
         *_disk_notes([*report["nodes"], *shown_hosts(report["hosts"])]),
         edges,
-        zones,
-        shards,
-        groups,
+        *([zones] if len(zones.rows) > 1 else []),
+        *([shards] if len(nodes.rows) > 1 else []),
+        *([groups] if len(nodes.rows) > 1 or report["problems"] else []),
         tenant_table(report["tenants"] if len(report["tenants"]) > 1 else ()),
         namespaces,
         cost,
     )
-    return [table for table in found if table.rows]
+    return [_applicable(table, report) for table in found if table.rows]
+
+
+def _applicable(table: Table, report: dict[str, Any]) -> Table:
+    """Leave out the columns of zones and of shards where the cluster has only one member."""
+    if report["total"]["nodes"] > 1 or report["edges"] or _has_crossed_zones(report):
+        return table
+    for column in (*_OF_ZONES, "shard"):
+        if column in table.columns:
+            table = table.without(column)
+    return table
+
+
+def _has_crossed_zones(report: dict[str, Any]) -> bool:
+    return bool(report["cost"] and report["cost"]["cross_zone_bytes"])
 
 
 def _disk_notes(nodes: list[dict[str, Any]]) -> tuple[Table, Table]:
@@ -414,8 +470,8 @@ def _cost_row(cost: dict[str, Any]) -> tuple[str, ...]:
     transfer = cost["cross_zone_cost"]
     return (
         format_size(cost["restored_bytes"]),
-        format_uptime(cost["saved_gpu_s"]),
-        f"{cost['saved']:,.2f}",
+        "unknown" if cost["saved_gpu_s"] is None else format_span(cost["saved_gpu_s"]),
+        "unknown" if cost["saved"] is None else f"{cost['saved']:,.2f}",
         format_size(cost["cross_zone_bytes"]),
         "no price" if transfer is None else f"{transfer:,.2f}",
     )
@@ -451,12 +507,15 @@ def _group_row(group: dict[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _namespace_row(use: dict[str, Any]) -> tuple[str, ...]:
+def _namespace_row(use: dict[str, Any], models: Sequence[dict[str, Any]]) -> tuple[str, ...]:
     cost = use["cross_zone_cost"]
+    own = (x for x in models if use["name"] in (x["namespace"], f"{x['tenant']}/{x['namespace']}"))
     return (
         use["name"],
+        *use_cells(next(own, None)),
         str(use["blocks"]) + (f" ({use['host_blocks']} on hosts)" if use["host_blocks"] else ""),
         format_size(use["used_bytes"]),
+        format_size(use["disk_bytes"]),
         _percent(use["hit_ratio"]),
         format_size(use["cross_zone_bytes"]) + ("" if cost is None else f", cost {cost:,.2f}"),
     )
@@ -530,7 +589,9 @@ def rich_view(report: dict[str, Any], width: int) -> RenderableType:
     show_default=True,
     help="With --watch: seconds between refreshes.",
 )
-@click.option("--check", is_flag=True, help="Exit with 1 unless the health is ok.")
+@click.option(
+    "--check", is_flag=True, help="Exit with 1 unless the health is ok, and so engines are served."
+)
 @click.option(
     "--gib-price",
     type=GIB_PRICE,
@@ -551,7 +612,7 @@ def command(
     connection: ConnectionOptions,
     as_json: bool,
 ) -> int:
-    """Show supplied tokens, zones, shards, hosts, health, fill, latency and replication lag.
+    """Show what the cache does for each model, and its health, hosts, members and namespaces.
 
     With the admin token, it shows all tenants.
     """

@@ -44,7 +44,7 @@ def host_tables(hosts: Sequence[dict[str, Any]], absent: Sequence[str]) -> tuple
     shown, others = shown_hosts(hosts), by_urgency(hosts)[ROWS_MAX:]
     rows = [_row(host["name"], host["state"], [host]) for host in shown]
     for name, group in ((f"{len(others)} more in --json", others), ("all hosts", hosts)):
-        if group:
+        if group and len(hosts) > 1:
             serving = sum(not host["problem"] for host in group)
             rows.append(_row(name, f"{serving}/{len(group)} serve", group))
     problems: list[tuple[str, ...]] = [
@@ -52,8 +52,13 @@ def host_tables(hosts: Sequence[dict[str, Any]], absent: Sequence[str]) -> tuple
     ]
     problems += [(_ABSENT, name) for name in absent]
     heads = ("trouble", "host")
+    table = Table("Host nodes", _COLUMNS, rows, ("host", "state"))
+    if len(hosts) == 1 and not hosts[0]["remote_hit_blocks"]:
+        table = table.without("remote hits")
+    if not any(host["disk"] for host in hosts):
+        table = table.without("disk fill").without("disk")
     return (
-        Table("Host nodes", _COLUMNS, rows, ("host", "state")),
+        table,
         Table("Problems of host nodes", heads, problems, heads),
     )
 

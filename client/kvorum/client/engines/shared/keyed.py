@@ -27,11 +27,10 @@ from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.client.engines.shared.sources import sources_of
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.opaque import OpaqueBlock, OpaqueOps
-from kvorum.client.types.results import LocatedBlock
+from kvorum.client.types.results import Hit, LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.fingerprint import KEYED_ADAPTER, Fingerprint, opaque_fingerprint
-from kvorum.core.lookups.miss_reason import MissReason
 from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger(__name__)
@@ -146,15 +145,15 @@ class KeyedStore:
 
         The values have `value_bytes` each and were stored with `put(after=...)`.
         """
-        pieces, _ = self.locate_prefix(keys, value_bytes, tokens, budget_s)
+        pieces = self.locate_prefix(keys, value_bytes, tokens, budget_s).blocks
         return len(pieces) // count_pieces(value_bytes)
 
     def locate_prefix(
         self, keys: Sequence[bytes], value_bytes: int, tokens: int, budget_s: float | None = None
-    ) -> tuple[Sequence[LocatedBlock], MissReason | None]:
-        """Internal: like `prefix`, but return the blocks of all pieces, and why they end."""
+    ) -> Hit:
+        """Internal: like `prefix`, but return a hit with the blocks of all pieces."""
         names = _piece_names(keys, value_bytes)[: limits.LOOKUP_BLOCKS_MAX]
-        return self._ops.lookup_prefix(names, tokens, budget_s) if names else ((), None)
+        return self._ops.lookup_prefix(names, tokens, budget_s) if names else Hit(0)
 
     def locate(
         self, keys: Sequence[bytes], tokens_each: int = 0, lease_s: float = 0.0

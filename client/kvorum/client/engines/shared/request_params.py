@@ -41,6 +41,7 @@ class RequestParams(PinParams, frozen=True):
     user: _Id | None = None
     conversation: _Id | None = None
     shared_tokens: _Tokens = 0
+    account: bool = False
 
     @property
     def conversation_id(self) -> str:

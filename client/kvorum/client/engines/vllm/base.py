@@ -174,6 +174,8 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
             may_save=self._kv_transfer_config.is_kv_producer,
             may_load=self._kv_transfer_config.is_kv_consumer,
             is_traced=bool(config.observability_config.otlp_traces_endpoint),
+            model=str(config.model_config.served_model_name or ""),
+            gpus=config.parallel_config.world_size,
         )
         try:
             return self._open(formats, engine)

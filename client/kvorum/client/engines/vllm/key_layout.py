@@ -6,13 +6,12 @@ An engine reports it to the cluster as JSON. Importing this module does not impo
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Final, Literal, Protocol
+from typing import Annotated, Literal, Protocol
 
 import msgspec
 
+from kvorum.core import limits
 from kvorum.core.errors import FingerprintError
-
-LAYOUT_CHARS_MAX: Final = 4_096
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 _Size = Annotated[int, msgspec.Meta(ge=1)]
@@ -61,13 +60,13 @@ class KeyLayout(msgspec.Struct, frozen=True):
 
 
 def describe_keys(rows: Rows | None, variant: str) -> str:
-    """Return an engine's `KeyLayout` as JSON; "" if that exceeds `LAYOUT_CHARS_MAX`."""
+    """Return an engine's `KeyLayout` as JSON; "" if that exceeds its limit."""
     layout = None
     if rows is not None:
         windows = {index: count for index, count in rows.windows.items() if count is not None}
         layout = RowLayout({**rows.groups}, [*rows.part_bytes], rows.lookahead, windows)
     text = msgspec.json.encode(KeyLayout(1, variant, layout)).decode()
-    return text if len(text) <= LAYOUT_CHARS_MAX else ""
+    return text if len(text) <= limits.KEY_LAYOUT_CHARS_MAX else ""
 
 
 def parse_keys(text: str) -> KeyLayout:

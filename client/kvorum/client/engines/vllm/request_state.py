@@ -14,12 +14,14 @@ from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.shared.request_params import RequestParams
 from kvorum.client.engines.shared.sources import SourceRun
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.losses import LostTokens
 from kvorum.client.engines.vllm.provenance.adapter_files import Adapter
 from kvorum.client.engines.vllm.provenance.adapters import resolved
 from kvorum.client.engines.vllm.provenance.origins import Origin
 from kvorum.client.engines.vllm.provenance.transfer_params import TransferLimits
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch
 from kvorum.client.monitoring.metrics import Unloaded
+from kvorum.core.status.account import Cause
 
 _NO_MEDIA: Final[futures.Future[Sequence[str]]] = resolved(())
 
@@ -41,6 +43,7 @@ class Lookup(NamedTuple, Generic[Found]):
         suspects: the ids of a faulty writer's blocks. If there are any, nothing may be loaded.
         is_late: whether it has used up its time, and so may have missed stored blocks.
         deleted_end: the end of the first missing block, if a node knows that it was deleted; or 0.
+        lost: what became of the tokens after the loadable ones, in their order.
     """
 
     found: Found
@@ -51,6 +54,7 @@ class Lookup(NamedTuple, Generic[Found]):
     suspects: Sequence[int] = ()
     is_late: bool = False
     deleted_end: int = 0
+    lost: Sequence[LostTokens] = ()
 
     def replaces(self, earlier: Lookup[Found]) -> bool:
         """Return whether to prefer it to an earlier one. A timeout is no proof of an eviction."""
@@ -195,8 +199,11 @@ class RequestState(Generic[Found]):
         limits: what its other `kv_transfer_params` allow.
         error: why some of those are ignored.
         unknown_param: a key of its `kv_transfer_params` that may change its KV. It then only loads.
-        pending: the lookup in progress. Its result is None if the request bypasses the cache.
+        pending: the lookup in progress. Its result is a cause if the request bypasses the cache.
         lookup: the latest finished lookup.
+        no_lookup: why it computes its prompt, if it has none.
+        load_limit_s: the time limit of its load.
+        load_failure: why it computes what that has not delivered.
         filing: its record in the users' index, once it needs one.
         audit: set from the choice of its hit until its last comparison starts.
         audit_wait_s: when it first waited for the audit of another request; 0 until then.
@@ -234,8 +241,11 @@ class RequestState(Generic[Found]):
     limits: TransferLimits = field(default_factory=TransferLimits)
     error: str | None = None
     unknown_param: str | None = None
-    pending: futures.Future[Lookup[Found] | None] | None = None
+    pending: futures.Future[Lookup[Found] | Cause] | None = None
     lookup: Lookup[Found] | None = None
+    no_lookup: Cause = Cause.BYPASSED
+    load_limit_s: float = 0.0
+    load_failure: Cause = Cause.UNREACHABLE
     filing: Filing[Found] | None = None
     audit: Audit | None = None
     audit_wait_s: float = 0.0

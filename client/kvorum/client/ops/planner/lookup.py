@@ -378,16 +378,18 @@ class LookupPlan:
         ends = [sent_at + lease.duration_ms / 1000 for sent_at, lease in leases]
         if isinstance(located, ShmLocations) and len(located) != len(blocks):
             located = None
+        reason = merge.reason()
         hit = Hit(
             len(blocks) * chain.block_tokens,
             blocks,
-            merge.reason(),
+            reason,
             min(ends, default=None),
             meta.namespace,
             meta.fingerprint_digest,
             tuple([lease for _, lease in leases]),
             tuple(self._transports),
             located=located,
+            loss=None if chain.independent else merge.loss(reason),
         )
         if not meta.strong or chain.independent:
             return hit

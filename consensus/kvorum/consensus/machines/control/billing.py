@@ -20,6 +20,7 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 
 from kvorum.consensus.machines.command import Header, Outcome, Result
+from kvorum.consensus.machines.control.models import Activity, ModelState
 from kvorum.consensus.machines.encoding import MalformedError, Reader, Writer, pack_chunks
 from kvorum.core import limits
 from kvorum.core.errors import InvalidArgumentError
@@ -76,6 +77,7 @@ class Report(_Record, frozen=True):
     reporter: bytes
     sequence: _Count
     totals: Totals
+    activity: Activity | None = None
 
     def __post_init__(self) -> None:
         for amount in (self.totals.list_cost, self.totals.cost):
@@ -167,6 +169,8 @@ def _decode(decoder: msgspec.json.Decoder[T], data: bytes) -> T:
 class BillingState:
     """The billing state. Its limits on usage apply per tenant, so none can displace another.
 
+    It passes each new report's `activity` to `models`.
+
     Attributes:
         prices: by tenant and namespace.
         hot: the hot pool by tenant and namespace, and then by name.
@@ -175,7 +179,8 @@ class BillingState:
             Each of its days is in `days` too.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, models: ModelState) -> None:
+        self._models = models
         self.prices: dict[tuple[str, str], PriceList] = {}
         self.hot: dict[tuple[str, str], dict[str, HotPrefix]] = {}
         self.days: dict[int, dict[str, Mapping[str, Totals]]] = {}
@@ -235,13 +240,21 @@ class BillingState:
 
     def _record(self, report: Report) -> None:
         tenant, name, day = report.tenant, report.namespace, report.day
+        has_hits = report.totals.cached_tokens > 0
+        if report.activity is not None:
+            self._models.record(tenant, name, report.activity, has_hits=has_hits)
+        if has_hits or report.activity is None:
+            self._add_usage(report)
+        self._set_reporter(_Reporter(tenant, report.reporter, report.sequence, day))
+
+    def _add_usage(self, report: Report) -> None:
+        tenant, name, day = report.tenant, report.namespace, report.day
         if day not in self.days:
             self._begin_day(day)
         rows = self.days[day].get(tenant, {})
         if name not in rows and len(rows) >= limits.USAGE_NAMESPACES_MAX:
             name = OTHER_NAMESPACES
         self.days[day][tenant] = {**rows, name: rows.get(name, Totals()) + report.totals}
-        self._set_reporter(_Reporter(tenant, report.reporter, report.sequence, day))
 
     def _set_reporter(self, record: _Reporter) -> None:
         reporters = self._reporters.setdefault(record.tenant, {})

@@ -29,6 +29,7 @@ from kvorum.consensus.machines.control.migrations import (
     moves_of,
     read_cancelled,
 )
+from kvorum.consensus.machines.control.models import ModelState
 from kvorum.consensus.machines.control.namespaces import (
     FINGERPRINT_BYTES_MAX,
     ON_HOSTS,
@@ -73,6 +74,7 @@ _TABLES: Final = SECTION_FIRST + 2  # plus each table's change kind
 _BILLING: Final = SECTION_FIRST + 48
 _AUDIT: Final = SECTION_FIRST + 49
 _HOST_LOGS: Final = SECTION_FIRST + 50
+_MODELS: Final = SECTION_FIRST + 51
 _NAME_MAX: Final = limits.NAME_CHARS_MAX
 
 
@@ -159,6 +161,7 @@ class ControlMachine(Machine):
         values: cluster policies and tenant quotas.
         registry: the nodes and each shard's leader.
         moves: the batches of the latest migration plan.
+        models: the namespaces' served names and accounts of prompt tokens.
         billing: usage, price lists and the hot pool.
         audit: the namespaces' audit ledgers and engines.
         host_logs: the changes that host nodes apply, and the roster of hosts.
@@ -176,7 +179,8 @@ class ControlMachine(Machine):
         self.registry = NodeRegistry(NODE, LEADER)
         self.leases = Leases(LEASE)
         self.moves = Moves(MOVE)
-        self.billing = BillingState()
+        self.models = ModelState(self.namespaces)
+        self.billing = BillingState(self.models)
         self.audit = AuditState(self.namespaces)
         self.host_logs = HostLogs(self.namespaces.find)
         super().__init__()
@@ -273,6 +277,7 @@ class ControlMachine(Machine):
         result = self._namespace(self.namespaces.delete(tenant, name, if_revision))
         if result.outcome is Outcome.OK:
             self.audit.remove(tenant, name)
+            self.models.remove(tenant, name)
             self.host_logs.remove(tenant, name)
         surplus = self.namespaces.excess_tombstone()
         if surplus is not None:
@@ -528,7 +533,7 @@ class ControlMachine(Machine):
         ]
 
     def sections(self, views: Views, *, frozen: bool) -> Sections:  # noqa: ARG002  # small
-        """Return the counter, map, table, billing, audit and host sections."""
+        """Return the counter, map, table, billing, audit, host and model sections."""
         counters = Writer().u32(self.namespaces.numbers).u64(self.namespaces.forgotten).finish()
         bootstrap = [] if self.slots is None else [self._encoded_map(self.slots)]
         tables = [(_TABLES + table.kind, table.encoded(PIECE_BYTES)) for table in self._tables()]
@@ -539,6 +544,7 @@ class ControlMachine(Machine):
             (_BILLING, self.billing.encoded(PIECE_BYTES)),
             (_AUDIT, self.audit.encoded(PIECE_BYTES)),
             (_HOST_LOGS, self.host_logs.encoded(PIECE_BYTES)),
+            (_MODELS, self.models.encoded(PIECE_BYTES)),
         ]
 
     def _encoded_map(self, slots: SlotMap) -> bytes:
@@ -560,6 +566,8 @@ class ControlMachine(Machine):
             self.audit.load(data)
         elif section == _HOST_LOGS:
             self.host_logs.load(data)
+        elif section == _MODELS:
+            self.models.load(data)
         else:
             for table in self._tables():
                 if section == _TABLES + table.kind:

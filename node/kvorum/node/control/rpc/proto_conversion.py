@@ -18,11 +18,13 @@ from kvorum.core.errors import (
     KvorumError,
     NotOwnerError,
     TooLargeError,
+    shown,
 )
 from kvorum.core.extras import KeyExtras, MediaHash
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.lookups.block_states import COLD_FLAGS, STATE
 from kvorum.core.lookups.lookup_mode import LookupMode
+from kvorum.core.status.tally import COUNT_MAX
 from kvorum.core.validation import (
     check_adaptive,
     check_at_writer,
@@ -439,12 +441,30 @@ def check_report(request: usage_pb2.ReportUsageRequest) -> None:
     size = limits.USAGE_REPORTER_BYTES
     check_range(len(request.reporter), size, size, "the length of reporter")
     check_range(request.sequence, 1, 2**64 - 1, "sequence")
-    check_count(request.spans, limits.USAGE_SPANS_MAX, "spans")
+    has_engine = request.HasField("engine")
+    check_count(request.spans, limits.USAGE_SPANS_MAX, "spans", low=0 if has_engine else 1)
+    _check_engine(request.engine)
     for span in request.spans:
         check_range(span.first_token, 0, limits.PROMPT_TOKENS_MAX - 1, "spans.first_token")
         check_range(span.tokens, 1, limits.PROMPT_TOKENS_MAX - span.first_token, "spans.tokens")
         check_range(span.free_tokens, 0, span.tokens, "spans.free_tokens")
         check_range(span.count, 0, limits.USAGE_SPAN_REQUESTS_MAX, "spans.count")
+
+
+def _check_engine(report: usage_pb2.EngineReport) -> None:
+    check_count(report.models, limits.MODEL_NAMES_MAX, "engine.models", low=0)
+    for name in report.models:
+        if not (0 < len(name) <= limits.MODEL_NAME_CHARS_MAX and name.isprintable()):
+            raise InvalidArgumentError(
+                f"invalid model name {shown(name)}",
+                field="engine.models",
+                limit=f"1 to {limits.MODEL_NAME_CHARS_MAX} printable characters",
+            )
+    check_count(report.key_layout, limits.KEY_LAYOUT_CHARS_MAX, "engine.key_layout", low=0)
+    check_count(report.counts, limits.ENGINE_COUNTS_MAX, "engine.counts", low=0)
+    for name, count in report.counts.items():
+        check_name(name, "engine.counts")
+        check_range(count, 0, COUNT_MAX, "engine.counts")
 
 
 def edge_message(edge: Edge) -> cluster_pb2.Member:

@@ -8,8 +8,10 @@ from typing import Final, NoReturn
 
 from kvorum.consensus.machines.command import Kind, Outcome, Result
 from kvorum.consensus.machines.control.billing import Report, Totals, encode_body
+from kvorum.consensus.machines.control.models import LEVEL, Activity, ModelEntry
 from kvorum.core.errors import InternalError
 from kvorum.core.pricing import EXACT, PriceList
+from kvorum.core.status.account import COUNTS
 from kvorum.node.control.cluster.group import require_control
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.reports import QueuedReport, ReportQueue
@@ -39,12 +41,17 @@ class UsageRecorder:
         await self._queue.run()
 
     async def _propose(self, batch: Sequence[QueuedReport[usage_pb2.ReportUsageRequest]]) -> None:
-        billing = (await self._groups.read_control(_PROPOSAL_S)).billing
-        day, reports = self._clock.unix_ms() // _DAY_MS, []
+        machine = await self._groups.read_control(_PROPOSAL_S)
+        now_ms, reports = self._clock.unix_ms(), []
         for tenant, request, _ in batch:
             name = request.namespace
-            totals = _priced(request.spans, billing.prices_of(tenant, name))
-            reports.append(Report(tenant, name, day, request.reporter, request.sequence, totals))
+            totals = _priced(request.spans, machine.billing.prices_of(tenant, name))
+            activity = None
+            if machine.protocol_level >= LEVEL:
+                activity = _activity(request.engine, machine.models.find(tenant, name), now_ms)
+            if activity is not None or request.spans:
+                sender = request.reporter, request.sequence
+                reports.append(Report(tenant, name, now_ms // _DAY_MS, *sender, totals, activity))
             await asyncio.sleep(0)  # a full report takes milliseconds
         result = await self.submit(Kind.RECORD_USAGE, encode_body(reports), _PROPOSAL_S)
         if result.outcome is not Outcome.OK:
@@ -53,6 +60,19 @@ class UsageRecorder:
     async def submit(self, kind: Kind, body: bytes, deadline_s: float) -> Result:
         """Submit a billing command; see `Group.submit`."""
         return await require_control(self._groups.control).submit(kind, body, deadline_s)
+
+
+def _activity(report: usage_pb2.EngineReport, known: ModelEntry, now_ms: int) -> Activity:
+    """Leave out what the namespace already has, which every report repeats."""
+    names = tuple(report.models)
+    return Activity(
+        now_ms,
+        report.id,
+        {name: report.counts[name] for name in COUNTS if report.counts.get(name)},
+        report.has_stopped,
+        () if names == known.names[: len(names)] else names,
+        "" if report.key_layout == known.key_layout else report.key_layout,
+    )
 
 
 def _priced(spans: Sequence[usage_pb2.UsageSpan], prices: PriceList) -> Totals:

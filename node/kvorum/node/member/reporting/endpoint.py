@@ -19,13 +19,14 @@ from kvorum.node.http.routes import Access, Request, Response, Route
 from kvorum.node.ipc.messages import GetTimings
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext
-from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics
+from kvorum.node.member.reporting import audit_metrics, autoscaler_metrics, model_metrics
 from kvorum.node.member.reporting.audits import audit_statuses
 from kvorum.node.member.reporting.monitor import Monitor
 from kvorum.system.exposition import families
 from kvorum.v1 import audit_pb2, cluster_pb2
 from kvorum.v1.audit_status import describe_audit
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
+from kvorum.v1.model_status import describe_model
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric as Family
@@ -71,7 +72,10 @@ class MetricsEndpoint:
         of_autoscaler = () if state is None else families(autoscaler_metrics.METRICS, state, labels)
         audited = await audit_statuses(self._node.groups.control, self._node.driver.clock.unix_ms())
         of_node = families(METRICS, await self._snapshot(), labels)
-        return await scrape(chain(of_node, of_autoscaler, _audit_families(audited, labels)))
+        models = list(map(describe_model, await self._monitor.models()))
+        of_models = families(model_metrics.METRICS, models, labels) if models else ()
+        of_audits = _audit_families(audited, labels)
+        return await scrape(chain(of_node, of_autoscaler, of_audits, of_models))
 
     async def _snapshot(self) -> Snapshot:
         node, disk_bytes = self._node, await self._disk_bytes()

@@ -20,10 +20,12 @@ from kvorum.node.ipc.messages import GetTimings, Ping
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.cluster.latency import WINDOW_S, LatencyWindow
 from kvorum.node.member.groups.groups import Groups
+from kvorum.node.member.groups.refusals import EngineRefusals
 from kvorum.node.member.reporting.hosts import HostActivity
+from kvorum.node.member.reporting.models import model_statuses
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.node.runtime.request_counts import CallStats
-from kvorum.v1 import cluster_pb2, shard_pb2
+from kvorum.v1 import cluster_pb2, shard_pb2, usage_pb2
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -60,6 +62,7 @@ class Monitor:
     Attributes:
         delays: how late timed probes through both event loops completed.
         host_samples: the hosts' traffic. Every member has them, so they are not in `activity`.
+        refusals: the engines whose token the node refuses.
     """
 
     def __init__(  # noqa: PLR0913  # the last two are keyword-only
@@ -76,6 +79,7 @@ class Monitor:
         self.delays = Histogram()
         self.hosts = HostActivity(hosts)
         self.host_samples: deque[cluster_pb2.TrafficSample] = deque(maxlen=SAMPLES_MAX)
+        self.refusals = EngineRefusals(groups, driver.clock)
         self._driver = driver
         self._is_active = is_active
         self._groups = groups
@@ -199,6 +203,11 @@ class Monitor:
         status.lookup_misses += self._calls.missed_blocks
         for miss, blocks in self._calls.miss_reasons.items():
             status.misses[miss.name] += blocks
+
+    async def models(self, tenant: str | None = None) -> list[usage_pb2.ModelStatus]:
+        """Return the models of one tenant or of all, if the node is in the control group."""
+        now_ms = self._driver.clock.unix_ms()
+        return await model_statuses(self._groups.control, self.refusals, now_ms, tenant)
 
     def activity(self) -> cluster_pb2.NodeActivity:
         """Return the recent traffic, and the unfinished migration batches if they are known."""

@@ -29,6 +29,12 @@ from kvorum.placement.topology import ClusterMap, Member
 from kvorum.v1 import cluster_pb2
 from kvorum.v1.audit_status import describe_audit
 from kvorum.v1.autoscaler_state import STATE_POLICY, decode_state
+from kvorum.v1.model_status import (
+    describe_model,
+    limiting_resource,
+    public_models,
+    serving_problems,
+)
 
 _Status: TypeAlias = cluster_pb2.GetNodeStatusResponse
 _Sample: TypeAlias = cluster_pb2.TrafficSample
@@ -89,6 +95,8 @@ class StatusPage:
                 )
                 value = summary(cluster_map, of_members, self._monitor.host_samples)
                 value |= self._monitor.hosts.summary()
+                value["limiting_resource"] = limiting_resource(value["host_total"])
+                value["unserved"] = list(serving_problems(value["models"], value["hosts"]))
                 counters = [one.counters for one in of_members.values()]
                 value["supplied"] = supply_status([*counters, value["host_total"]])
                 value["edges"] = [_node(one, of_edges.get(one.name), None) for one in edges]
@@ -149,6 +157,7 @@ def summary(
         "leaders": leaders,
         "nodes": nodes,
         "namespaces": _namespaces(statuses.values()),
+        "models": public_models([describe_model(model) for model in informed.models]),
         "audits": [describe_audit(audit) for audit in informed.audits],
         "samples": _samples(host_samples, *(one.activity.samples for one in statuses.values())),
         "moves": [

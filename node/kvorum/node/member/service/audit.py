@@ -16,6 +16,7 @@ from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.groups.audit import AuditRecorder, LedgerWatches, find_audit
 from kvorum.node.member.groups.audit_matches import Matcher, SharedMatches
+from kvorum.node.member.groups.refusals import EngineRefusals
 from kvorum.v1 import audit_pb2, audit_pb2_grpc
 from kvorum.v1.audit_messages import report_of
 
@@ -32,9 +33,12 @@ _Request: TypeAlias = (
 class AuditService(audit_pb2_grpc.AuditServiceServicer):
     """Handlers of `AuditService`."""
 
-    def __init__(self, node: ServiceContext, recorder: AuditRecorder) -> None:
+    def __init__(
+        self, node: ServiceContext, recorder: AuditRecorder, refusals: EngineRefusals
+    ) -> None:
         self._node = node
         self._recorder = recorder
+        self._refusals = refusals
         self._matches = SharedMatches()
         self._watches = WatchStreams("audit watches", WATCHES_MAX)
         self._tenant_watches: defaultdict[str, ConcurrencyLimit] = defaultdict(
@@ -54,7 +58,8 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         self, request: audit_pb2.ReportAuditRequest, context: Context
     ) -> audit_pb2.ReportAuditResponse:
         """Record an engine's report."""
-        name = self._authorize(request, context)
+        with self._refusals.observing(request.namespace, request.report.engine):
+            name = self._authorize(request, context)
         audit = await self._recorder.record(name, report_of(request.report))
         return audit_pb2.ReportAuditResponse(
             version=audit.version, ledger=_ledger_after(audit, request.known_version)

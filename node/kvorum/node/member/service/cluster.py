@@ -148,6 +148,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         now_ms = self._node.driver.clock.unix_ms()
         audits = await audit_statuses(self._node.groups.control, now_ms, caller.tenant)
         response.audits.extend(audits[:STATUS_NAMESPACES_MAX])
+        response.models.extend(await self._monitor.models(caller.tenant))
         if caller.tenant is None:
             quotas = self._node.groups.view.quotas
             tenants = self._node.authorizer.authenticator.tenants

@@ -162,7 +162,8 @@ def test_text_has_a_line_for_every_node() -> None:
 
 def test_disconnected_peer_is_shown() -> None:
     cut = node("a", 0, peers=(PeerLag("p", "b", False, 0, 0, 0.0, 0),))
-    assert "zone b cut off" in plain(report(topology([cut]), [cut]))
+    nodes = [cut, dead("b", 0)]
+    assert "zone b cut off" in plain(report(topology(nodes), nodes))
 
 
 def test_fitted_table_drops_optional_columns() -> None:
@@ -172,7 +173,7 @@ def test_fitted_table_drops_optional_columns() -> None:
     assert "address" not in narrow.columns
     assert narrow.rows[0][0] == "kvorum-a-0"
     assert len(narrow.rows[0]) == len(narrow.columns)
-    assert whole.fitted(1_000, ("address",)) == whole
+    assert whole.fitted(1_000, ("address",)).columns == whole.columns
 
 
 def test_plain_tables_align() -> None:

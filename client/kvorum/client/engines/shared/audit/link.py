@@ -19,7 +19,12 @@ from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.audit_calls import SHARE_S, AuditCalls
 from kvorum.core.audit.ledger import HEARTBEAT_S, OPINIONS_MAX, Ledger, Opinion, Report
 from kvorum.core.audit.rules import DISPUTES_MAX, awaits_report
-from kvorum.core.errors import KvorumError, NamespaceNotFoundError, UnavailableError
+from kvorum.core.errors import (
+    KvorumError,
+    NamespaceNotFoundError,
+    UnauthenticatedError,
+    UnavailableError,
+)
 from kvorum.core.keys import KnownKeys
 from kvorum.core.pacing.backoff import Backoff
 
@@ -121,6 +126,8 @@ class AuditLink:
                 await self._adopt(version, ledger)
                 backoff.reset()
             except KvorumError as error:
+                if is_connected and isinstance(error, UnauthenticatedError):
+                    self._report_due.set()  # its refusal shows operators which engine it is
                 is_connected = False
                 self.is_watching = isinstance(error, NamespaceNotFoundError)
                 _LOG.debug("audit ledger not read: %s", error)

@@ -45,6 +45,8 @@ from kvorum.client.engines.vllm.direct.messages import (
 )
 from kvorum.client.engines.vllm.direct.worker import finish_saves, start_saves
 from kvorum.client.engines.vllm.interfaces import Request, TokenIds
+from kvorum.client.engines.vllm.key_layout import describe_keys
+from kvorum.client.engines.vllm.losses import LostTokens, lost_tokens
 from kvorum.client.engines.vllm.messages import Session
 from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
 from kvorum.client.engines.vllm.planning.planner import EngineContext, Planner
@@ -63,6 +65,7 @@ from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
+from kvorum.core import limits
 from kvorum.core.keys import chain_of
 
 _SAVE_BASE_S: Final = 10.0
@@ -123,6 +126,13 @@ class _BlockFinder:
 
     def deleted_end(self, found: Hit) -> int:
         return found.tokens + self._block_tokens if found.reason is MissReason.INVALIDATED else 0
+
+    def lost(self, found: Hit) -> Sequence[LostTokens]:
+        size = self._block_tokens
+        return [lost_tokens(found, range(found.tokens + size, limits.PROMPT_TOKENS_MAX + 1, size))]
+
+    def describe_keys(self, variant: str) -> str:
+        return describe_keys(None, variant)
 
     def list_blocks(self, found: Hit, epoch: int) -> HitBlocks:
         starts = np.arange(0, found.tokens, self._block_tokens)

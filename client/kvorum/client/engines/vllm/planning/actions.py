@@ -140,7 +140,7 @@ class ParamsReader:
         if name := state.unknown_param:  # such a request neither pins nor files
             if state.params.pins or state.params.user is not None:
                 state.error = f"not saved, because of the key {name} in kv_transfer_params"
-            state.params = RequestParams(save=state.params.save)
+            state.params = RequestParams(save=state.params.save, account=state.params.account)
             self._unknown_names.warn(_UNKNOWN_PARAM_WARNING, name)
 
     def _parse(

@@ -15,6 +15,7 @@ from kvorum.client.engines.shared.audit.hit_blocks import HitBlocks
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.interfaces import Request, TokenIds
+from kvorum.client.engines.vllm.losses import LostTokens
 from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
 from kvorum.client.engines.vllm.planning.policies import LoadPolicy
 from kvorum.client.engines.vllm.planning.reports import OnceLog, Tracer
@@ -25,6 +26,7 @@ from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError, UnavailableError
+from kvorum.core.status.account import Cause
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 
@@ -56,6 +58,12 @@ class HitFinder(Protocol[Found]):
 
     def deleted_end(self, found: Found) -> int:
         """Return a `Lookup.deleted_end`."""
+
+    def lost(self, found: Found) -> Sequence[LostTokens]:
+        """Return a `Lookup.lost`."""
+
+    def describe_keys(self, variant: str) -> str:
+        """Return how commands can derive the keys; see `key_layout`."""
 
     def list_blocks(self, found: Found, epoch: int) -> HitBlocks:
         """Return the blocks that a lookup has found."""
@@ -133,7 +141,9 @@ class BackgroundLookups(Generic[Found]):
     def poll(self, state: RequestState[Found]) -> Lookup[Found] | None:
         """Return the request's latest finished lookup."""
         if state.pending is not None and state.pending.done():
-            lookup, state.pending = state.pending.result(), None
+            result, state.pending = state.pending.result(), None
+            lookup = None if isinstance(result, Cause) else result
+            state.no_lookup = result if isinstance(result, Cause) else Cause.BYPASSED
             if lookup is not None and state.lookup and not lookup.replaces(state.lookup):
                 return state.lookup
             state.lookup = lookup
@@ -226,20 +236,24 @@ class BackgroundLookups(Generic[Found]):
 
     def _look_up(
         self, state: RequestState[Found], tokens: list[int], budget_s: float | None
-    ) -> Lookup[Found] | None:
-        """Return None if the request bypasses the cache."""
+    ) -> Lookup[Found] | Cause:
+        """Return a cause if the request bypasses the cache."""
         request, finder, prefetcher = state.request, self._finder, self._load_policy.prefetcher
+        cause = Cause.BYPASSED
         try:
             extras, started_s = self._compute_extras(state), time.monotonic()
+            cause = Cause.UNREACHABLE
             client = finder.client
             prefetcher.connect(client)
             found = finder.find(tokens, extras, budget_s)
             ended_s = time.monotonic()
             self._tracer.span("lookup", request, started_s, ended_s, hit_tokens=found.tokens)
             is_late = budget_s is not None and ended_s - started_s > _LATE_SHARE * budget_s
-            deleted_end = finder.deleted_end(found)
+            deleted_end, lost = finder.deleted_end(found), finder.lost(found)
+            _, stored_tokens = finder.extent(found, state.usable_tokens)
             lookup = self._screen(request, found, extras, started_s)
-            lookup = lookup._replace(is_late=is_late, deleted_end=deleted_end)
+            lost = LostTokens(Cause.REMOVED, stored_tokens), *lost  # if audits have cut it off
+            lookup = lookup._replace(is_late=is_late, deleted_end=deleted_end, lost=lost)
             _, loadable_tokens = finder.extent(lookup.found, state.usable_tokens)
             if not lookup.suspects and self._load_policy.should_prefetch(state, loadable_tokens):
                 blocks = finder.blocks_to_load(lookup.found, state.usable_tokens)
@@ -250,7 +264,7 @@ class BackgroundLookups(Generic[Found]):
             _LOG.exception("Kvorum lookup failed")
         else:
             return lookup
-        return None
+        return cause
 
     def _compute_extras(self, state: RequestState[Found]) -> KeyExtras:
         if self.is_stopped:

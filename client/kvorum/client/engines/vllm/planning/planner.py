@@ -25,6 +25,7 @@ from kvorum.client import Client, Fingerprint
 from kvorum.client.engines.shared.sources import count_by_source
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.planning.account import caller_account
 from kvorum.client.engines.vllm.planning.actions import ParamsReader, RequestActions
 from kvorum.client.engines.vllm.planning.deletions import Deletions
 from kvorum.client.engines.vllm.planning.filing import SaveGate
@@ -40,6 +41,7 @@ from kvorum.client.engines.vllm.request_state import Audit, Found, LoadPhase, Ph
 from kvorum.client.engines.vllm.routes import Options
 from kvorum.client.engines.vllm.waiting.idle import IdleWait
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetch
+from kvorum.client.lowlevel import access
 from kvorum.core.status.supply import Source
 
 RETRY_STEPS: Final = 2
@@ -60,6 +62,9 @@ class EngineContext(NamedTuple):
     may_save: bool = True
     may_load: bool = True
     is_traced: bool = False
+    model: str = ""
+    """The name under which it is served."""
+    gpus: int = 1
 
 
 class Announcer(Protocol):
@@ -83,7 +88,7 @@ class Planner(ABC, Generic[Found]):
         load_policy: decides which hits are loaded, and has the prefetches.
         save_policy: decides which requests save.
         deletions: keeps KV that was deleted from being saved again.
-        meter: counts the tokens that the cluster has supplied, and times the requests.
+        meter: accounts for the prompts' tokens, and times the requests.
         token_report: counts the tokens that were not loaded or not saved.
         gate: holds back the saves of requests with a user or a salt until they are filed.
         actions: set if requests may pin, or shared contexts are pinned.
@@ -100,7 +105,7 @@ class Planner(ABC, Generic[Found]):
         self.is_paused = engine.is_paused
         self.states: dict[str, RequestState[Found]] = {}
         self.tracer = Tracer(is_enabled=engine.is_traced)
-        self.meter = RequestMeter(self.auditor)
+        self.meter = RequestMeter(self.auditor, engine.gpus)
         self.token_report = TokenReport(self.provenance, self.auditor)
         self.save_policy = SavePolicy(is_enabled=engine.may_save)
         self.load_policy = LoadPolicy(
@@ -127,6 +132,8 @@ class Planner(ABC, Generic[Found]):
         self._params = ParamsReader(is_enabled=options.request_params)
         self.actions = self._open_actions()
         self.gate = SaveGate(finder, options.open_store, self.idle.wake)
+        self._model = engine.model
+        self._describe_engine()
 
     @abstractmethod
     def connect(self, fingerprint: Fingerprint) -> None:
@@ -194,6 +201,7 @@ class Planner(ABC, Generic[Found]):
                 state.advance(Phase.RUNNING)
                 state.start_tokens = state.request.num_computed_tokens
                 state.reused_tokens = state.start_tokens
+                self.lookups.poll(state)
                 self.meter.start_prefill(state, client)
         self.meter.computed_tokens += step_tokens
         scheduled = [self.states[at] for at in output.num_scheduled_tokens]
@@ -206,11 +214,17 @@ class Planner(ABC, Generic[Found]):
         self.idle.stay_awake()
         self._observe_first_token(request)
         if state := self.states.get(request.request_id):
+            self.lookups.poll(state)
             self._file(state)
             for announcer in self.announcers:
                 announcer.finished(state)
-        self.meter.finish(request)
-        return {"kvorum": {"error": state.error}} if state and state.error else None
+        account = self.meter.finish(request, self.client)
+        response: dict[str, Any] = {}
+        if state and state.error:
+            response["error"] = state.error
+        if state and state.params.account:
+            response["account"] = caller_account(state, account)
+        return {"kvorum": response} if response else None
 
     def forget(self, request_id: str) -> None:
         """Drop the state of a request that will start no further transfer."""
@@ -267,6 +281,7 @@ class Planner(ABC, Generic[Found]):
         self.actions = self.actions or self._open_actions()
         self.lookups.keys.variant = variant
         self.lookups.keys.suspended = None
+        self._describe_engine()
 
     def close(self) -> None:
         """End the lookups and close the client."""
@@ -420,6 +435,10 @@ class Planner(ABC, Generic[Found]):
             self.provenance.origins.invalidate_all()  # its requests have bypassed the cache
         self.lookups.is_stopped = self.auditor.must_stop
 
+    def _describe_engine(self) -> None:
+        key_layout = self.finder.describe_keys(self.lookups.keys.variant)
+        access.describe_engine(self.client, self.auditor.engine, self._model, key_layout)
+
     def _open_actions(self) -> RequestActions | None:
         options = self.options
         if not (options.request_params or options.shared_contexts):
@@ -438,10 +457,11 @@ class Planner(ABC, Generic[Found]):
 
     def _observe_first_token(self, request: Request) -> None:
         """Once a request has a token, time its prefill and pin its prefixes."""
-        if (prefill := self.meter.end_prefill(request)) is None:
+        if (state := self.states.get(request.request_id)) and request.num_output_tokens:
+            self.lookups.poll(state)  # its account may wait for that
+        if (prefill := self.meter.end_prefill(request, self.client)) is None:
             return
         self.load_policy.observe_prefill(prefill)
-        state = self.states.get(request.request_id)
         if state is None or self.actions is None:
             return
         if state.params.pins and (extras := self.lookups.extras(state)):

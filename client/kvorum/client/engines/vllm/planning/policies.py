@@ -15,8 +15,11 @@ from kvorum.client.engines.vllm.planning.reports import Prefill
 from kvorum.client.engines.vllm.request_state import LoadPhase, RequestState
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetcher
 from kvorum.client.monitoring.metrics import Unloaded
+from kvorum.core.status.account import Cause
 
 _LOAD_BASE_S: Final = 1.0
+_LATE_SHARE: Final = 0.75
+"""A load that fails after this share of its time has timed out: a host node gives up early."""
 SAVE_QUEUE_S_MAX: Final = 60.0
 """A save that waited this long for a thread is dropped."""
 
@@ -92,13 +95,16 @@ class LoadPolicy:
         if state.lookup is not None:
             self._auditor.observe_load(state.lookup)
         tokens = max(0, state.hit_tokens - state.local_tokens)
-        return self.queue.add(key, tokens, size_bytes, time.monotonic())
+        state.load_limit_s = self.queue.add(key, tokens, size_bytes, time.monotonic())
+        return state.load_limit_s
 
     def end_load(self, state: RequestState[Any], seconds: float, arrived: int, wanted: int) -> None:
         """Record a load's own time. Its request may wait much longer for its turn to run."""
         tokens = state.hit_tokens - state.local_tokens
         if arrived < wanted:
             state.load = LoadPhase.FAILED
+            is_late = seconds >= _LATE_SHARE * state.load_limit_s
+            state.load_failure = Cause.TOO_SLOW if is_late else Cause.UNREACHABLE
         self.prefetcher.end_load(state.prefetch)
         seconds += state.prefetch.waited_s
         self.break_even.observe_fetch(tokens, seconds * wanted / max(arrived, 1))

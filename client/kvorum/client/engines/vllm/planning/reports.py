@@ -5,26 +5,30 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from kvorum.client import Client
 from kvorum.client.engines.shared.settings import process_metrics
-from kvorum.client.engines.shared.sources import count_by_source
+from kvorum.client.engines.shared.sources import SourceRun, count_by_source
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.interfaces import Request
+from kvorum.client.engines.vllm.planning.account import divide_prompt
 from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.request_state import LoadPhase, RequestState
 from kvorum.client.lowlevel import access
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
+from kvorum.core.status.account import TIMED_GPU_US, TIMED_TOKENS
 from kvorum.core.status.supply import Source
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
 
 _REASONS_MAX: Final = 32
+_TIMED_TOKENS_MIN: Final = 512
+"""A step with fewer tokens takes about as long as one with these, so it shows no rate."""
 _WARN_INTERVAL_S: Final = 10.0
 _UNSAVED_WARNING: Final = "Kvorum saves skipped, because stores are too slow or fail"
 _UNVERIFIED_WARNING: Final = "Kvorum saves skipped, because the origin of their KV is unknown"
@@ -49,26 +53,39 @@ class _Timing:
     """Measurements of one request, until it is first scheduled and has its first token.
 
     Its `cached_tokens` came from the cluster, and start at position `cached_start`. The engine had
-    computed `earlier_tokens` for all requests when its prefill started.
+    computed `earlier_tokens` for all requests when its prefill started, with `first_state`.
+    Its `account` is complete once that has a lookup, and at the latest with its first token.
     """
 
     cached_tokens: int = 0
     cached_start: int = 0
     cached_blocks: tuple[LocatedBlock, ...] = ()
-    cached_sources: Mapping[Source, int] = field(default_factory=dict)
+    cached_runs: Sequence[SourceRun] = ()
     prefill_tokens: int = 0
     prefill_started_s: float = 0.0
     earlier_tokens: int = 0
     ttft_s: float | None = None
+    first_state: RequestState[Any] | None = None
+    account: Counter[str] = field(default_factory=Counter)
+
+    def supplied(self, state: RequestState[Any]) -> Counter[Source]:
+        """Return the loaded tokens that a request has not computed after all, by source."""
+        end = min(self.cached_start + self.cached_tokens, state.start_tokens or 0)
+        return count_by_source(self.cached_runs, self.cached_start, end)
+
+    def settle_account(self) -> None:
+        if self.first_state is not None and not self.account:
+            self.account = divide_prompt(self.first_state, self.supplied(self.first_state))
 
 
 class RequestMeter:
-    """Times the unfinished requests, and counts the tokens that the cluster has supplied to them.
+    """Times the unfinished requests, and accounts for the tokens of their prompts.
 
     It belongs to the scheduler's thread. Lookups read only its length, the number of requests.
     """
 
-    def __init__(self, auditor: Auditor) -> None:
+    def __init__(self, auditor: Auditor, gpus: int) -> None:
+        self._gpus = gpus
         self.computed_tokens = 0
         self.prefilling: dict[str, Request] = {}
         self._auditor = auditor
@@ -94,8 +111,7 @@ class RequestMeter:
         if timing is not None and not timing.prefill_started_s:
             timing.cached_tokens = max(0, min(end, state.request.num_tokens - 1) - start)
             timing.cached_start, timing.cached_blocks = start, blocks
-            end = start + timing.cached_tokens
-            timing.cached_sources = count_by_source(state.sources, start, end)
+            timing.cached_runs = state.sources
 
     def undo_load(self, request_id: str) -> None:
         """Forget a load that has not been billed."""
@@ -111,16 +127,19 @@ class RequestMeter:
         timing.prefill_started_s = time.monotonic()
         timing.prefill_tokens = request.num_tokens - request.num_computed_tokens
         timing.earlier_tokens = self.computed_tokens
+        timing.first_state = state
+        if state.lookup is not None or state.pending is None:
+            timing.settle_account()
         self.prefilling[request.request_id] = request
         # Only now are the tokens used: every rank has loaded them, and the request runs.
         start = timing.cached_start
         access.record_usage(client, timing.cached_blocks, start, start + timing.cached_tokens)
         if state.load is not LoadPhase.REMOTE:  # its prefill engine has counted the prompt
-            access.record_supply(client, timing.cached_sources, request.num_prompt_tokens)
+            access.record_supply(client, timing.supplied(state), request.num_prompt_tokens)
         if timing.cached_tokens:
             self._auditor.policy.observe_hit(timing.cached_tokens)
 
-    def end_prefill(self, request: Request) -> Prefill | None:
+    def end_prefill(self, request: Request, client: Client) -> Prefill | None:
         """Return a request's prefill in the first call after it has a token."""
         if not request.num_output_tokens or request.request_id not in self.prefilling:
             return None
@@ -128,11 +147,16 @@ class RequestMeter:
         timing = self._timings[request.request_id]
         timing.ttft_s = max(0.0, time.time() - request.arrival_time)
         seconds = time.monotonic() - timing.prefill_started_s
-        return Prefill(timing.prefill_tokens, self.computed_tokens - timing.earlier_tokens, seconds)
+        all_tokens = self.computed_tokens - timing.earlier_tokens
+        self._report_account(timing, client)
+        if timing.prefill_tokens >= _TIMED_TOKENS_MIN:
+            gpu_us = round(seconds * self._gpus * 1e6)
+            access.record_account(client, {TIMED_TOKENS: all_tokens, TIMED_GPU_US: gpu_us})
+        return Prefill(timing.prefill_tokens, all_tokens, seconds)
 
-    def finish(self, request: Request) -> None:
-        """Record a request's metrics, and remove it."""
-        self.prefilling.pop(request.request_id, None)
+    def finish(self, request: Request, client: Client) -> Mapping[str, int]:
+        """Record a request's metrics, remove it, and return its account."""
+        has_no_token = self.prefilling.pop(request.request_id, None) is not None
         timing = self._timings.pop(request.request_id, None) or _Timing()
         if (reason := request.get_finished_reason().name) != "ABORT":
             process_metrics().record_request(
@@ -143,6 +167,16 @@ class RequestMeter:
                 cached_tokens=timing.cached_tokens,
                 ttft_s=timing.ttft_s,
             )
+        if has_no_token and reason not in ("ABORT", "ERROR"):  # as with pooling
+            self._report_account(timing, client)
+        return timing.account
+
+    def _report_account(self, timing: _Timing, client: Client) -> None:
+        """Count a prompt when vLLM does: with its first output."""
+        timing.settle_account()
+        state, timing.first_state = timing.first_state, None
+        if state is not None and state.load is not LoadPhase.REMOTE:  # its prefill engine has
+            access.record_account(client, timing.account)
 
 
 class TokenReport:

@@ -257,10 +257,10 @@ class TierConnector(RouteConnector[TierScheduler], OffloadingConnector):  # type
         return self.request_finished_all_groups(request, (block_ids,))
 
     def request_finished_all_groups(self, request: Request, block_ids: Any) -> Any:
-        """Record the request's metrics, and report its invalid parameters."""
+        """Record the request's metrics, and return Kvorum's part of its response."""
         report = self._scheduler.finished(request) if self._scheduler else None
         is_delayed, params = super().request_finished_all_groups(request, block_ids)
-        return is_delayed, params or report
+        return is_delayed, {**(params or {}), **(report or {})} or None
 
     def get_kv_connector_stats(self) -> None:
         """Discard vLLM's statistics: its API server decodes them only for its own connectors."""

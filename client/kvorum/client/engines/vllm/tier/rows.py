@@ -37,6 +37,7 @@ from kvorum.client import KeyExtras, MissReason
 from kvorum.client.engines.shared.audit.hit_blocks import Placed
 from kvorum.client.engines.shared.keyed import PIECE_BYTES, KeyedStore, Value, count_pieces
 from kvorum.client.engines.shared.request_contexts import StoredPrefix
+from kvorum.client.engines.vllm.losses import NOTHING_LOST, LostTokens, lost_tokens
 from kvorum.client.lowlevel import access
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
@@ -115,6 +116,7 @@ class StoredRows:
         chains: the blocks of each part of the full-attention groups, packs before single rows.
         sparse_blocks: the blocks of the rows in `sparse`.
         deleted_ends: the ends of the runs at which a chain stops because they were deleted.
+        lost: what became of the rows that would extend the longest hit.
     """
 
     groups: Mapping[int, RowGroup]
@@ -125,6 +127,7 @@ class StoredRows:
     chains: list[_Chain] = field(default_factory=list)
     sparse_blocks: dict[Row, list[LocatedBlock]] = field(default_factory=dict)
     deleted_ends: list[int] = field(default_factory=list)
+    lost: LostTokens = NOTHING_LOST
 
     def __contains__(self, row: Row) -> bool:
         return row.number < self.leading.get(row.group, 0) or row in self.sparse
@@ -261,7 +264,7 @@ class RowStore:
             for index, group in groups.items()
         }
         """By group, the rows of a pack; 1 if it has no packs."""
-        self._windows = windows or {}
+        self.windows = windows or {}
         self._step = math.lcm(*(group.tokens for group in groups.values()))
         """Tokens between the positions at which a hit can end."""
         extra = max(group.extra_rows * group.tokens for group in groups.values())
@@ -361,7 +364,7 @@ class RowStore:
         group = self.groups[index]
         first, count = start // group.tokens, -(-end // group.tokens)
         if group.is_sparse:
-            first = max(first, count - self._windows.get(index, 1))
+            first = max(first, count - self.windows.get(index, 1))
         return range(first, count + group.extra_rows)
 
     def saved_keys(self, tokens: Sequence[int], extras: KeyExtras) -> list[bytes]:
@@ -470,7 +473,23 @@ class RowStore:
                 Row(group, number) for group in sparse for number in self._numbers(group, 0, end)
             ]
         self._probe(found, {row for rows in found.windows.values() for row in rows} - found.sparse)
+        if is_counted and not found.lost.end:
+            self._recall_window(found, index, end_max)
         return found
+
+    def _recall_window(self, found: StoredRows, index: int, end_max: int) -> None:
+        """Find out whether a window or state that would extend the hit was stored once.
+
+        Nodes report that only for prompts, so the rows that could show one are looked up as such.
+        """
+        start = found.restorable(end_max)
+        ends = [end for end in self._sampled_ends(index, end_max) if end > start]
+        rows = [self._last_row(index, end) for end in ends]
+        missing = [row for row in rows if row.number < len(found.names[index]) and row not in found]
+        names = [_name(found.names, Run(*row, 1), 0) for row in missing]
+        # With full attention, its stored rows show more exactly where that prompt ended.
+        ends = [end_max if found.leading else self.end_of(row) for row in missing]
+        found.lost = lost_tokens(self.store.locate_prefix(names, 1, 0), ends)
 
     def _find_leading(
         self, found: StoredRows, index: int, tokens: int, budget_s: float | None
@@ -502,12 +521,15 @@ class RowStore:
         located = []
         for part, part_bytes in enumerate(self.part_bytes):
             names = [_name(found.names, run, part) for run in runs]
-            blocks, reason = self.store.locate_prefix(names, size * part_bytes, tokens, budget_s)
+            hit = self.store.locate_prefix(names, size * part_bytes, tokens, budget_s)
             pieces = count_pieces(size * part_bytes)
-            located.append((pieces, blocks))
-            count = len(blocks) // pieces
-            if reason is MissReason.INVALIDATED and count < len(runs):
+            located.append((pieces, hit.blocks))
+            count = len(hit.blocks) // pieces
+            if hit.reason is MissReason.INVALIDATED and count < len(runs):
                 found.deleted_ends.append(self.end_of(runs[count].last))
+            ends = [self.end_of(run.last) for run in runs[count:]]
+            lost = lost_tokens(hit, ends, pieces)
+            found.lost = max(found.lost, lost, key=lambda one: one.end)
             runs = runs[:count]
             tokens = 0  # the metrics count the prompt's tokens once
             budget_s = limits.LOOKUP_BUDGET_S_CAP
@@ -521,24 +543,32 @@ class RowStore:
         A window spans several positions. One of them shows that it exists, and only then are those
         around it probed.
         """
-        group = self.groups[index]
 
         def probe(ends: Iterable[int]) -> list[int]:
-            rows = {end: Row(index, end // group.tokens - 1 + group.extra_rows) for end in ends}
+            rows = {end: self._last_row(index, end) for end in ends}
             self._probe(found, rows.values())
             return [end for end, row in rows.items() if row in found.sparse]
 
-        stride = max(1, self._windows.get(index, 1) * group.tokens // self._step) * self._step
-        sampled = range(self._step, end_max + 1, stride)
-        ends = probe(sampled)
+        sampled = self._sampled_ends(index, end_max)
+        ends, stride = probe(sampled), sampled.step
         near = {at for end in ends for at in range(end - stride, end + stride, self._step)}
         rest = (end for end in near if 0 < end <= end_max and end not in sampled)
         return sorted(ends + probe(rest))
 
+    def _sampled_ends(self, index: int, end_max: int) -> range:
+        """Return positions up to `end_max` of which every window of a sparse group has one."""
+        window_tokens = self.windows.get(index, 1) * self.groups[index].tokens
+        return range(self._step, end_max + 1, max(1, window_tokens // self._step) * self._step)
+
+    def _last_row(self, index: int, end: int) -> Row:
+        """Return the last row of a sparse group that a hit of `end` tokens needs."""
+        group = self.groups[index]
+        return Row(index, end // group.tokens - 1 + group.extra_rows)
+
     def _ends_to_check(self, ends: list[int], index: int, capacity_tokens: int) -> set[int]:
         """Select the positions, of those with a row of one group, that have its whole window."""
         present = set(ends)
-        window_tokens = (self._windows.get(index, 1) - 1) * self.groups[index].tokens
+        window_tokens = (self.windows.get(index, 1) - 1) * self.groups[index].tokens
         whole = [
             end
             for end in ends

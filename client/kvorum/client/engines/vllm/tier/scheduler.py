@@ -32,6 +32,8 @@ from kvorum.client.engines.shared.request_filing import Filed
 from kvorum.client.engines.shared.sources import SourceRun, sources_of
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.interfaces import Request, TokenIds
+from kvorum.client.engines.vllm.key_layout import describe_keys
+from kvorum.client.engines.vllm.losses import LostTokens
 from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
 from kvorum.client.engines.vllm.planning.planner import (
     RETRY_STEPS,
@@ -144,6 +146,12 @@ class _RowFinder:
 
     def deleted_end(self, found: StoredRows) -> int:
         return min(found.deleted_ends, default=0)
+
+    def lost(self, found: StoredRows) -> Sequence[LostTokens]:
+        return [found.lost]
+
+    def describe_keys(self, variant: str) -> str:
+        return describe_keys(self._rows, variant)
 
     def list_blocks(self, found: StoredRows, epoch: int) -> HitBlocks:
         hidden_keys = functools.partial(self._rows.hidden_keys, found.names)

@@ -12,6 +12,14 @@ const TONES = {
   "not replicating": "warn", "not serving": "warn", leaving: "warn", "drive fault": "warn", "copies failing": "warn", down: "bad",
 };
 const SOURCES = { memory: "memory", disk: "disk", remote: "another host" };
+// The entries of the account of prompt tokens, each with its label and tone.
+const ENTRIES = {
+  gpu: ["GPU", "info"], other_cache: ["other cache", "info"],
+  memory: ["memory", "good"], disk: ["disk", "good"], remote: ["another host", "good"],
+  new: ["new", "muted"], evicted: ["evicted", "warn"], removed: ["removed", "line1"],
+  not_worth_loading: ["not worth loading", "line1"], too_slow: ["too slow", "bad"], unreachable: ["unreachable", "bad"],
+  bypassed: ["bypassed", "line1"], audited: ["audited", "line1"],
+};
 const AUDIT_TONES = {
   serving: "good", paused: "warn", faulty_reader: "bad", faulty_writer: "bad",
   reported: "info", disputed: "warn", dismissed: "muted", removed: "bad",
@@ -141,6 +149,7 @@ function nodeCard(node, leaders) {
 }
 
 function nodeGrid({ zones, shards, nodes, leaders }) {
+  if (nodes.length === 1) return nodeCard(nodes[0], {});
   const byPlace = new Map(nodes.map((node) => [`${node.shard}/${node.zone}`, node]));
   const head = el("tr", "", el("th", ""), ...zones.map((zone) => el("th", "", `zone ${zone}`)));
   const rows = shards.map(({ shard, slots }) => el("tr", "",
@@ -149,12 +158,12 @@ function nodeGrid({ zones, shards, nodes, leaders }) {
   return el("table", "grid", head, ...rows);
 }
 
-function verdict({ shards, nodes, leaders }) {
+function verdict({ shards, nodes, leaders, unserved }) {
   const needed = shards.filter(({ shard, slots }) => slots || shard === 0).map(({ shard }) => shard);
   const leaderless = ["control", ...needed.map((shard) => `shard-${shard}`)].filter((group) => !leaders[group]);
   if (leaderless.length) return badge(`no leader: ${leaderless.join(", ")}`, "bad");
   const troubled = nodes.filter((node) => needed.includes(node.shard) && node.state !== "up");
-  if (!troubled.length) return badge("healthy", "good");
+  if (!troubled.length) return unserved?.length ? badge("engines are not served", "bad") : badge("healthy", "good");
   const states = [...new Set(troubled.map((node) => node.state))];
   return badge(states.map((s) => `${troubled.filter((node) => node.state === s).length} ${s}`).join(", "), "warn");
 }
@@ -181,6 +190,42 @@ function showSupplied({ supplied, samples }) {
       ...Object.entries(SOURCES).map(([source, name]) => row(name, supplied[`${source}_tokens`])), row("all", supplied.tokens),
     ], ""),
     supplied.share === null ? "" : el("p", "", el("b", "", percent(supplied.share)), ` of ${count(supplied.prompt_tokens)} prompt tokens`));
+}
+
+function accountBar(account) {
+  if (!account) return el("span", "muted", "No prompt in the last hour.");
+  const entries = Object.entries(ENTRIES).filter(([entry]) => account.tokens[entry]);
+  const parts = entries.map(([entry, [label, tone]]) => {
+    const part = el("span", tone);
+    part.style.flex = account.tokens[entry];
+    part.title = `${label}: ${count(account.tokens[entry])} tokens`;
+    return part;
+  });
+  const labels = entries.map(([entry, [label, tone]]) => el("span", tone, `${label} ${portion(account.tokens[entry], account.prompt_tokens)}`));
+  return el("div", "", el("div", "account", ...parts), el("div", "entries", ...labels));
+}
+
+function modelRow({ label, last_hour: recent, total }) {
+  const known = (value, format) => (value === null ? "unknown" : format(value));
+  const figure = (key, format) => el("div", "",
+    el("b", "", recent ? known(recent[key], format) : "–"),
+    el("div", "muted", total ? `${known(total[key], format)} in total` : ""));
+  return [
+    label, figure("supplied_share", percent), figure("saved_gpu_s", duration),
+    figure("doubling_gain", (gain) => `+${percent(gain)}`), figure("prompt_tokens", count), accountBar(recent),
+  ];
+}
+
+function namespaceRow(one, { models = [], zones }) {
+  const model = models.find(({ tenant, namespace }) => one.name === `${tenant}/${namespace}`);
+  const engines = Object.entries(model?.engines ?? {}).filter(([state, number]) => number || state === "serving")
+    .map(([state, number]) => (state === "serving" ? number : `${number} ${state}`));
+  return [
+    one.name, model?.names.join(", ") || "–", engines.join(", ") || "–",
+    model && model.idle_s !== null ? `${duration(Math.round(model.idle_s))} ago` : "–",
+    count(one.blocks), size(one.used_bytes), size(one.disk_bytes), percent(hitRatio(one)),
+    ...(zones.length > 1 ? [size(one.cross_zone_bytes)] : []),
+  ];
 }
 
 function totals({ nodes, samples, supplied, host_total: hosts }) {
@@ -335,8 +380,17 @@ function render(data) {
   document.title = `Kvorum ${data.cluster}`;
   show("cluster", data.cluster);
   show("verdict", verdict(data), " ", hostVerdict(data.hosts), " ", auditVerdict(data.audits));
-  show("source", `epoch ${data.epoch} · from ${data.served_by} at ${new Date().toLocaleTimeString("en-GB")}`);
+  const isSingle = data.nodes.length === 1;
+  document.getElementById("unserved").hidden = !data.unserved?.length;
+  show("unserved", ...(data.unserved ?? []).map((text) => el("div", "", text)));
+  show("source", `${isSingle ? "" : `epoch ${data.epoch} · `}from ${data.served_by} at ${new Date().toLocaleTimeString("en-GB")}`);
   show("totals", ...totals(data));
+  const models = (data.models ?? []).filter((model) => model.total || model.names.length);
+  document.getElementById("models").hidden = !models.length;
+  show("model-rows", table(
+    ["model", "supplied", "GPU time saved", `twice the ${data.limiting_resource}`, "prompt tokens", "where they came from, or why they were computed"],
+    models.map(modelRow), "",
+  ));
   document.getElementById("audits").hidden = !data.audits?.length;
   if (data.audits?.length) showAudits(data.audits);
   document.getElementById("supplied").hidden = !data.supplied;
@@ -350,6 +404,7 @@ function render(data) {
     show("host-totals", ...hostTotals(data));
     show("host-rows", table(["host", "state", "supplied", "local hits", "remote hits", "memory", "disk", "notes"], data.hosts.map(hostRow), ""));
   }
+  document.getElementById("member-order").hidden = isSingle;
   show("nodes", nodeGrid(data));
   const withDisks = data.nodes.filter((node) => node.disk);
   document.getElementById("disks").hidden = !withDisks.length;
@@ -358,12 +413,14 @@ function render(data) {
   document.getElementById("edges").hidden = !hasEdges;
   if (hasEdges) show("edges", ...edgeNodes(data));
   show("namespaces", table(
-    ["tenant/namespace", "blocks", "used", "lookup hits", "to other zones"],
-    data.namespaces.map((one) => [
-      one.name, count(one.blocks), size(one.used_bytes), percent(hitRatio(one)), size(one.cross_zone_bytes),
-    ]),
+    [
+      "tenant/namespace", "served as", "engines", "last use", "blocks", "in memory", "on drives", "lookup hits",
+      ...(data.zones.length > 1 ? ["to other zones"] : []),
+    ],
+    data.namespaces.map((one) => namespaceRow(one, data)),
     "There is no namespace yet.",
   ));
+  document.getElementById("migrations").hidden = data.shards.length === 1 && !data.moves.length;
   show("moves", table(["move", "step", "batches", "slots", "for"], moveRows(data.moves), "No migration is running."));
 }
 

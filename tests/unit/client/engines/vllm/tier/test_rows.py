@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+from kvorum.client import Hit
 from kvorum.client.engines.vllm.tier.rows import Row, RowGroup, RowStore
 from kvorum.core.keys import KeyExtras
 
@@ -19,7 +20,7 @@ def test_a_lookup_probes_few_rows_of_small_windows():
         probes.append(len(names))
         return [[name] if name in stored else [] for name in names]
 
-    store = SimpleNamespace(locate_prefix=lambda names, *_: (names, None), locate=locate)
+    store = SimpleNamespace(locate_prefix=lambda names, *_: Hit(0, names), locate=locate)
     rows, prompt = RowStore(store, groups, 1, 0, {1: 2, 2: 2}), [7] * 100_000
     names = rows.names(prompt, KeyExtras())
     for end in (25_600, 99_840):

@@ -1,0 +1,59 @@
+"""The account of prompt tokens and the served names, from both routes to the commands."""
+
+import json
+import secrets
+
+import pytest
+
+from kvorum.cli.main import run
+from tests.integration.support.settling import eventually
+from tests.integration.support.supply import status_json
+from tests.integration.support.usage import flush
+from tests.integration.vllm.both_routes import engines
+from tests.integration.vllm.direct_engine import tokens
+from tests.integration.vllm.test_origins import delete
+
+HIT = 512
+PROMPT = tokens(HIT + 1, "account")
+ASK = {"kvorum": {"account": True}}
+
+
+def account_of(engine, prompt, *, is_warm=False, params=ASK, **fields):
+    if not is_warm:
+        engine.side.provenance.origins.invalidate_all()
+    request = engine.submit(prompt, kv_transfer_params=params, **fields)
+    engine.engine.settle()
+    return request.response["kvorum"]["account"]
+
+
+@pytest.mark.parametrize("route", ["direct", "tier"])
+def test_each_token_is_counted_once_under_its_model(route, shared_cluster, tmp_path, capsys):
+    model, salt = f"Team/{secrets.token_hex(4)}", {"cache_salt": "mine"}
+    with engines(route, shared_cluster.endpoints, tmp_path, model) as start:
+        engine = start()
+        assert account_of(engine, PROMPT, **salt) == {"new": HIT + 1}
+        assert account_of(engine, PROMPT, **salt) == {"memory": HIT, "new": 1}
+        capped = ASK | {"max_load_tokens": 0}
+        assert account_of(engine, PROMPT, params=capped, **salt) == {"bypassed": HIT, "new": 1}
+
+        # Without a salt, a cause would show that another caller has sent the prompt.
+        assert account_of(engine, PROMPT) == {"computed": HIT + 1}
+        delete(engine, PROMPT)
+        assert account_of(engine, PROMPT) == {"computed": HIT + 1}
+        flush(engine.side.client)
+
+        def reported():
+            found = status_json(shared_cluster, capsys)["models"]
+            return next(one for one in found if one["namespace"] == engine.side.client.namespace)
+
+        found = eventually(reported, holds=lambda one: one["engines"]["serving"] == 1)
+        counts = {name: count for name, count in found["last_hour"]["tokens"].items() if count}
+        assert counts == {"new": 2 * HIT + 5, "memory": HIT, "bypassed": HIT, "removed": HIT}
+        assert found["total"]["saved_gpu_s"] == HIT * found["prefill_gpu_s_per_token"] > 0
+        assert found["names"] == [model]
+
+    assert (
+        run(["namespace", "show", model, "--json", "--endpoints", shared_cluster.endpoints[0]]) == 0
+    )
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["name"], shown["use"]["engines"]["serving"]) == (found["namespace"], 0)
