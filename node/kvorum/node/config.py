@@ -138,7 +138,7 @@ class NodeConfig:
         index_max: memory outside the arena for block metadata, about 400 bytes per block and 360
             more if it is on disk; 0 for a sixteenth of the arena plus 1/2048 of `cold_max`, each at
             least 48 MiB. The latter is at most a quarter of `memory_limit`.
-        directory_max: memory for the locations of host nodes' blocks, 10 bytes each; 0 for as much
+        directory_max: memory for the locations of host nodes' blocks, 11 bytes each; 0 for as much
             as `index_max`, which a member then hardly uses. If it is set, new namespaces use
             host nodes even before the first one has started. See docs/guides/hosts.md.
         pinned_max: arena bytes that pinned blocks may occupy; 0 for half of the arena. A member

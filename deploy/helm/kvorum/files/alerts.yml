@@ -293,9 +293,13 @@ groups:
               or rate(kvorum_edge_zone_traffic_bytes_total{caller_zone!="(unknown)"}[1h]))
             * 3600 / 1e9 * max by (cluster) (kvorum_cross_zone_price_per_gigabyte)
           ) - (
+            sum by (cluster) (max by (cluster, tenant, cache_namespace, entry) (
+              rate(kvorum_model_prompt_tokens_total{entry=~"memory|disk|remote"}[1h])
+              * ignoring (entry) group_left kvorum_model_prefill_gpu_seconds_per_token))
+            or
             sum by (cluster) (rate(kvorum_restored_bytes_total[1h]) or rate(kvorum_edge_restored_bytes_total[1h]))
-            / max by (cluster) (kvorum_gpu_kv_bytes_per_second) * max by (cluster) (kvorum_gpu_price_per_hour)
-          ) > 0.1
+            / max by (cluster) (kvorum_gpu_kv_bytes_per_second)
+          ) * max by (cluster) (kvorum_gpu_price_per_hour) > 0.1
         for: 1h
         labels: {severity: warning}
         annotations:

@@ -19,8 +19,6 @@ from numpy.typing import NDArray
 from kvorum.core.lookups.loss import Loss
 from kvorum.core.status.account import Cause
 
-CELL_BYTES: Final = 4
-
 _STAMP_BITS: Final = 11
 _STAMPS: Final = (1 << _STAMP_BITS) - 1
 """A cell's stamp is the time of the block's removal, from 1, and wraps around."""

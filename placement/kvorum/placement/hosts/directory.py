@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 HOSTS_MAX: Final = 4_096
 IDS_MAX: Final = 32_768
 """Added ids in one request, and removed ones."""
-ENTRY_BYTES: Final = 10
-"""Memory for each location, with the table's empty cells."""
+ENTRY_BYTES: Final = 11
+"""Memory for each location, with the table's empty cells and its share of the history."""
 
 _ID_BYTES: Final = 8
 _SLOT_SHIFT: Final = 50
 _HISTORY_ENTRIES: Final = 4
-"""Locations for each cell of the history, which so adds a tenth to the directory's memory. In a
-full directory, it keeps some blocks of a long prompt for several turnovers."""
+"""Locations for each cell of the history, or one byte for each. In a full directory, that keeps
+some blocks of a long prompt for several turnovers."""
 _SWEPT_SHARE: Final = 1 / 8
 _REFILL_BELOW: Final = 0.95
 """A directory that is too small stays fuller than this, so it is not refilled again and again."""
