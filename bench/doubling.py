@@ -21,6 +21,7 @@ from kvorum.node.engine.settings import DEFAULT_EVICTION
 from kvorum.placement.hosts.block_history import BlockHistory
 from kvorum.tools.plan.simulation import Cache, merge_extensions
 from kvorum.tools.text import Table
+from tests import machine_lock
 
 _CELLS_PER_BLOCK = 1 / 4
 """As in a directory that is full, which is the worst case."""
@@ -93,4 +94,5 @@ def main(path: Path, factor: int, hosts: int, size: float, doublings: int) -> No
 
 
 if __name__ == "__main__":
+    machine_lock.acquire()
     main()

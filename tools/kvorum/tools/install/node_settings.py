@@ -322,6 +322,7 @@ def add_single_host(
     )
     host = {
         "name": "host-0",
+        "zone": member.zone,
         "address": f"127.0.0.1:{host_port}",
         "state_dir": str(state_dir / HOST),
         "join": member.address,

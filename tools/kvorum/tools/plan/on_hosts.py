@@ -16,6 +16,7 @@ from kvorum.client.engines.shared.settings import ConnectorSettings
 from kvorum.core import limits
 from kvorum.node.control.memory_budget import chart_arena_bytes
 from kvorum.node.engine.settings import CAPACITY_BYTES_MAX
+from kvorum.placement.hosts.directory import ENTRY_BYTES
 from kvorum.tools.plan.estimate import (
     GPU_HOSTS,
     HOURS_PER_MONTH,
@@ -54,7 +55,6 @@ _PINNED_BYTES_PER_SHARD: Final = 64 * _GIB
 _SHARD_SKEW: Final = 1.5
 _SKEW_TOKENS: Final = 6 * limits.SEGMENT_TOKENS
 """Segments are hashed to shards, so one gets up to `_SHARD_SKEW` times its share, plus these."""
-_LOCATION_BYTES: Final = 10
 _DIRECTORY_FILL: Final = 0.5
 _DIRECTORY_BYTES_MAX: Final = 16 * _GIB
 _REQUESTS_PER_S_PER_SHARD: Final = 1_500
@@ -78,7 +78,7 @@ def members_for(workload: Workload, site: Site, cached_bytes: int) -> Members:
 
     Each has room for all pins of its shard, so that both copies fit while a zone is down.
     """
-    needed = cached_bytes / site.block_bytes * _LOCATION_BYTES / _DIRECTORY_FILL
+    needed = cached_bytes / site.block_bytes * ENTRY_BYTES / _DIRECTORY_FILL
     token_bytes = _PIN_OVERHEAD * workload.prompt_bytes / workload.traffic.prompt_tokens
     least = max(
         needed / _DIRECTORY_BYTES_MAX,

@@ -109,7 +109,9 @@ def pin(
         raise UsageError(
             f"the prefix has {longest} tokens, too few for a hit",
             limit=f"this model is cached in steps of {keys.step_tokens} tokens",
-            hint="" if prompt.tokens else "a request's last user message is not part of it",
+            hint=""
+            if prompt.tokens or prompt.is_text
+            else "a request's last user message is not part of it",
         )
     blocks: dict[bytes, None] = {}
     for prefix in prefixes:

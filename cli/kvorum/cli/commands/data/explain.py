@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
@@ -39,7 +40,7 @@ _CAUSES: Final = {
     ),
     "EVICTED": (
         "The block was evicted to free memory, or to stay within a quota.",
-        "Add memory, shards or a cold tier, raise the quota, or pin the prompt.",
+        "Add memory or drives, raise the quota, or pin the prompt.",
     ),
     "EXPIRED": (
         "The block outlived the namespace's TTL.",
@@ -74,8 +75,8 @@ _CAUSES: Final = {
 """The meaning of each cause, and what to do about it."""
 
 _ON_HOSTS: Final = (
-    "No host node that serves has this block. Only this machine's was asked why, so another may "
-    "have evicted it, restarted or left."
+    "No host has this block, and this machine's host node has no record of it. Another host, if "
+    "there is one, may have evicted it, restarted or left."
 )
 _HIT: Final = (
     "Every full block is cached now, perhaps by the request that missed. If a worker still misses, "
@@ -101,6 +102,12 @@ def command(
         raise UsageError(
             "exactly one name or prompt is required", field="NAME", limit=f"NAME, {SOURCES}"
         )
+    if name is not None and prompt.server is not None:
+        raise UsageError(
+            "--url does not apply to a name",
+            field="NAME",
+            hint=f"for a saved request, use --request {shlex.quote(name)}",
+        )
     if name is not None and (prompt.request.cache_salt or prompt.extras != KeyExtras()):
         raise UsageError(
             "--cache-salt, --adapter and --media do not apply to a name",
@@ -109,7 +116,7 @@ def command(
         )
     if prompt.has_request:
         prompt.require_server()
-    elif name is not None or prompt.server is None:
+    elif prompt.server is None:
         prompt = replace(prompt, namespace=prompt.namespace or NAMESPACE_DEFAULT)
     tokens = 0
     try:

@@ -48,7 +48,7 @@ def prompt_options(function: FunctionT) -> FunctionT:
         metavar="FILE",
         help="The JSON body of a chat or completion request, with its tools and cache_salt.",
     )
-    @click.option("--system", type=_PATH, metavar="FILE", help="The text of a system prompt.")
+    @click.option("--system", type=_PATH, metavar="FILE", help="A file with a system prompt.")
     @click.option("--text", type=_PATH, metavar="FILE", help="A prompt without a chat template.")
     @click.option(
         "--api-key-file",

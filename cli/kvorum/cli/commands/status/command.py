@@ -308,6 +308,10 @@ def _level_headline(report: dict[str, Any]) -> str:
 
 
 def _supply_headline(report: dict[str, Any]) -> str:
+    if recent := [model["last_hour"] for model in report["models"] if model["last_hour"]]:
+        tokens = sum(account["supplied_tokens"] for account in recent)
+        share = tokens / sum(account["prompt_tokens"] for account in recent)
+        return f"supplied {_percent(share)} of the last hour's prompt tokens"
     supplied = report["supplied"]
     if supplied is None:
         return f"lookup hit ratio {_percent(report['total']['hit_ratio'])}"
@@ -325,9 +329,9 @@ def _supply_table(report: dict[str, Any]) -> Table:
         rows.append((*counts, _percent(report["total"]["hit_ratio"])))
     title = "Supplied to all engines, since each node started"
     table = Table(title, (*heads, "prompt tokens", "lookup hit ratio"), rows)
-    is_alone = report["total"]["nodes"] == 1 and len(report["hosts"]) <= 1
-    has_remote = supplied and supplied["remote_tokens"]
-    return table.without("from another host") if is_alone and not has_remote else table
+    if _is_single_host(report) and not (supplied and supplied["remote_tokens"]):
+        return table.without("from another host")
+    return table
 
 
 def _compression_table(report: dict[str, Any]) -> Table:
@@ -400,10 +404,13 @@ def tables(report: dict[str, Any]) -> list[Table]:
         ),
         [_cost_row(report["cost"])] if report["cost"] else [],
     )
+    # The models' figures outlast a restart, so the nodes' own would seem to contradict them.
+    has_accounts = any(model["total"] for model in report["models"])
+    has_prefetched = report["supplied"] and report["supplied"]["prefetched_tokens"]
     found = (
         problems,
         *model_tables(report["models"], report["limiting_resource"]),
-        _supply_table(report),
+        *([_supply_table(report)] if has_prefetched or not has_accounts else []),
         _compression_table(report),
         *audit_tables(report["audits"]),
         *host_tables(report["hosts"], report["absent_hosts"]),
@@ -416,23 +423,24 @@ def tables(report: dict[str, Any]) -> list[Table]:
         *([groups] if len(nodes.rows) > 1 or report["problems"] else []),
         tenant_table(report["tenants"] if len(report["tenants"]) > 1 else ()),
         namespaces,
-        cost,
+        *([] if has_accounts and _is_single_host(report) else [cost]),
     )
     return [_applicable(table, report) for table in found if table.rows]
 
 
+def _is_single_host(report: dict[str, Any]) -> bool:
+    return report["total"]["nodes"] == 1 and len(report["hosts"]) <= 1 and not report["edges"]
+
+
 def _applicable(table: Table, report: dict[str, Any]) -> Table:
-    """Leave out the columns of zones and of shards where the cluster has only one member."""
-    if report["total"]["nodes"] > 1 or report["edges"] or _has_crossed_zones(report):
+    """Leave out the columns of zones and of shards where nothing has crossed a zone."""
+    has_crossed = report["cost"] and report["cost"]["cross_zone_bytes"]
+    if report["total"]["nodes"] > 1 or report["edges"] or has_crossed:
         return table
     for column in (*_OF_ZONES, "shard"):
         if column in table.columns:
             table = table.without(column)
     return table
-
-
-def _has_crossed_zones(report: dict[str, Any]) -> bool:
-    return bool(report["cost"] and report["cost"]["cross_zone_bytes"])
 
 
 def _disk_notes(nodes: list[dict[str, Any]]) -> tuple[Table, Table]:

@@ -77,11 +77,16 @@ class Report(_Record, frozen=True):
     reporter: bytes
     sequence: _Count
     totals: Totals
-    activity: Activity | None = None
 
     def __post_init__(self) -> None:
         for amount in (self.totals.list_cost, self.totals.cost):
             _check_amount(amount, _AMOUNT_DIGITS_MAX)
+
+
+class ActivityReport(Report, frozen=True):
+    """A report with what an engine has done. Members of protocol level 0 cannot read it."""
+
+    activity: Activity | None = None
 
 
 def _check_amount(amount: Decimal, digits_max: int) -> None:
@@ -136,7 +141,7 @@ class _Reporter(_Record, frozen=True, tag="reporter"):
     day: int
 
 
-_REPORTS: Final = msgspec.json.Decoder(list[Report])
+_REPORTS: Final = msgspec.json.Decoder(list[ActivityReport])
 _Setting: TypeAlias = Prices | HotPrefix | NewTenant
 _SETTING: Final[msgspec.json.Decoder[_Setting]] = msgspec.json.Decoder(_Setting)
 _Stored: TypeAlias = Prices | HotPrefix | _Row | _RestoredRow | _Reporter | _Start
@@ -169,8 +174,6 @@ def _decode(decoder: msgspec.json.Decoder[T], data: bytes) -> T:
 class BillingState:
     """The billing state. Its limits on usage apply per tenant, so none can displace another.
 
-    It passes each new report's `activity` to `models`.
-
     Attributes:
         prices: by tenant and namespace.
         hot: the hot pool by tenant and namespace, and then by name.
@@ -179,8 +182,7 @@ class BillingState:
             Each of its days is in `days` too.
     """
 
-    def __init__(self, models: ModelState) -> None:
-        self._models = models
+    def __init__(self) -> None:
         self.prices: dict[tuple[str, str], PriceList] = {}
         self.hot: dict[tuple[str, str], dict[str, HotPrefix]] = {}
         self.days: dict[int, dict[str, Mapping[str, Totals]]] = {}
@@ -231,18 +233,18 @@ class BillingState:
         known = self._reporters.get(tenant, {}).get(reporter)
         return known is not None and sequence <= known.sequence
 
-    def record_usage(self, _header: Header, body: bytes) -> Result:
-        """Apply a `RECORD_USAGE`."""
+    def record_usage(self, models: ModelState, _header: Header, body: bytes) -> Result:
+        """Apply a `RECORD_USAGE`, and pass each new report's activity to `models`."""
         for report in _decode(_REPORTS, body):
             if not self.is_recorded(report.tenant, report.reporter, report.sequence):
-                self._record(report)
+                self._record(report, models)
         return Result(Outcome.OK)
 
-    def _record(self, report: Report) -> None:
+    def _record(self, report: ActivityReport, models: ModelState) -> None:
         tenant, name, day = report.tenant, report.namespace, report.day
         has_hits = report.totals.cached_tokens > 0
         if report.activity is not None:
-            self._models.record(tenant, name, report.activity, has_hits=has_hits)
+            models.record(tenant, name, report.activity, has_hits=has_hits)
         if has_hits or report.activity is None:
             self._add_usage(report)
         self._set_reporter(_Reporter(tenant, report.reporter, report.sequence, day))

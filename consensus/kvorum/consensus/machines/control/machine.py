@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, ClassVar, Final
 
 from kvorum.consensus.machines.base import SECTION_FIRST, Handler, Machine, Views
@@ -180,7 +181,7 @@ class ControlMachine(Machine):
         self.leases = Leases(LEASE)
         self.moves = Moves(MOVE)
         self.models = ModelState(self.namespaces)
-        self.billing = BillingState(self.models)
+        self.billing = BillingState()
         self.audit = AuditState(self.namespaces)
         self.host_logs = HostLogs(self.namespaces.find)
         super().__init__()
@@ -210,7 +211,7 @@ class ControlMachine(Machine):
             Kind.PLAN_MOVES: self._plan_moves,
             Kind.STEP_MOVE: self._step_move,
             Kind.CANCEL_MOVES: self._cancel_moves,
-            Kind.RECORD_USAGE: self.billing.record_usage,
+            Kind.RECORD_USAGE: partial(self.billing.record_usage, self.models),
             Kind.SET_BILLING: self.billing.set_billing,
             Kind.IMPORT_BILLING: self.billing.import_billing,
             Kind.RECORD_AUDIT: self.audit.record_audit,

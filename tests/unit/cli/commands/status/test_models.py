@@ -37,6 +37,13 @@ def test_the_gpu_time_is_unknown_until_an_engine_has_measured_it():
     assert measured["cost"]["saved_gpu_s"] == 20.0
 
 
+def test_a_restart_of_the_nodes_leaves_one_share_in_the_text():
+    text = plain(status(counts={"memory": 900, "new": 100}))
+    assert "supplied 90.0% of the last hour's prompt tokens" in text
+    assert "tokens supplied" not in text
+    assert "since each node started" not in text
+
+
 def test_without_hosts_the_gain_is_unknown():
     assert status(hosts=(), is_on_hosts=False)["models"][0]["last_hour"]["doubling_gain"] is None
 

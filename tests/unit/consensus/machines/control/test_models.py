@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.consensus.machines.command import Kind
-from kvorum.consensus.machines.control.billing import Report, Totals, encode_body
+from kvorum.consensus.machines.control.billing import ActivityReport, Totals, encode_body
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.consensus.machines.control.models import Activity
 from tests.unit.consensus.machines.controlling import Control
@@ -20,7 +20,7 @@ def control():
 
 
 def record(control, sequence, activity):
-    report = Report("t", "n", 0, b"r" * 16, sequence, Totals(), activity)
+    report = ActivityReport("t", "n", 0, b"r" * 16, sequence, Totals(), activity)
     control.run(Kind.RECORD_USAGE, encode_body([report]))
     return control.machine.models.find("t", "n")
 

@@ -69,6 +69,7 @@ LEFT_OUT = {
         control.host_logs.end control.host_logs._logs control.host_logs._unpins
         control.host_logs._epochs
     """,
+    "it describes the engines of one cluster": "control.models",
     "engines report it again": "audit.engines audit.deleted_blocks",
 }
 ONE = Totals(1, 16, 0, Decimal("0.2"), Decimal("0.1"))
