@@ -1,11 +1,15 @@
 """The account of prompt tokens and the served names, from both routes to the commands."""
 
+import itertools
 import json
 import secrets
 
 import pytest
 
+from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.cli.main import run
+from kvorum.client import Client, ClientSettings, NamespacePolicy
+from kvorum.core.fingerprint import opaque_fingerprint
 from tests.integration.support.settling import eventually
 from tests.integration.support.supply import status_json
 from tests.integration.support.usage import flush
@@ -57,3 +61,31 @@ def test_each_token_is_counted_once_under_its_model(route, shared_cluster, tmp_p
     )
     shown = json.loads(capsys.readouterr().out)
     assert (shown["name"], shown["use"]["engines"]["serving"]) == (found["namespace"], 0)
+
+
+def lease_all_memory(cluster, host):
+    with Client(
+        cluster.endpoints,
+        namespace="filler",
+        fingerprint=opaque_fingerprint("filler", block_tokens=16),
+        policy=NamespacePolicy(locality="host"),
+        settings=ClientSettings(host=host),
+    ) as client:
+        client.connect(60)
+        prompts = ([number] * 16 for number in itertools.count())
+        for size in (1 << 20, 1 << 16, 1 << 12):
+            while client.store(prompt := next(prompts), [bytes(size)]):
+                client.lookup(prompt, lease_s=60, budget_s=10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["direct", "tier-full"])
+def test_a_remote_hit_without_room_at_home_is_evicted(route, tmp_path):
+    with (
+        LocalCluster(LocalSettings(zones=1, hosts=2, memory_bytes=16 << 20)) as cluster,
+        engines(route, cluster.endpoints, tmp_path) as start,
+    ):
+        writer, reader = start(host="host-1"), start()
+        assert account_of(writer, PROMPT, cache_salt="mine") == {"new": HIT + 1}
+        lease_all_memory(cluster, "host-0")
+        assert account_of(reader, PROMPT, cache_salt="mine") == {"evicted": HIT, "new": 1}

@@ -245,7 +245,7 @@ class RequestState(Generic[Found]):
     lookup: Lookup[Found] | None = None
     no_lookup: Cause = Cause.BYPASSED
     load_limit_s: float = 0.0
-    load_failure: Cause = Cause.UNREACHABLE
+    load_failure: Cause = Cause.EVICTED
     filing: Filing[Found] | None = None
     audit: Audit | None = None
     audit_wait_s: float = 0.0

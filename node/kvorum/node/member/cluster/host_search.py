@@ -31,6 +31,7 @@ class _Search:
         self._excluded = {request.host.name, *request.excluded}
         self._is_partial = registry.is_partial
         self._has_far_holder = False
+        self._lists_caller = False
 
     def run(self, ids: Sequence[int]) -> host_pb2.LocateResponse:
         """Return the response."""
@@ -55,11 +56,18 @@ class _Search:
 
     def _loss(self, ids: Sequence[int]) -> Loss:
         loss = self._directory.recall(ids)
-        return Loss(Cause.NOT_WORTH_LOADING, loss.blocks) if self._has_far_holder else loss
+        if self._has_far_holder:
+            return Loss(Cause.NOT_WORTH_LOADING, loss.blocks)
+        if self._lists_caller:  # it has yet to publish the eviction
+            return Loss(Cause.EVICTED, loss.blocks, loss.blocks)
+        return loss
 
     def _is_usable(self, number: int) -> bool:
         entry = self._registry.listed.get(number)
-        if entry is None or entry.report.host.name in self._excluded:
+        if entry is None:
+            return False
+        if entry.report.host.name in self._excluded:
+            self._lists_caller |= entry.report.host == self._request.host
             return False
         if not entry.is_up:  # it may be cut off from this member alone
             self._is_partial = True

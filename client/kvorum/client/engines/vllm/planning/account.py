@@ -44,7 +44,7 @@ def _computed_spans(state: RequestState[Any]) -> Iterator[LostTokens]:
     """Yield the causes of the computed tokens in order. Each applies up to its end."""
     prompt_tokens, lookup = state.request.num_prompt_tokens, state.lookup
     if lookup is not None:
-        yield LostTokens(_unloaded_cause(state), state.loadable_tokens)
+        yield LostTokens(_unloaded_cause(state), state.loadable_tokens, state.loadable_tokens)
         for lost in lookup.lost:
             yield lost._replace(end=min(lost.end, state.usable_tokens))
     elif state.pending is not None:  # no lookup could have found the last, partial block

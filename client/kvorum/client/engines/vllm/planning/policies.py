@@ -104,7 +104,9 @@ class LoadPolicy:
         if arrived < wanted:
             state.load = LoadPhase.FAILED
             is_late = seconds >= _LATE_SHARE * state.load_limit_s
-            state.load_failure = Cause.TOO_SLOW if is_late else Cause.UNREACHABLE
+            # Otherwise the host had no room for a copy, or the lease ended in vLLM's queue.
+            # Both are far more common than a node that fails between a lookup and its load.
+            state.load_failure = Cause.TOO_SLOW if is_late else Cause.EVICTED
         self.prefetcher.end_load(state.prefetch)
         seconds += state.prefetch.waited_s
         self.break_even.observe_fetch(tokens, seconds * wanted / max(arrived, 1))
