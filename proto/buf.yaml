@@ -1,6 +1,7 @@
 version: v2
 modules:
   - path: .
+    excludes: [standard] # gRPC chose their names
 lint:
   use:
     - STANDARD

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 import grpc.aio
-from grpc_health.v1 import health, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection
 
 from kvorum.node.config import NodeConfig
 from kvorum.node.control.blocks.bulk_calls import BulkCalls
@@ -17,6 +15,7 @@ from kvorum.node.control.certificates import NodeCertificates
 from kvorum.node.control.cluster.channels import PeerChannels
 from kvorum.node.control.data_launcher import DataProcessHandle
 from kvorum.node.control.health.connections import connections_max
+from kvorum.node.control.health.probes import GrpcProbes
 from kvorum.node.control.reporting.status import resident_bytes
 from kvorum.node.control.rpc.interceptor import CallInterceptor
 from kvorum.node.control.rpc.local_callers import LocalCallers
@@ -53,6 +52,7 @@ from kvorum.node.member.service.migration import MoveService, PassageService, Sh
 from kvorum.node.member.service.named_values import NamedService
 from kvorum.node.member.service.namespaces import NamespaceService
 from kvorum.node.member.service.node_health import NodeHealthService
+from kvorum.node.member.service.reflection import reflection_handler
 from kvorum.node.member.service.replication import ReplicationService
 from kvorum.node.member.service.strong_blocks import ForwardedPuts, StrongBlocks
 from kvorum.node.member.service.usage import UsageService
@@ -100,6 +100,7 @@ from kvorum.v1 import (
     usage_pb2,
     usage_pb2_grpc,
 )
+from kvorum.v1.standard_services import HEALTH
 
 SERVICES: Final = tuple(
     service.full_name
@@ -166,7 +167,7 @@ def make_server(
     deps: ServerDependencies,
     address: str,
     child: DataProcessHandle,
-    health_service: health.aio.HealthServicer,
+    probes: GrpcProbes,
 ) -> tuple[grpc.aio.Server, Sequence[StreamingService]]:
     """Return an unstarted server and the services whose streams to close before stopping it.
 
@@ -197,10 +198,7 @@ def make_server(
     usage_pb2_grpc.add_UsageServiceServicer_to_server(usage, server)
     audit = AuditService(deps.node, deps.audit, deps.monitor.refusals)
     audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, server)
-    health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
-    reflection.enable_server_reflection(
-        (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server
-    )
+    server.add_generic_rpc_handlers([probes.handler(), reflection_handler((*SERVICES, HEALTH))])
     return server, (*streaming, batches, resp, directory, audit)
 
 

@@ -37,6 +37,7 @@ from kvorum.node.control.health.resources import Resources
 from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission
+from kvorum.node.control.rpc.relay import Relay
 from kvorum.node.engine.events.base import (
     Effect,
     NamespaceId,
@@ -376,11 +377,13 @@ class Node:
         for spec in self._cluster.namespaces:
             await self._driver.apply(ApplyNamespace(_first_record(spec)))
         deps = self._dependencies(child)
-        server, streaming = make_server(deps, self.address, child, self._probes.servicer)
+        server, streaming = make_server(deps, self.address, child, self._probes)
         keyspace = Keyspace(deps.node, deps.keys, self._membership, self._channels)
         tls = self.certificates.files if self.certificates else None
         self._workers["holder"] = deps.holder
         self._workers["resp"] = resp = RespServer(self._config, deps.node, keyspace, tls)
+        if (relay := Relay(self._config, self.address)).is_needed:
+            self._workers["relay"] = relay
         await self.health.publish()
         name = self._lifecycle.identity.member.name
         try:

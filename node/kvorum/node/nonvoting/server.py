@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Final, NoReturn, TypeAlias
 
 import grpc
 import grpc.aio
-from grpc_health.v1 import health_pb2_grpc
 
 from kvorum.core.config.setting_scopes import changed_settings
 from kvorum.core.errors import InvalidArgumentError, KvorumError
@@ -35,6 +34,7 @@ from kvorum.node.control.lifecycle import Lifecycle, NodeIdentity
 from kvorum.node.control.rpc.context import Authorizer
 from kvorum.node.control.rpc.interceptor import Admission, CallInterceptor
 from kvorum.node.control.rpc.local_callers import LocalCallers
+from kvorum.node.control.rpc.relay import Relay
 from kvorum.node.control.rpc.server import listening_server, unary
 from kvorum.node.http.access import AccessPolicy
 from kvorum.node.http.routes import Access, Route
@@ -159,6 +159,8 @@ class NonVotingNode(abc.ABC):
         ]
         if self._certificates is not None:
             self._workers.append(self._certificates.run)
+        if (relay := Relay(config, self._address)).is_needed:
+            self._workers.append(relay.run)
         if read_token is not None:
             reloader = TokenReloader(
                 read_token, authenticator, channels, lambda: self._control.map, is_member=False
@@ -329,7 +331,7 @@ class NonVotingNode(abc.ABC):
             [grpc.method_handlers_generic_handler(f"kvorum.v1.{n}", m) for n, m in services.items()]
         )
         health = HealthService(status.checks)
-        health_pb2_grpc.add_HealthServicer_to_server(health, server)
+        server.add_generic_rpc_handlers([health.handler()])
         self._workers.append(health.run)
         return server
 

@@ -17,8 +17,8 @@ SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERV
 @timed
 async def test_a_check_gets_the_current_status():
     service = HealthService(mock.Mock(side_effect=[READY, NOT_READY]))
-    assert (await service.Check(READINESS, None)).status == SERVING
-    assert (await service.Check(READINESS, None)).status == NOT_SERVING
+    assert (await service.check(READINESS, None)).status == SERVING
+    assert (await service.check(READINESS, None)).status == NOT_SERVING
 
 
 @timed
@@ -26,7 +26,7 @@ async def test_a_watcher_gets_changes_and_nothing_runs_once_it_has_left():
     checks, context = mock.Mock(return_value=READY), mock.AsyncMock()
     service = HealthService(checks)
     running = asyncio.create_task(service.run())
-    watching = asyncio.create_task(service.Watch(READINESS, context))
+    watching = asyncio.create_task(service.watch(READINESS, context))
     await asyncio.sleep(1)
     checks.return_value = NOT_READY
     await asyncio.sleep(1)
@@ -46,8 +46,8 @@ async def test_a_stalled_watcher_does_not_hold_up_a_check():
 
     checks = mock.Mock(return_value=READY)
     service = HealthService(checks)
-    watching = asyncio.create_task(service.Watch(READINESS, mock.Mock(write=never_written)))
+    watching = asyncio.create_task(service.watch(READINESS, mock.Mock(write=never_written)))
     await asyncio.sleep(1)
     checks.return_value = NOT_READY
-    assert (await service.Check(READINESS, None)).status == NOT_SERVING
+    assert (await service.check(READINESS, None)).status == NOT_SERVING
     watching.cancel()

@@ -3,57 +3,70 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
-from typing import Final
+from typing import Any
 
-from grpc_health.v1 import health, health_pb2
+import grpc
 
 from kvorum.node.control.health.checks import Checks
+from kvorum.node.control.rpc.interceptor import Context
 from kvorum.node.http.routes import Access, Request, Response, Route
-
-_LOG: Final = logging.getLogger(__name__)
-
-NOTIFY_S: Final = 1.0
-"""Timeout for notifying the watchers of one service."""
-
-_SERVING: Final = health_pb2.HealthCheckResponse.SERVING
-_NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
+from kvorum.v1.standard_services import HEALTH, HealthRequest, HealthResponse
 
 
 class GrpcProbes:
-    """The statuses of `grpc.health.v1.Health`.
+    """The service `grpc.health.v1.Health`.
 
     Each check has a service name. `services` and the empty name are serving until the node drains.
-
-    Attributes:
-        servicer: to register on the node's gRPC server.
     """
 
     def __init__(self, services: Sequence[str]) -> None:
-        self.servicer = health.aio.HealthServicer()
         self._services = ("", *services)
-        self._published: dict[str, bool] = {}
+        self._is_serving = {"": True}
+        self._changed = asyncio.Event()
 
-    async def publish(self, checks: Checks, *, draining: bool) -> None:
-        """Set the statuses that have changed."""
-        wanted = dict.fromkeys(self._services, not draining) | {
+    def handler(self) -> grpc.GenericRpcHandler:
+        """Return the service, to add to the node's gRPC server."""
+        codec = HealthRequest.FromString, HealthResponse.SerializeToString
+        methods = {
+            "Check": grpc.unary_unary_rpc_method_handler(self.check, *codec),
+            "Watch": grpc.unary_stream_rpc_method_handler(self.watch, *codec),
+        }
+        return grpc.method_handlers_generic_handler(HEALTH, methods)
+
+    def publish(self, checks: Checks, *, draining: bool) -> None:
+        """Set the statuses."""
+        is_serving = dict.fromkeys(self._services, not draining) | {
             "liveness": not checks.not_live,
             "readiness": not checks.not_ready,
             "safe-to-stop": not checks.not_safe_to_stop,
         }
-        changed = [name for name in wanted if self._published.get(name) != wanted[name]]
-        if changed:
-            await asyncio.gather(*(self._set(name, serving=wanted[name]) for name in changed))
+        if is_serving != self._is_serving:
+            self._is_serving = is_serving
+            self._changed.set()
+            self._changed = asyncio.Event()
 
-    async def _set(self, name: str, *, serving: bool) -> None:
-        try:
-            async with asyncio.timeout(NOTIFY_S):
-                await self.servicer.set(name, _SERVING if serving else _NOT_SERVING)
-            self._published[name] = serving
-        except TimeoutError:
-            _LOG.warning("health watcher stalled: service=%r", name)
+    async def check(self, request: Any, context: Context) -> Any:  # noqa: ANN401  # untyped messages
+        """Return a service's status."""
+        if request.service not in self._is_serving:
+            await context.abort(grpc.StatusCode.NOT_FOUND, "unknown service")
+        return HealthResponse(status=self._status(request.service))
+
+    async def watch(self, request: Any, context: Context) -> None:  # noqa: ANN401  # likewise
+        """Send a service's status, and then its changes."""
+        sent = ""
+        while True:
+            if (status := self._status(request.service)) == sent:
+                await self._changed.wait()
+            else:
+                await context.write(HealthResponse(status=status))
+                sent = status
+
+    def _status(self, service: str) -> str:
+        if service not in self._is_serving:
+            return "SERVICE_UNKNOWN"
+        return "SERVING" if self._is_serving[service] else "NOT_SERVING"
 
 
 def http_routes(

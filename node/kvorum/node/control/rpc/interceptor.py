@@ -62,7 +62,6 @@ _Write: TypeAlias = Callable[[Any], bytes]
 ENDS_S: Final[ContextVar[float | None]] = ContextVar("ENDS_S", default=None)
 """The current call's deadline in event loop time; None if it has none."""
 
-_PREFIX: Final = "/kvorum.v1."
 _GET: Final = "/kvorum.v1.CacheService/Get"
 _PUT: Final = "/kvorum.v1.CacheService/Put"
 _AUDIT: Final = "/kvorum.v1.AuditService/"
@@ -219,8 +218,6 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                 return handler
             if method.startswith(_REFLECTION):
                 return self._for_served_users(handler)
-            if not method.startswith(_PREFIX):
-                return None  # such as Health.List, whose stub would log a traceback for any caller
             guarded = self._wrapped[method, zone] = self.wrap(handler, method, _abort, zone)
         return guarded
 

@@ -291,7 +291,7 @@ class HealthMonitor:
                 _LOG.info("node ready")
             elif not self._node.lifecycle.draining:
                 _LOG.warning("node not ready: %s", "; ".join(checks.not_ready))
-        await self._probes.publish(checks, draining=self._node.lifecycle.draining)
+        self._probes.publish(checks, draining=self._node.lifecycle.draining)
         if self.on_ready is not None and not checks.not_ready:
             on_ready, self.on_ready = self.on_ready, None
             on_ready()
