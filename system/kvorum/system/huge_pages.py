@@ -92,7 +92,11 @@ def collapse(pages: memoryview) -> bool:
     From Linux 6.1 on this needs no privilege, and works even if `shmem_enabled` is `never`.
     """
     whole = pages[: len(pages) - len(pages) % HUGE_PAGE_BYTES]
-    whole[::HUGE_PAGE_BYTES].tobytes()  # the kernel skips a range without any page
+    # The kernel skips a range without any page, and otherwise takes the NUMA node of its pages.
+    # Interleaving would put the first pages of all ranges on one node, so each gets another.
+    for start in range(0, len(whole), HUGE_PAGE_BYTES):
+        number = (_address(whole) + start) // HUGE_PAGE_BYTES
+        _ = whole[start + number * mmap.PAGESIZE % HUGE_PAGE_BYTES]
     if not whole or advise(whole, _MADV_COLLAPSE):
         return True
     return ctypes.get_errno() == errno.EAGAIN  # a page is busy, often with the other process's call

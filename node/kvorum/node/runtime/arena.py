@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Self
 
 from kvorum.core.errors import InvalidArgumentError
-from kvorum.system import cgroups, memfd
+from kvorum.system import cgroups, memfd, numa
 from kvorum.system.huge_pages import advise, collapse, copy_bytes, map_aligned, remap
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
 
@@ -157,7 +157,9 @@ class Arena:
         """
         file_bytes = ARENA_HEAD_BYTES + self.capacity
         with self._files_lock:
-            spare = map_aligned(self.spare, file_bytes, writable=True)[ARENA_HEAD_BYTES:]
+            mapping = map_aligned(self.spare, file_bytes, writable=True)
+            numa.interleave(mapping)
+            spare = mapping[ARENA_HEAD_BYTES:]
 
             def copy(batch: list[tuple[int, int]]) -> bool:
                 source = self._bytes
@@ -239,10 +241,12 @@ def _map(capacity: int, file: int) -> memoryview:
     try:
         if os.fstat(file).st_size < ARENA_HEAD_BYTES + capacity:
             raise ValueError("its file is smaller")  # noqa: TRY301  # handled like a failed mapping
-        return map_aligned(file, ARENA_HEAD_BYTES + capacity, writable=True)
+        mapping = map_aligned(file, ARENA_HEAD_BYTES + capacity, writable=True)
     except (OSError, ValueError) as error:
         os.close(file)
         raise _allocation_error(capacity, error) from error
+    numa.interleave(mapping)
+    return mapping
 
 
 def _populate(pages: memoryview) -> None:
