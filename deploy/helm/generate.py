@@ -308,12 +308,13 @@ def schema() -> Schema:
         chaos=_object(enabled=flag, extraArgs={"type": "array", "items": _text()}, **pod),
         podSecurityContext=mapping,
         securityContext=mapping,
+        enabled=flag,  # for the `condition` of a parent chart
         **{"global": mapping},  # Helm adds it to a subchart
     )
     # A key without a value removes the default, and the templates would fail on that obscurely.
     optional = {"shards", "global", "fullnameOverride", "imagePullSecrets", "commonLabels"}
     optional |= {"podSecurityContext", "securityContext", "resp", "backup"}
-    optional |= {"tolerations", "lowPriority", "host"}
+    optional |= {"tolerations", "lowPriority", "host", "enabled"}
     values["required"] = [name for name in values["properties"] if name not in optional]
     peer = _object(podSelector=mapping, namespaceSelector=mapping, ipBlock=mapping)
     definitions = {

@@ -230,6 +230,10 @@ def test_a_new_chart_version_alone_restarts_no_pod(everything, tmp_path):
     }
 
 
+def test_a_parent_chart_can_enable_it():
+    assert render({"enabled": True}).keys() == render().keys()
+
+
 def test_selectors_and_claims_survive_a_new_release(everything, tmp_path):
     chart = shutil.copytree(CHART, tmp_path / "kvorum")
     described = yaml.safe_load((chart / "Chart.yaml").read_text())
