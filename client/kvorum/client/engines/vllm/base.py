@@ -78,6 +78,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     _host_pages: HostPages | None = None
     _format: PageFormat | None = None
     """A worker's format, until it has been sent."""
+    _workers_dtype = ""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # vLLM may check the types of these messages, whose module does not import it.
@@ -101,7 +102,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     def _process_settings(self, offset: int) -> routes.Options:
         """Give each process its own metrics port: an engine's scheduler, then its workers."""
         config, parallel = self._vllm_config, self._vllm_config.parallel_config
-        dtype = config.cache_config.cache_dtype
+        dtype = self._workers_dtype or config.cache_config.cache_dtype
         settings = self._options.with_dtype(config.model_config.dtype if dtype == "auto" else dtype)
         if settings.metrics_port is None:
             return settings
@@ -136,6 +137,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
             self._vllm_config, self._options, self._monitor.revision, release
         )
         coverage = total_coverage(metadata)
+        self._workers_dtype = next(iter(metadata.values())).cache_dtype
         is_auditable = coverage.audit > 0
         bits = arithmetic_bits(self._vllm_config)
         auditor = Auditor(self._options.audit, bits, is_enabled=is_auditable)

@@ -44,6 +44,7 @@ class PageFormat:
         spans: by group, where a row of the tier route has the layers that an audit compares.
         coverage: how many of the worker's layers are checked, on either route.
         token_split: how context parallelism divides the tokens among the ranks, if at all.
+        cache_dtype: its `--kv-cache-dtype`, which a model may have changed in the workers alone.
     """
 
     device: str
@@ -57,6 +58,7 @@ class PageFormat:
     spans: Mapping[int, list[Span]] = field(default_factory=dict)
     coverage: Coverage = field(default_factory=Coverage)
     token_split: str = ""
+    cache_dtype: str = "auto"
 
     @property
     def description(self) -> str:

@@ -45,6 +45,7 @@ def page_format(
         replicas=kv_cache_config.kv_tp_replicas,
         host=socket.gethostname(),
         prefix_caching=vllm_config.cache_config.enable_prefix_caching,
+        cache_dtype=vllm_config.cache_config.cache_dtype,
         token_split=ranks.token_split(vllm_config.parallel_config),
     )
 
