@@ -11,6 +11,7 @@ from typing import Final, NoReturn
 
 import click
 
+from kvorum.cli.bytecode import leave_environment_to_its_owner
 from kvorum.cli.groups import Group
 from kvorum.cli.output import drop_failed_output, report
 from kvorum.cli.parameters import quoting_inputs
@@ -29,6 +30,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "kvorum.cli.commands.security.certs",
         "Issue and renew certificates, and replace the CA",
     ),
+    "machines": ("kvorum.cli.commands.machines", "Replace or remove a machine"),
     "node": ("kvorum.cli.commands.node", "Run one cache node"),
     "host": ("kvorum.cli.commands.host", "Run the host node of a GPU host"),
     "edge": ("kvorum.cli.commands.edge", "Run one edge node"),
@@ -98,7 +100,7 @@ _SERVICES: Final = (["up"], ["node"], ["host"], ["edge"])
 
 _SECTIONS: Final = {
     "Get started": "up demo plan analyze doctor version",
-    "Set up a cluster": "init install uninstall certs node host edge tenant token",
+    "Set up a cluster": "init install uninstall certs machines node host edge tenant token",
     "Inspect": "status health selftest explain usage",
     "Read and write data": "put get lookup named pin unpin pins",
     "Administer": "namespace erase quota prices shards edges drain readmit backup restore",
@@ -175,6 +177,7 @@ def run(args: Sequence[str]) -> int:
 
 def main() -> NoReturn:
     """Entry point of the installed program."""
+    leave_environment_to_its_owner()
     status = run(sys.argv[1:])
     if sys.argv[1:2] in _SERVICES:
         drop_failed_output()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import socket
+from collections.abc import Mapping
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,7 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
+from kvorum.cli import installed
 from kvorum.cli.output import FunctionT, common_options
 from kvorum.cli.parameters import ADDRESSES, duration
 from kvorum.client.config import environment
@@ -62,7 +64,7 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
         show_default=True,
         metavar="HOST:PORT,...",
         help="One or more nodes of the cluster. The bundle in KVORUM_BUNDLE provides these, the "
-        "tokens and the certificates.",
+        "tokens and the certificates. So do the files of `kvorum install`.",
     )
     @click.option(
         "--token",
@@ -101,7 +103,12 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
         flags["token"] = tenant_token(token)
         own = {name: flags.pop(name) for name in _CONNECTION_FLAGS}
         connection = ConnectionOptions(endpoints=endpoints, **own)  # type: ignore[arg-type]  # click's types
-        connection = _with_bundle(connection)
+        if _names_cluster(connection, flags):
+            connection = _with_bundle(connection, environment.bundle())
+        else:
+            if "admin_token" in flags and not (flags["admin_token"] or connection.token):
+                flags["cluster"] = installed.cluster_file()
+            connection = _with_installation(connection)
         connection = replace(connection, token=connection.token or mounted_token())
         try:
             result: object = function(connection=connection, **flags)
@@ -127,9 +134,23 @@ def connection_options(function: FunctionT, *, optional: bool = False) -> Functi
     return wrapped  # type: ignore[return-value]  # click calls it with the flags' names
 
 
-def _with_bundle(connection: ConnectionOptions) -> ConnectionOptions:
-    """Take what no flag or other variable gives from the bundle in the environment."""
-    if (bundle := environment.bundle()) is None:
+def _names_cluster(connection: ConnectionOptions, flags: Mapping[str, object]) -> bool:
+    files = connection.tls_ca, connection.tls_cert, connection.tls_key, flags.get("cluster")
+    return any(files) or not _is_default("endpoints") or environment.names_cluster()
+
+
+def _with_installation(connection: ConnectionOptions) -> ConnectionOptions:
+    """Use the cluster of `kvorum install`, if this machine has one."""
+    if bundle := environment.installed_bundle():
+        return _with_bundle(connection, bundle)
+    return installed.node_connection(connection)
+
+
+def _with_bundle(
+    connection: ConnectionOptions, bundle: environment.ClientBundle | None
+) -> ConnectionOptions:
+    """Take what no flag or other variable gives from a bundle."""
+    if bundle is None:
         return connection
     if _is_default("endpoints"):
         connection = replace(connection, endpoints=bundle.endpoints)
@@ -245,7 +266,9 @@ def _token_options(function: FunctionT, *, required: bool, falls_back: bool = Fa
             return function(connection=replace(connection, token=token), **flags)
         except (UnauthenticatedError, FileError):
             # The environment may name another cluster's file, or one that only root can read.
-            if not (falls_back and (admin_token or cluster)) or given - {"token"}:
+            # An installed one has the first admin token, which may have been rotated.
+            is_optional = falls_back or (not required and cluster and _is_default("cluster"))
+            if not (is_optional and (admin_token or cluster)) or given - {"token"}:
                 raise
         return function(connection=connection, **flags)
 

@@ -32,6 +32,16 @@ DETAILS_KEY: Final = "grpc-status-details-bin"
 
 _NOT_REACHED: Final = "Failed to connect to remote host: "
 """gRPC's prefix of the reason for a failed connection; the text before it is redundant."""
+_NOT_CONNECTED: Final = "failed to connect to all addresses"
+_HANDSHAKE_FAILURES: Final = {
+    "handshake failed": (
+        "the TLS handshake failed: its certificate has expired or is of another CA, or it has none"
+    ),
+    "socket closed": (
+        "it ended the handshake: it requires TLS, rejects this certificate, or is just stopping"
+    ),
+}
+"""gRPC's words for a connection that a node has accepted but that has failed, and their meaning."""
 # gRPC drops trailing metadata over 8 KiB. These limits keep an error below that, although its
 # message is sent twice (percent-encoded and in base64).
 _MESSAGE_BYTES_MAX: Final = 1_024
@@ -147,6 +157,10 @@ def from_rpc_error(error: grpc.aio.AioRpcError, node: str) -> KvorumError:
             if detail is not None:
                 return from_detail(detail)
     cls, text = _BARE.get(error.code(), InternalError), error.details() or ""
+    for words, meaning in _HANDSHAKE_FAILURES.items():
+        if text.startswith(_NOT_CONNECTED) and words in text.lower():
+            hint = "use a current bundle of this cluster; `kvorum doctor` names the cause"
+            return cls(f"{node}: {meaning}", hint=hint)
     why = text.rpartition(_NOT_REACHED)[2] if _NOT_REACHED in text else None
     is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
     hint = "the node must be upgraded first" if is_old else ""

@@ -13,19 +13,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import os
 import time
 from collections.abc import Callable, Sequence
 from functools import partialmethod
-from typing import Any, Final, Self, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 import grpc
 import grpc.aio
 
 from kvorum.core.errors import UnavailableError
 from kvorum.core.parsing.values import dial_address
-from kvorum.system import local_peers
+from kvorum.system import local_peers, machine_paths
 from kvorum.system.grpc_poller import forget_closed_loops, make_poller_nonblocking
 from kvorum.system.tls_files import TlsFiles, TlsMaterial
+
+# At its default level, gRPC logs each failed TLS handshake, without the peer or a remedy. The
+# caller gets an error that has both; see `kvorum.v1.status`. It is read at the first use.
+os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 Options = Sequence[tuple[str, Any]]
 
@@ -103,6 +108,35 @@ def check_owner(address: str) -> None:
         local_peers.find_listener(host, int(port))
 
 
+class _Listener(NamedTuple):
+    """A gRPC target. The inode tells its socket from a later one."""
+
+    target: str
+    inode: int
+
+
+def _find_listener(host: str, port: int) -> _Listener | None:
+    """Return a trusted user's listener on loopback, or in a container the host's relay to it."""
+    if found := local_peers.find_listener(host, port):
+        ip = found.ip  # "localhost" has a second address, which any user could take
+        return _Listener(f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}", found.inode)
+    path = local_peers.SOCKET_DIRECTORY / machine_paths.relay_name(port)
+    try:
+        status = path.lstat()
+    except OSError:
+        return None
+    return _Listener(f"unix:{path}", status.st_ino) if local_peers.is_owner(status.st_uid) else None
+
+
+def is_relayed(address: str) -> bool:
+    """Return whether calls without TLS to an address leave this container through a relay."""
+    host, port = _split(address)
+    with contextlib.suppress(UnavailableError):
+        found = _find_listener(host, int(port)) if _needs_owner_check(address) else None
+        return found is not None and found.target.startswith("unix:")
+    return False
+
+
 class _Generation:
     """A gRPC channel with one address, and one version of the certificates or one listener."""
 
@@ -123,19 +157,18 @@ class _Generation:
     def _local_target(self, options: Options) -> tuple[str, Options]:
         if self._listener is None:
             return _NOWHERE, _NOWHERE_OPTIONS
-        ip = self._listener.ip  # "localhost" has a second address, which any user could take
         # gRPC would repeat a call that a stopping node refuses, on a new connection.
         without_retries = {**dict(options), "grpc.enable_retries": 0}
-        return f"{f'[{ip}]' if ':' in ip else ip}:{self._port}", tuple(without_retries.items())
+        return self._listener.target, tuple(without_retries.items())
 
     def has_new_listener(self) -> bool:
         """Return whether its trusted listener has gone, or one has come."""
         return self._find_listener() != self._listener
 
-    def _find_listener(self) -> local_peers.Listener | None:
+    def _find_listener(self) -> _Listener | None:
         if self.is_local:
             with contextlib.suppress(UnavailableError):  # see `check_owner`
-                return local_peers.find_listener(self._host, int(self._port))
+                return _find_listener(self._host, int(self._port))
         return None
 
     @property

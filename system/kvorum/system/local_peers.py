@@ -183,7 +183,7 @@ def find_listener(host: str, port: int) -> Listener | None:
         found = _find_socket((ip, port), None)
         if found is None:
             continue
-        if _is_owner(found.uid):
+        if is_owner(found.uid):
             return Listener(ip, found.inode)
         strangers.append(found.uid)
     if strangers:
@@ -193,7 +193,7 @@ def find_listener(host: str, port: int) -> Listener | None:
 
 def check_unix_listener(connection: socket.socket, path: str) -> None:
     """Raise `UnavailableError` if a connected Unix socket leads to another user's program."""
-    if not _is_owner(uid := _unix_peer(connection)):
+    if not is_owner(uid := _unix_peer(connection)):
         raise _untrusted(path, uid)
 
 
@@ -220,7 +220,8 @@ def _parse_owners(text: str) -> Users:
         return Users()
 
 
-def _is_owner(uid: int | None) -> bool:
+def is_owner(uid: int | None) -> bool:
+    """Return whether clients trust a user's listeners."""
     if uid in _owners():
         return True
     try:

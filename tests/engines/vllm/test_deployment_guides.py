@@ -5,6 +5,7 @@ model, and passes the guides' flags on.
 """
 
 import contextlib
+import itertools
 import json
 import re
 from pathlib import Path
@@ -17,6 +18,7 @@ from tests.integration.machines.containers import (
     HOME,
     build_wheel,
     guide_commands,
+    in_container,
     machines,
     needs_containers,
 )
@@ -84,6 +86,35 @@ def test_one_host_gives_a_hit_from_its_drive_after_both_have_restarted(tmp_path,
             assert cached_tokens(machine.run(request)) == [CACHED]
             eventually(lambda: supplied(machine).get("disk_tokens") == CACHED)
             assert not re.search(r"(?i)WARNING.*kvorum", log.read_text())
+
+
+def test_a_container_without_a_network_hits_through_shared_memory(tmp_path, wheel):
+    ((_, run),) = guide_commands("containers.md", "Start the engine")
+    serve = in_container("vllm serve " + run.partition("vllm-kvorum ")[2], "engine")
+    ((install,),) = guide_commands("single-host.md", "Start it at boot")
+    ((request,),) = guide_commands("single-host.md", "See a hit")
+    request = f"ip netns exec engine {request}"
+    with with_vllm(tmp_path, ["gpu-1"]) as site:
+        machine = site["gpu-1"]
+        give_wheel(machine, wheel)
+        machine.run(f"pip install kvorum-*.whl; {install}; sudo ip netns add engine")
+        with machine.running(serve, READY, "root"):
+            assert cached_tokens(machine.run(request, "root")) == [0]
+            eventually(lambda: status(machine)["host_total"]["blocks"] == CACHED // 128)
+        with machine.running(serve, READY, "root") as log:
+            assert not re.search(r"(?i)WARNING.*kvorum", log.read_text())
+            machine.run("sudo systemctl restart kvorum@node kvorum@host")
+            machine.run("kvorum health host-0 --ready --wait 2m")
+            starts = itertools.count(2)
+
+            def is_storing():
+                machine.run(request.replace("' ' 300", f"' ' {next(starts)} 100"), "root")
+                return status(machine)["host_total"]["blocks"] > CACHED // 128
+
+            eventually(is_storing, deadline_s=120)
+            assert cached_tokens(machine.run(request, "root")) == [CACHED]
+            assert "no shared memory" not in log.read_text()
+            assert "kvorum-arena" in machine.run("cat /proc/$(pgrep VLLM::Worker)/maps", "root")
 
 
 def test_three_hosts_give_a_remote_hit(tmp_path, wheel):

@@ -9,6 +9,7 @@ import contextlib
 import os
 import re
 import secrets
+import shlex
 import shutil
 import signal
 import subprocess
@@ -78,9 +79,32 @@ def build_wheel(directory):
         if not name.startswith(("tests/", "docs/")) and (ROOT / name).exists():
             (directory / "source" / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, directory / "source" / name)
-    command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "./source"]
+    return wheel_of(directory, "source")
+
+
+def wheel_of(directory, source):
+    command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", f"./{source}"]
     subprocess.run(command, cwd=directory, capture_output=True, check=True)
     return next(directory.glob("kvorum-*.whl"))
+
+
+def in_container(command, network=""):
+    """Return a script that runs a command with the mount of the guide's `docker run`.
+
+    Like a container, it has its own /run and no /etc/kvorum. Its network has only loopback, or is
+    the named one. It runs as root.
+    """
+    ((_, run),) = guide_commands("containers.md", "Start the engine")
+    ((source, target),) = re.findall(r"-v (/run/\S+):(/run/\S+):ro", run)
+    script = f"""
+        ip link set lo up
+        mount --mkdir --bind -o ro {source} /mnt/volume
+        mount -t tmpfs tmpfs /run; mount -t tmpfs tmpfs /etc/kvorum
+        mount --mkdir --bind /mnt/volume {target}
+        exec {command}
+    """
+    enter = f"nsenter --net=/run/netns/{network}" if network else "unshare --net"
+    return f"exec {enter} unshare --mount bash -ec {shlex.quote(script)}"
 
 
 def _ip(words):
@@ -135,6 +159,11 @@ class Machine:
                     return state.strip() in ("running", "degraded")
         return False
 
+    def cut_power(self):
+        os.kill(self._pid, signal.SIGKILL)
+        self._container.wait()
+        self.shut_down()
+
     def shut_down(self):
         if self._container is not None:
             self._container.terminate()  # an orderly shutdown
@@ -178,12 +207,12 @@ class Machine:
         return done.stdout
 
     @contextlib.contextmanager
-    def running(self, script, until):
+    def running(self, script, until, user=USER):
         """Start a command, wait for a text in its output, and end it with Ctrl-C."""
         log = self.directory / f"{secrets.token_hex(4)}.log"
         with log.open("w") as output:
             process = subprocess.Popen(
-                **self._arguments(script, USER), stdout=output, stderr=output, process_group=0
+                **self._arguments(script, user), stdout=output, stderr=output, process_group=0
             )
         failure_report.watch(process, log)
         try:
@@ -197,9 +226,9 @@ class Machine:
         finally:
             with contextlib.suppress(psutil.NoSuchProcess):
                 # The command is the child of nsenter and runuser.
-                (runuser,) = psutil.Process(process.pid).children()
-                for command in runuser.children():
-                    command.send_signal(signal.SIGINT)
+                for runuser in psutil.Process(process.pid).children():
+                    for command in runuser.children():
+                        command.send_signal(signal.SIGINT)
             process.wait(300)
 
 

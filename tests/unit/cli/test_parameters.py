@@ -60,7 +60,7 @@ def test_every_client_of_a_cluster_takes_both_spellings_of_endpoints() -> None:
     offline = {"analyze", "autoscale simulate", "certs", "check", "init", "plan", "version"}
     # These start their nodes, or find them in a cluster file or through Kubernetes.
     exempt = offline | {"chaos", "controller", "demo", "edge", "host", "node", "up"}
-    exempt |= {"install", "uninstall"}
+    exempt |= {"install", "machines", "uninstall"}
     for path, command in commands():
         is_runnable = getattr(command, "invoke_without_command", True)
         if is_runnable and not exempt & {path[0], " ".join(path)}:

@@ -80,6 +80,12 @@ class Authority:
         path = self._directory / CLIENTS / f"{name}.pem"
         return self._issue(path, names, lifetime_s, replace=False)
 
+    def discard(self, folder: str, name: str) -> None:
+        """Delete a certificate and its key, so that it is not renewed."""
+        with _file_errors():
+            for suffix in ("pem", "key"):
+                (self._directory / folder / f"{name}.{suffix}").unlink(missing_ok=True)
+
     def covers(self, name: str, host: str) -> bool:
         """Return whether a node has a certificate that names `host`."""
         path = self._directory / NODES / f"{name}.pem"

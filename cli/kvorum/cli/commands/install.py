@@ -19,13 +19,15 @@ from kvorum.cli.parameters import SIZE, USERS
 from kvorum.core import limits
 from kvorum.core.config.bundle import Bundle
 from kvorum.core.errors import shown
+from kvorum.system.local_peers import SOCKET_DIRECTORY
+from kvorum.system.machine_paths import ENGINE_BUNDLE, ENGINE_DIRECTORY
 from kvorum.tools.errors import ExitCode, FileError, UsageError
 from kvorum.tools.inputs import read_file
 from kvorum.tools.install import layout
 from kvorum.tools.install.installation import (
     Installation,
 )
-from kvorum.tools.install.layout import ENGINE_BUNDLE, Layout
+from kvorum.tools.install.layout import Layout
 from kvorum.tools.install.node_settings import HOST, VLLM_FLAG, Resources
 from kvorum.tools.install.steps import changing_machine, perform
 from kvorum.tools.install.systemd import unit_name
@@ -85,16 +87,18 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
 ) -> int:
     """Install this machine's BUNDLE as systemd services, and start them. Needs root.
 
-    Repeat it after upgrading Kvorum, with a renewed bundle, or after editing the settings in
-    /etc/kvorum. It keeps what no flag changes, and restarts a node only if that is needed.
+    Repeat it without arguments after upgrading Kvorum or editing the settings in /etc/kvorum, and
+    with a renewed bundle. It keeps what no flag changes, restarts a node only if that is needed,
+    and first waits until a member is safe to stop.
     """
-    if single == (bundle_path is not None):
+    if single and bundle_path is not None:
         raise UsageError("pass either a BUNDLE or --single", field="BUNDLE")
+    single = single or (bundle_path is None and layout.is_single_host())
     bundle = None
     if bundle_path is not None:
         text = read_file(bundle_path, "BUNDLE", limits.PEM_FILE_BYTES_MAX)
         bundle = Bundle.parse(text.encode(), "BUNDLE")
-    if engine_user and not (bundle and bundle.client):
+    if engine_user and not (bundle.client if bundle else ENGINE_BUNDLE.exists()):
         raise UsageError("there is no engine's bundle to install", field="--engine-user")
     if allow_users is not None and not single:
         raise UsageError(
@@ -102,9 +106,11 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             field="--allow-users",
         )
     with changing_machine(dry_run=dry_run):
-        if bundle is None:
+        if single:
             machine = layout.of_single_host()
             machine.settings.admit(allow_users, default=os.environ.get("SUDO_USER", ""))
+        elif bundle is None:
+            machine = layout.of_machine(_engine_user(engine_user))
         else:
             owner = _engine_user(engine_user)
             machine = layout.of_bundle(bundle, owner, checks_address=not skip_address_check)
@@ -123,7 +129,7 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
             for role, config in installation.configs.items()
         ],
     }
-    print_result(as_json, value, _summary(machine, ready, bundle, has_steps=bool(steps)))
+    print_result(as_json, value, _summary(machine, ready, is_single=single, has_steps=bool(steps)))
     return ExitCode.OK
 
 
@@ -139,9 +145,7 @@ def _engine_user(given: str | None) -> str:
         raise FileError(f"there is no user {shown(name)}", field="--engine-user") from None
 
 
-def _summary(
-    machine: Layout, ready: dict[str, bool], bundle: Bundle | None, *, has_steps: bool
-) -> str:
+def _summary(machine: Layout, ready: dict[str, bool], *, is_single: bool, has_steps: bool) -> str:
     settings = machine.settings
     lines = [] if has_steps else ["nothing to change"]
     for role, values in settings.values.items():
@@ -152,11 +156,13 @@ def _summary(
             line += ": ready" if ready[role] else ": started, and waiting for the members"
         lines.append(line)
     if ready and HOST in settings.values:
-        if bundle is not None:
-            path = ENGINE_BUNDLE if bundle.client else "a copy of its tenant's bundle in clients/"
-            lines.append(f"set the engine's KVORUM_BUNDLE to {path}")
-        else:
+        if is_single:
             admitted = settings.config(HOST).allow_users or "no other user"
             lines.append(f"it serves root and {admitted}; --allow-users changes that")
+        elif not ENGINE_BUNDLE.exists():
+            lines.append(
+                "set the engine's KVORUM_BUNDLE to a copy of its tenant's bundle in clients/"
+            )
         lines.append(f"start vLLM with {VLLM_FLAG}")
+        lines.append(f"in a container, also mount {ENGINE_DIRECTORY} as {SOCKET_DIRECTORY}")
     return "\n".join(lines)

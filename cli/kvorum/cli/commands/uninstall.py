@@ -42,12 +42,13 @@ def command(*, dry_run: bool, as_json: bool) -> None:
 def _installed_files(roles: list[str]) -> list[Path]:
     """Return the units last, so that an interrupted run can be repeated."""
     paths = [layout.started_path(role) for role in roles]
+    paths += [x.path for x in (layout.ENGINE_TMPFILES, layout.NEEDRESTART) if x.is_current()]
     if HOST in roles:
         host = MachineSettings.read(layout.CONFIG).stored.get(HOST, {})
         if layout.has_own_tmpfiles():
             paths.append(layout.TMPFILES)
         if layout.has_engine_bundle(host.get("name", "")):
-            paths.append(layout.ENGINE_BUNDLE)
+            paths += [layout.ENGINE_BUNDLE, layout.ENGINE_BUNDLE_COPY]
     # A single host has no CA, and no bundle that could give it its secrets again.
     if roles and layout.CA.exists():
         paths.append(layout.METRICS_TOKEN)

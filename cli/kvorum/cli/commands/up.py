@@ -113,10 +113,12 @@ class StopSignals:
     "--allow-users",
     type=USERS,
     help="Other users of this machine who may read and write the cache: names, ids, @GROUP or *, "
-    "separated by commas. By default none, or with --state-dir as before.",
+    "separated by commas. By default none, or with --state-dir those of the last start.",
 )
-@click.option("--zones", type=int, default=3, show_default=True, help="Zones.")
-@click.option("--shards", type=int, default=1, show_default=True, help="Nodes in each zone.")
+@click.option("--zones", type=int, default=3, show_default=True, help="Zones of a trial.")
+@click.option(
+    "--shards", type=int, default=1, show_default=True, help="Nodes in each zone of a trial."
+)
 @click.option(
     "--hosts",
     type=int,
@@ -127,22 +129,22 @@ class StopSignals:
     "--memory",
     type=SIZE.with_field("memory"),
     default="512MiB",
-    show_default=True,
-    help="Arena size of each node. With --state-dir, that of the host node: by default as before, "
-    "or half of the machine's memory.",
+    help="Arena size of each node, by default 512MiB. With --state-dir, that of the host node: by "
+    "default that of the last start, or at first half of the machine's memory.",
 )
 @click.option(
     "--disk",
     type=SIZE.with_field("disk"),
     help="Give each node a cold tier of this size, in --log-dir or a temporary directory. With "
-    "--state-dir, its size on all drives together, or in that directory if there are none.",
+    "--state-dir, its size on all drives together, by default 90 % of them; without a drive it is "
+    "kept in that directory.",
 )
 @click.option(
     "--port",
     type=int,
     default=PORT_DEFAULT,
-    show_default=True,
-    help="Port of the first node; the others are consecutive. 0 picks free ports.",
+    help=f"Port of the first node, by default {PORT_DEFAULT}, or with --state-dir that of the last "
+    "start. A trial's other nodes get consecutive ones. 0 picks free ports.",
 )
 @click.option(
     "--resp",
@@ -159,9 +161,9 @@ class StopSignals:
     "drain_s",
     type=duration(0, 3_600),
     default=DRAIN_S_DEFAULT,
-    show_default=True,
-    help="Time for nodes to flush their replication queues at shutdown. With --state-dir, that "
-    "for the host node to write its drives: by default as before, or 4m.",
+    help=f"Time for nodes to flush their replication queues at shutdown, by default "
+    f"{DRAIN_S_DEFAULT:g}s. With --state-dir, that for the host node to write its drives: by "
+    "default that of the last start, or at first 4m.",
 )
 @click.option(
     "--cluster-file",

@@ -16,6 +16,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import parse_addresses, parse_token
 from kvorum.core.validation import check_name
 from kvorum.system.files import read_bytes, read_text
+from kvorum.system.machine_paths import ENGINE_BUNDLE, MOUNTED_BUNDLE
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -38,7 +39,7 @@ MOUNTED_TOKEN: Final = "kvorum.token"  # noqa: S105  # a file name
 
 
 class ClientBundle(NamedTuple):
-    """The bundle that `KVORUM_BUNDLE` names."""
+    """The bundle that `KVORUM_BUNDLE` names, or that is installed."""
 
     path: Path
     endpoints: tuple[str, ...]
@@ -70,11 +71,13 @@ def complete(
     if endpoints is not None:
         return endpoints, token, tls
     found = bundle()
+    if not (found or token or tls or _token()):
+        found = installed_bundle()
     if token is None:
         token = _token() or (found.path if found and found.client.token else mounted_token())
     if found and tls is None and (expiry := found.expiry()):
         _LOG.warning("%s", expiry)  # an engine starts anyway, and reads the new file later
-    tls = tls or tls_files()
+    tls = tls or _tls_files(found)
     if listed := _variable(ENDPOINTS):
         return parse_addresses(listed, ENDPOINTS), token, tls
     if found:
@@ -90,14 +93,30 @@ def complete(
 
 def bundle() -> ClientBundle | None:
     """Return the bundle in the environment, if any; raises `InvalidArgumentError`."""
-    if not (text := _variable(BUNDLE)):
+    text = _variable(BUNDLE)
+    return _read_bundle(Path(text)) if text else None
+
+
+def installed_bundle() -> ClientBundle | None:
+    """Return this machine's bundle, if the user may read it and no variable names a cluster."""
+    if names_cluster():
         return None
+    readable = (path for path in (MOUNTED_BUNDLE, ENGINE_BUNDLE) if os.access(path, os.R_OK))
+    return next(map(_read_bundle, readable), None)
+
+
+def names_cluster() -> bool:
+    """Return whether a variable has the addresses or the files of some cluster."""
+    return any(map(_variable, (BUNDLE, ENDPOINTS, CLUSTER, TLS_CA, TLS_CERT, TLS_KEY)))
+
+
+def _read_bundle(path: Path) -> ClientBundle:
     try:
-        data = read_bytes(Path(text), limits.PEM_FILE_BYTES_MAX, BUNDLE)
+        data = read_bytes(path, limits.PEM_FILE_BYTES_MAX, BUNDLE)
     except OSError as error:
         raise unreadable_file(BUNDLE, error) from None
     parsed = Bundle.parse(data, BUNDLE)
-    return ClientBundle(Path(text), parsed.endpoints, parsed.require_client(BUNDLE))
+    return ClientBundle(path, parsed.endpoints, parsed.require_client(BUNDLE))
 
 
 def preferred_zone() -> str | None:
@@ -147,6 +166,10 @@ def _token() -> str | Path | None:
 
 def tls_files() -> Tls | None:
     """Return the certificates in the environment, if any; raises `InvalidArgumentError`."""
+    return _tls_files(bundle())
+
+
+def _tls_files(found: ClientBundle | None) -> Tls | None:
     ca, cert, key = map(_pem_file, (TLS_CA, TLS_CERT, TLS_KEY))
     if (cert is None) is not (key is None):
         raise InvalidArgumentError(
@@ -154,7 +177,7 @@ def tls_files() -> Tls | None:
             field=TLS_KEY if cert else TLS_CERT,
             limit="both, or neither",
         )
-    if found := bundle():
+    if found:
         ca, cert, key = (file or found.path for file in (ca, cert, key))
     if not (ca or cert):
         return None

@@ -41,8 +41,8 @@ from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.driver import Driver
 from kvorum.node.runtime.process import descriptor_limit
 from kvorum.node.runtime.tls_checks import node_files
-from kvorum.system import cgroups, periodic
-from kvorum.system.local_peers import Gate
+from kvorum.system import cgroups, machine_paths, periodic
+from kvorum.system.local_peers import SOCKET_DIRECTORY, Gate
 from kvorum.system.tls_files import TlsFiles
 from kvorum.wire.frames.header import Opcode
 from kvorum.wire.frames.session import ARENA_HEAD_BYTES
@@ -118,6 +118,23 @@ def _is_locked(directory: Path) -> bool:
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False
+
+
+def _remove_stale_sockets(path: Path, name: str) -> None:
+    """Remove `path`, and the sockets beside it that earlier runs of a node have left."""
+    for other in path.parent.glob(f"{name}-*.sock"):
+        if other.name.rpartition("-")[0] == name and not _is_served(other):
+            other.unlink(missing_ok=True)
+    path.unlink(missing_ok=True)
+
+
+def _link_for_containers(path: Path, name: str) -> None:
+    link = machine_paths.ENGINE_DIRECTORY / path.name
+    try:
+        _remove_stale_sockets(link, name)
+        link.hardlink_to(path)
+    except OSError as error:
+        _LOG.warning("containers get no shared memory: %s: %s", link, error.strerror)
 
 
 def _is_served(path: Path) -> bool:
@@ -398,16 +415,15 @@ class BulkServer:
                 limit=f"{_PATH_BYTES_MAX} bytes",
             )
         Path(directory).mkdir(0o755, exist_ok=True)  # /run is empty after a boot
-        for other in Path(directory).glob(f"{name}-*.sock"):  # of earlier runs that were killed
-            if other.name.rpartition("-")[0] == name and not _is_served(other):
-                other.unlink(missing_ok=True)
-        Path(path).unlink(missing_ok=True)
+        _remove_stale_sockets(Path(path), name)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._listeners.append(listener)
         listener.bind(path)
         self._path = path
         Path(path).chmod(0o666 if self._settings.unix_for_all else 0o600)
         listener.listen(_BACKLOG)
+        if Path(directory) == SOCKET_DIRECTORY and machine_paths.owns_engine_directory():
+            _link_for_containers(Path(path), name)
         return path
 
     def _accept(self, listener: socket.socket) -> None:

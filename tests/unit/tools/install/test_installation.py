@@ -2,13 +2,16 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from kvorum.cli.main import run
 from kvorum.core.config.bundle import Bundle
+from kvorum.tools.errors import FileError
 from kvorum.tools.install import checks, installation, layout, systemd
+from kvorum.tools.install.checks import check_program
 
 MARK = "# Written by `kvorum install`.\n"
 INSTALL = "install c/bundles/gpu.bundle --skip-address-check --memory 64MiB --engine-user root"
@@ -23,6 +26,7 @@ def _machine(tmp_path, monkeypatch, capsys):
         "STATE": tmp_path / "state",
         "CA": config / "ca.pem",
         "ENGINE_BUNDLE": config / "engine/bundle",
+        "ENGINE_BUNDLE_COPY": tmp_path / "run/bundle",
         "TMPFILES": tmp_path / "tmpfiles.conf",
         "METRICS_TOKEN": config / "metrics.token",
         "TOKENS": {"node": config / "peer.token", "host": config / "host.token"},
@@ -102,3 +106,35 @@ def test_uninstall_removes_only_what_was_installed(capsys):
     write("etc/engine/bundle", bundle.for_client().render())
     write("tmpfiles.conf", layout.TMPFILES_TEXT)
     assert removed() == own | {"bundle", "tmpfiles.conf"}
+
+
+def test_install_without_a_bundle_needs_installed_nodes_with_their_settings(capsys):
+    assert_refused("install", capsys, "nothing is installed")
+    write("units/kvorum@node.service", MARK)
+    write("etc/node.toml", "")
+    assert_refused("install", capsys, "has lost its settings")
+
+
+@pytest.mark.parametrize(("rules", "is_written"), [("conf.d", True), ("absent", False)])
+def test_needrestart_is_told_to_leave_the_nodes(rules, is_written, capsys, monkeypatch):
+    Path("conf.d").mkdir()
+    file = replace(layout.NEEDRESTART, path=Path(rules, "kvorum.conf"))
+    monkeypatch.setattr(layout, "NEEDRESTART", file)
+    assert (f"write {file.path}" in dry_run(INSTALL, capsys)[1]["steps"]) == is_written
+
+
+def test_selinux_refuses_a_python_in_a_home_directory(tmp_path, monkeypatch):
+    write(enforce := tmp_path / "enforce", "1")
+    monkeypatch.setattr(checks, "_SELINUX_ENFORCE", enforce)
+    monkeypatch.setattr("os.getxattr", lambda *_, **__: b"unconfined_u:object_r:user_home_t:s0\0")
+    with pytest.raises(FileError, match="SELinux"):
+        check_program()
+
+
+def test_a_unit_shows_the_link_through_which_the_python_of_uv_finds_its_library(monkeypatch):
+    real, link = Path("cpython-3.14.2").absolute(), Path("cpython-3.14").absolute()
+    real.mkdir()
+    link.symlink_to(real)
+    monkeypatch.setattr("sys.base_prefix", str(real))
+    monkeypatch.setattr("sys.base_exec_prefix", str(link))
+    assert {real, link} <= set(systemd.program_paths())

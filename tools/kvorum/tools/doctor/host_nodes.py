@@ -12,6 +12,7 @@ from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.status.disk_status import drive_faults
 from kvorum.core.status.host_status import LEAVING
 from kvorum.placement.topology import Member
+from kvorum.system.machine_paths import ENGINE_DIRECTORY
 from kvorum.tools.doctor.machine import Finding, finding
 from kvorum.tools.doctor.nodes import check_node
 from kvorum.tools.doctor.selftest import HostRoute
@@ -58,7 +59,7 @@ def shared_memory(route: HostRoute) -> Finding:
         return Finding("shared memory", "ok", f"with host node {route.name}")
     remedy = (
         f"run a host node on this machine, mount its --unix-dir (usually {SOCKET_DIRECTORY}) "
-        "at the same path, and check KVORUM_HOST"
+        f"at the same path, or {ENGINE_DIRECTORY} there, and check KVORUM_HOST"
     )
     if route.transport == Transport.UNIX.value:
         remedy = "a host node shares its arena only in a cluster with one tenant"

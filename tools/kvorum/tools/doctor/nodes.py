@@ -20,6 +20,7 @@ from kvorum.core.errors import (
 )
 from kvorum.core.parsing.values import dial_address, split_address
 from kvorum.placement.topology import Member
+from kvorum.system.channels import is_relayed
 from kvorum.tools.doctor.machine import Finding, finding
 from kvorum.v1 import bulk_pb2, cluster_pb2, node_health_pb2
 from kvorum.v1.context import request_context
@@ -39,6 +40,8 @@ _REJECTED: Final = "pass a tenant's current token in --token, KVORUM_TOKEN or KV
 
 async def reach(check: str, address: str, tls: Tls | None, timeout_s: float) -> Finding:
     """Resolve an address, connect to it and complete a TLS handshake."""
+    if tls is None and is_relayed(address):
+        return Finding(check, "ok", f"{address}, through a socket of the host")
     host, _ = split_address(address)
     try:
         await asyncio.to_thread(_connect, host, address, tls, timeout_s)
@@ -83,7 +86,7 @@ async def check_node(
         session = await rpc.unary_untracked(name, link.bulk.Hello, hello, timeout_s)
         yield Finding("token", "ok", f"accepted by {name}")
         for one in session.endpoints:
-            if one.transport == bulk_pb2.BULK_TRANSPORT_TCP:
+            if one.transport == bulk_pb2.BULK_TRANSPORT_TCP and not is_relayed(member.address):
                 yield await reach("bulk port", one.address, tls if one.tls else None, timeout_s)
         request = cluster_pb2.GetNodeStatusRequest(context=context)
         status = await rpc.unary_untracked(name, link.cluster.GetNodeStatus, request, timeout_s)

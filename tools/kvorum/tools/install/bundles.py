@@ -9,6 +9,7 @@ Like `kvorum.tools.authority`, this module loads `cryptography`.
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -18,18 +19,18 @@ from msgspec.structs import replace
 
 from kvorum.core import limits
 from kvorum.core.config.bundle import Bundle, ClientIdentity, NodeIdentity
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.values import parse_token
 from kvorum.placement.cluster_file import DEFAULT_TENANT, ClusterFile
 from kvorum.placement.credentials import initial_host_token
 from kvorum.tools.authority import CLIENTS, NODES, Authority, expiry_s, write_files
-from kvorum.tools.errors import FileError, UsageError
+from kvorum.tools.errors import FileError, NotFoundError, UsageError
 from kvorum.tools.inputs import read_file
 from kvorum.tools.install import inventory
 from kvorum.tools.install.inventory import Inventory, Node
 
 ADMIN: Final = "admin"
-MACHINES: Final = "bundles"
+_NAMES_SHOWN_MAX: Final = 12
 _METRICS_TOKEN: Final = "metrics.token"  # noqa: S105  # a file name
 
 
@@ -75,24 +76,60 @@ class Bundles:
         if known:
             node = replace(known, zone=zone or known.zone)
         else:
-            taken = {ADMIN, *(node.name for node in self._nodes())}
-            taken |= {tenant.name for tenant in self._cluster.tenants}
-            taken |= {path.stem for path in self._directory.glob("tenants/*.token")}
-            name = name or inventory.host_name(machine, taken)
-            if name in taken:
-                raise UsageError(f"the name {name} is already in use", field="--node")
-            node = Node(name, inventory.address_of(machine, inventory.HOST_PORT), zone)
-        if machine in {member.name for member in self._members()}:
-            raise UsageError(
-                f"{machine} is also the name of a member, so its host node could pose as that",
-                field="--gpu-host",
-                hint="give the machine's full DNS name",
-            )
+            node = self._new_host(machine, name, zone, replaced="")
+        self._check_machine(machine)
         self._issue(node, lifetime_s)
         self.add_client(node.name, lifetime_s)
         hosts = tuple(node if host is known else host for host in hosts)
         self._record(replace(self._inventory, hosts=hosts if known else (*hosts, node)))
         return node
+
+    def replace_machine(self, old: str, new: str, lifetime_s: float) -> list[Node]:
+        """Move a machine's nodes to `new`, or keep their addresses, and give them new keys.
+
+        A member keeps its name, by which the consensus groups know it.
+        """
+        nodes, known = self._nodes_on(old), self._inventory
+        new = new or nodes[0].machine
+        if set(nodes) & set(known.hosts):
+            self._check_machine(new)
+        if new != nodes[0].machine and any(node.machine == new for node in self._nodes()):
+            raise UsageError(f"{new} already has a node", field="NEW")
+        moved = {node: node.moved_to(new) for node in nodes}
+        for node in set(nodes) & set(known.hosts):
+            if node.machine != new:
+                moved[node] = self._new_host(new, "", node.zone, replaced=node.name)
+        text = self._cluster_text  # it is edited, because it may have the operator's comments
+        for node, successor in moved.items():
+            text = re.sub(rf"""(["']){re.escape(node.address)}\1""", f'"{successor.address}"', text)
+        cluster = ClusterFile.parse(text)
+
+        for node, successor in moved.items():
+            self._discard(node)
+            self._issue(successor, lifetime_s)
+            if node in known.hosts:
+                self.add_client(successor.name, lifetime_s)
+        if cluster != self._cluster:
+            self._cluster, self._cluster_text = cluster, text
+            write_files({self._directory / "cluster.toml": text.encode()}, replace=True)
+        hosts = tuple(moved.get(node, node) for node in known.hosts)
+        self._record(Inventory(hosts, tuple(moved.get(node, node) for node in known.members)))
+        return list(moved.values())
+
+    def remove_machine(self, machine: str) -> list[Node]:
+        """Forget a machine's nodes, with their certificates and their bundle."""
+        nodes, known = self._nodes_on(machine), self._inventory
+        for node in set(nodes) - {*known.hosts, *known.members}:
+            raise UsageError(
+                f"{node.machine} has the founding member {node.name}, which the cluster needs",
+                field="MACHINE",
+                hint="move it to another machine with `kvorum machines replace`",
+            )
+        for node in nodes:
+            self._discard(node)
+        hosts = tuple(node for node in known.hosts if node not in nodes)
+        self._record(Inventory(hosts, tuple(node for node in known.members if node not in nodes)))
+        return nodes
 
     def add_member(self, node: Node, lifetime_s: float) -> None:
         """Add a member that is not in the cluster file. Adding it again changes nothing."""
@@ -218,6 +255,41 @@ class Bundles:
         name = self._first_tenant()
         return self._token(token_file(name)) if name else ""
 
+    def _new_host(self, machine: str, name: str, zone: str, *, replaced: str) -> Node:
+        taken = {ADMIN, *(node.name for node in self._nodes())} - {replaced}
+        taken |= {tenant.name for tenant in self._cluster.tenants}
+        taken |= {path.stem for path in self._directory.glob("tenants/*.token")}
+        name = name or inventory.host_name(machine, taken)
+        if name in taken:
+            raise UsageError(f"the name {name} is already in use", field="--node")
+        return Node(name, inventory.address_of(machine, inventory.HOST_PORT), zone)
+
+    def _check_machine(self, machine: str) -> None:
+        if machine in {member.name for member in self._members()}:
+            raise UsageError(
+                f"{machine} is also the name of a member, so its host node could pose as that",
+                field="--gpu-host",
+                hint="give the machine's full DNS name",
+            )
+
+    def _nodes_on(self, wanted: str) -> list[Node]:
+        """Return the nodes of the machine that has this name, or a node of this name."""
+        nodes = self._nodes()
+        machine = next(
+            (x.machine for x in nodes if x.name == wanted), inventory.machine_name(wanted)
+        )
+        if found := [node for node in nodes if node.machine == machine]:
+            return found
+        listed = ", ".join(sorted({node.machine for node in nodes})[:_NAMES_SHOWN_MAX])
+        raise NotFoundError(f"{self._directory} has no machine {shown(wanted)}, only {listed}")
+
+    def _discard(self, node: Node) -> None:
+        authority = Authority(self._directory)
+        authority.discard(NODES, node.name)
+        if node in self._inventory.hosts:
+            authority.discard(CLIENTS, node.name)
+        self._machine_path(node.name).unlink(missing_ok=True)
+
     def _issue(self, node: Node, lifetime_s: float) -> None:
         """Issue a node's certificate, unless it has one for its machine."""
         authority = Authority(self._directory)
@@ -235,7 +307,7 @@ class Bundles:
         return [*self._members(), *self._inventory.hosts]
 
     def _machine_path(self, name: str) -> Path:
-        return self._directory / MACHINES / f"{name}.bundle"
+        return self._directory / inventory.BUNDLES / f"{name}.bundle"
 
     def _has_key(self, folder: str, name: str) -> bool:
         return all((self._directory / folder / f"{name}.{end}").exists() for end in ("pem", "key"))

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import pwd
 import socket
 import stat
 import sys
 from pathlib import Path
+from typing import Final
 
 from kvorum.core.errors import UnavailableError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.tools.errors import FileError
 from kvorum.tools.install import systemd
+
+_SELINUX_ENFORCE: Final = Path("/sys/fs/selinux/enforce")
 
 
 def service_uid() -> int | None:
@@ -26,6 +30,12 @@ def service_uid() -> int | None:
 
 def check_program() -> None:
     """Raise `FileError` unless the services' user can read this installation of Kvorum."""
+    for file in (Path(sys.executable), Path(sys.executable).resolve()):
+        if _selinux_type(file).endswith("_home_t"):
+            raise FileError(
+                f"SELinux does not let systemd run {file}, because it is in a home directory",
+                hint="install Kvorum into /opt/kvorum, with the system's python3.11 or newer",
+            )
     roots = [path for path in systemd.program_paths() if systemd.is_in_home(path)]
     for file in (Path(sys.executable).resolve(), Path(__file__)):
         # The unit mounts these roots, so the permissions of the directories above do not matter.
@@ -87,6 +97,15 @@ def check_ports(config: NodeConfig, settings_path: Path) -> None:
                     hint="stop its program, such as `kvorum up`, or choose another port in "
                     f"{settings_path}",
                 ) from error
+
+
+def _selinux_type(path: Path) -> str:
+    """Return the type in a file's label; empty unless SELinux is enforcing."""
+    with contextlib.suppress(OSError):
+        if _SELINUX_ENFORCE.read_text().strip() == "1":
+            label = os.getxattr(path, "security.selinux", follow_symlinks=False)
+            return label.decode().split(":")[2]
+    return ""
 
 
 def _is_closed(path: Path) -> bool:

@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import http.client
 import os
+import sys
 import time
 from collections.abc import Collection
 from pathlib import Path
@@ -15,9 +16,10 @@ from kvorum.core.errors import DeadlineError
 from kvorum.core.parsing.values import split_address
 from kvorum.node.config import NodeConfig
 from kvorum.system.local_peers import SOCKET_DIRECTORY
+from kvorum.system.machine_paths import CONFIG, ENGINE_DIRECTORY
 from kvorum.tools.errors import CommandError, FileError
 from kvorum.tools.install import checks, drives, layout, systemd
-from kvorum.tools.install.layout import CONFIG, TMPFILES, Layout
+from kvorum.tools.install.layout import TMPFILES, Layout
 from kvorum.tools.install.node_settings import (
     CLUSTER_FILE,
     HOST,
@@ -34,10 +36,12 @@ from kvorum.tools.install.steps import (
 from kvorum.tools.install.systemd import USER, unit_name
 
 _POLL_S: Final = 0.25
-_PROBE_S: Final = 2.0
+_SAFE_POLL_S: Final = 1.0
+_PROBE_S: Final = 10.0
 _FIRST_START_S: Final = 10.0
 """Long enough to see a node fail. It cannot be ready before the other members are installed."""
 _READY_S: Final = 900.0
+_REASONS_BYTES_MAX: Final = 4_096
 
 
 class Installation:
@@ -72,7 +76,9 @@ class Installation:
         files = [*self._machine.files, *units.values()]
         files += [File(path, text) for path, text in settings.changed_files().items()]
         if HOST in self.configs:
-            files.append(File(TMPFILES, layout.TMPFILES_TEXT))
+            files += [File(TMPFILES, layout.TMPFILES_TEXT), layout.ENGINE_TMPFILES]
+        if layout.NEEDRESTART.path.parent.is_dir():
+            files.append(layout.NEEDRESTART)
         files = [file for file in files if not file.is_current()]
         new_drives = self._new_drives()
 
@@ -84,8 +90,10 @@ class Installation:
         steps += [directory_step(path) for path in parents if not path.is_dir()]
         steps += [directory_step(path, USER) for path in new_drives]
         steps += map(write_step, files)
-        if HOST in self.configs and not _belongs_to_service(SOCKET_DIRECTORY):
-            steps.append(command_step("systemd-tmpfiles", "--create", str(TMPFILES)))
+        sockets = {SOCKET_DIRECTORY: TMPFILES, ENGINE_DIRECTORY: layout.ENGINE_TMPFILES.path}
+        for directory, rules in sockets.items():
+            if HOST in self.configs and not _belongs_to_service(directory):
+                steps.append(command_step("systemd-tmpfiles", "--create", str(rules)))
 
         starts = []
         for role, unit in units.items():
@@ -144,11 +152,34 @@ class Installation:
                 self._require_ready(role)  # a host node cannot start without a member
 
         verb = "start" if self._states[role] == "stopped" else "restart"
+        waits = []
+        if role == MEMBER and self._was_ready[role]:
+            name = self.configs[role].name
+            waits.append(Step(f"wait until {name} is safe to stop", self._require_safe_to_stop))
         return [
+            *waits,
             # Unlike `enable`, this replaces a link to a template that was written by hand.
             command_step("systemctl", "reenable", unit_name(role)),
             Step(f"{verb} {unit_name(role)}", restart),
         ]
+
+    def _require_safe_to_stop(self) -> None:
+        config, shown = self.configs[MEMBER], ""
+        deadline_s = time.monotonic() + _READY_S
+        while reasons := _failed_checks(config, "/safe-to-stop"):
+            if systemd.unit_state(MEMBER) != "running":
+                return
+            if time.monotonic() >= deadline_s:
+                raise DeadlineError(
+                    f"{config.name} is not safe to stop: {reasons}",
+                    limit=f"{_READY_S:g} s",
+                    hint="correct that, and repeat the command; or stop it anyway with "
+                    f"`systemctl stop {unit_name(MEMBER)}`",
+                )
+            if not shown:
+                print(f"waiting: {reasons}", file=sys.stderr, flush=True)
+                shown = reasons
+            time.sleep(_SAFE_POLL_S)
 
     def _require_ready(self, role: str) -> None:
         if not self._wait_ready(role, time.monotonic() + _READY_S):
@@ -191,13 +222,18 @@ def _belongs_to_service(path: Path) -> bool:
 
 
 def _is_ready(config: NodeConfig) -> bool:
-    if config.http_listen in ("", "off"):
-        return False
+    return config.http_listen not in ("", "off") and not _failed_checks(config, "/readyz")
+
+
+def _failed_checks(config: NodeConfig, probe: str) -> str:
+    """Return why a node fails an HTTP probe; empty if it passes."""
     host, port = split_address(config.http_listen)
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104  # not bound here
     with contextlib.closing(http.client.HTTPConnection(host, port, timeout=_PROBE_S)) as connection:
         try:
-            connection.request("GET", "/readyz")
-            return connection.getresponse().status == http.HTTPStatus.OK
+            connection.request("GET", probe)
+            response = connection.getresponse()
+            reasons = response.read(_REASONS_BYTES_MAX).decode(errors="replace").splitlines()
         except (OSError, http.client.HTTPException):
-            return False
+            return "it does not respond"
+    return "" if response.status == http.HTTPStatus.OK else "; ".join(reasons) or response.reason

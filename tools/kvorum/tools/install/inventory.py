@@ -10,6 +10,8 @@ from typing import Final, Self
 import msgspec
 import tomli_w
 
+from kvorum.core import limits
+from kvorum.core.config.bundle import Bundle
 from kvorum.core.errors import InvalidArgumentError, shown
 from kvorum.core.parsing.documents import parse_toml
 from kvorum.core.parsing.values import parse_host, split_address, split_list
@@ -19,6 +21,7 @@ from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_file
 
 FILE: Final = "machines.toml"
+BUNDLES: Final = "bundles"
 HOST_PORT: Final = 7421
 """Of a host node. It is clear of the ports of a member on the same machine."""
 
@@ -43,7 +46,12 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     @property
     def machine(self) -> str:
         """Its DNS name or IP address."""
-        return split_address(self.address)[0].lower().removesuffix(".")
+        return machine_name(split_address(self.address)[0])
+
+    def moved_to(self, machine: str) -> Self:
+        """Return the node with the same port on another machine."""
+        address = address_of(machine, split_address(self.address)[1])
+        return msgspec.structs.replace(self, address=address)
 
 
 class Inventory(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -54,15 +62,43 @@ class Inventory(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_
 
     @classmethod
     def read(cls, directory: Path) -> Self:
-        """Read a directory's inventory, which is empty without its file."""
-        path = directory / FILE
+        """Read a directory's inventory. Without its file, the bundles give it.
+
+        Raises:
+            FileError: it is invalid, or lacks a node that has a bundle.
+        """
+        path, bundled = directory / FILE, cls._in_bundles(directory)
         if not path.exists():
-            return cls()
+            return bundled
         values = parse_toml(read_file(path, "DIRECTORY"), str(path), "DIRECTORY")
         try:
-            return msgspec.convert(values, cls)
+            inventory = msgspec.convert(values, cls)
         except (msgspec.ValidationError, InvalidArgumentError) as error:
             raise FileError(f"{path} is invalid: {error}", field="DIRECTORY") from error
+        listed = {node.name for node in (*inventory.hosts, *inventory.members)}
+        if lost := [x.name for x in (*bundled.hosts, *bundled.members) if x.name not in listed]:
+            raise FileError(
+                f"{path} lacks {', '.join(lost)}, although {directory / BUNDLES} has them",
+                field="DIRECTORY",
+                hint="delete the file to have it rebuilt from the bundles; `kvorum machines "
+                "remove` removes a machine",
+            )
+        return inventory
+
+    @classmethod
+    def _in_bundles(cls, directory: Path) -> Self:
+        hosts, members = [], []
+        for path in sorted((directory / BUNDLES).glob("*.bundle")):
+            try:
+                text = read_file(path, "DIRECTORY", limits.PEM_FILE_BYTES_MAX)
+                bundle = Bundle.parse(text.encode(), "DIRECTORY")
+            except (FileError, InvalidArgumentError):
+                continue  # it is about to be written again
+            if host := bundle.host:
+                hosts.append(Node(host.name, host.address, host.zone))
+            if (member := bundle.member) and not member.cluster_file:
+                members.append(Node(member.name, member.address, member.zone, member.shard))
+        return cls(tuple(hosts), tuple(members))
 
     def render(self) -> str:
         """Return the text of its file."""
@@ -83,7 +119,12 @@ def parse_member(text: str) -> Member:
 def parse_gpu_hosts(texts: Sequence[str]) -> tuple[str, ...]:
     """Return the distinct machines that `--gpu-host` lists."""
     hosts = (parse_host(host, "--gpu-host") for text in texts for host in split_list(text))
-    return tuple(dict.fromkeys(host.lower().removesuffix(".") for host in hosts))
+    return tuple(dict.fromkeys(map(machine_name, hosts)))
+
+
+def machine_name(host: str) -> str:
+    """Return the one spelling of a DNS name or an IP address that is compared."""
+    return host.lower().removesuffix(".")
 
 
 def address_of(machine: str, port: int | str) -> str:

@@ -21,7 +21,9 @@ from kvorum.core.parsing.values import split_address
 from kvorum.node.http.listener import PORT_OFFSET
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.placement.credentials import initial_host_token
+from kvorum.system import machine_paths
 from kvorum.system.local_peers import SOCKET_DIRECTORY
+from kvorum.system.machine_paths import ENGINE_DIRECTORY
 from kvorum.system.tls_files import TlsMaterial
 from kvorum.tools.errors import FileError, UsageError
 from kvorum.tools.inputs import read_cluster_file, read_file
@@ -35,15 +37,24 @@ from kvorum.tools.install.node_settings import (
     add_single_host,
 )
 from kvorum.tools.install.steps import File
-from kvorum.tools.install.systemd import USER
+from kvorum.tools.install.systemd import USER, installed_unit
 
-CONFIG: Final = Path("/etc/kvorum")
+CONFIG: Final = machine_paths.CONFIG
+ENGINE_BUNDLE: Final = machine_paths.ENGINE_BUNDLE
 STATE: Final = Path("/var/lib/kvorum")
 CA: Final = CONFIG / "ca.pem"
-ENGINE_BUNDLE: Final = CONFIG / "engine/bundle"
-"""It has a directory of its own, which a container can mount without the nodes' secrets."""
 TMPFILES: Final = Path("/etc/tmpfiles.d/kvorum.conf")
 TMPFILES_TEXT: Final = f"d {SOCKET_DIRECTORY} 0755 {USER} {USER}\n"
+ENGINE_BUNDLE_COPY: Final = ENGINE_DIRECTORY / ENGINE_BUNDLE.name
+ENGINE_TMPFILES: Final = File(
+    TMPFILES.with_name("kvorum-engine.conf"),
+    f"d {ENGINE_DIRECTORY} 0755 {USER} {USER}\nC {ENGINE_BUNDLE_COPY} - - - - {ENGINE_BUNDLE}\n",
+)
+NEEDRESTART: Final = File(
+    Path("/etc/needrestart/conf.d/kvorum.conf"),
+    "# An unattended upgrade would restart all hosts, and lose the KV in their memory.\n"
+    "$nrconf{override_rc}{qr(^kvorum\\@)} = 0;\n",
+)
 METRICS_TOKEN: Final = CONFIG / "metrics.token"
 TOKENS: Final = {MEMBER: CONFIG / "peer.token", HOST: CONFIG / HOST_TOKEN_FILE}
 
@@ -78,6 +89,35 @@ def has_own_tmpfiles() -> bool:
 def started_path(role: str) -> Path:
     """Return the file with the digest of what a node was last started with."""
     return CONFIG / f".{role}.started"
+
+
+def is_single_host() -> bool:
+    """Return whether `--single` has installed this machine."""
+    return not CA.exists() and installed_unit(HOST) is not None
+
+
+def of_machine(engine_user: str) -> Layout:
+    """Return the nodes that a bundle has installed, with the credentials that they have."""
+    settings = MachineSettings.read(CONFIG)
+    units = {role: text for role in (MEMBER, HOST) if (text := installed_unit(role))}
+    if not units:
+        raise UsageError("nothing is installed: pass a BUNDLE or --single", field="BUNDLE")
+    for role in units:
+        if "name" not in settings.stored.get(role, {}):
+            raise FileError(
+                f"{settings.path(role)} has lost its settings", hint="pass this machine's bundle"
+            )
+        settings.add(role, {}, {})
+    has_hosts = HOST in units or "directory_max" in settings.values[MEMBER]
+    layout = Layout(settings, has_hosts, has_cluster_file="--cluster=" in units.get(MEMBER, ""))
+    if HOST in units and has_engine_bundle(settings.values[HOST]["name"]):
+        text = read_file(ENGINE_BUNDLE, "BUNDLE", limits.PEM_FILE_BYTES_MAX)
+        layout.files += _engine_files(text, engine_user)
+    return layout
+
+
+def _engine_files(text: str, user: str) -> list[File]:
+    return [File(path, text, user) for path in (ENGINE_BUNDLE, ENGINE_BUNDLE_COPY)]
 
 
 def of_single_host() -> Layout:
@@ -141,7 +181,7 @@ def of_bundle(bundle: Bundle, engine_user: str, *, checks_address: bool) -> Layo
         _check_members(bundle)
     if bundle.client:
         host = bundle.host.name if bundle.host else ""
-        layout.files.append(File(ENGINE_BUNDLE, bundle.for_client().render(), engine_user))
+        layout.files += _engine_files(bundle.for_client().render(), engine_user)
         if ENGINE_BUNDLE.exists() and not has_engine_bundle(host):
             raise FileError(
                 f"{ENGINE_BUNDLE} exists, and is not this machine's", hint="move it away"

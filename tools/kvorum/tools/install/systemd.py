@@ -107,7 +107,9 @@ def render_unit(role: str, config: NodeConfig, arguments: Sequence[str]) -> str:
 
 def program_paths() -> list[Path]:
     """Return the directories with this Python, its packages and Kvorum."""
-    paths = {Path(one) for one in (sys.prefix, sys.base_prefix, *kvorum.__path__)}
+    # With uv's Python, only `base_exec_prefix` has the link through which that finds its library.
+    prefixes = sys.prefix, sys.base_prefix, sys.base_exec_prefix
+    paths = {Path(one) for one in (*prefixes, *kvorum.__path__)}
     paths |= {link.parent for link in _links(Path(sys.executable))}
     paths |= {path.resolve() for path in paths}
     return sorted(path for path in paths if paths.isdisjoint(path.parents) and path.is_dir())

@@ -16,7 +16,7 @@ from kvorum.core.errors import InvalidArgumentError
 from kvorum.core.parsing.values import split_address
 from kvorum.core.validation import check_name
 from kvorum.tools.errors import FileError, UsageError
-from kvorum.tools.install.inventory import Node, parse_gpu_hosts, parse_member
+from kvorum.tools.install.inventory import Inventory, Node, parse_gpu_hosts, parse_member
 from kvorum.tools.text import Table
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ gpu_hosts_option: Final = click.option(
     metavar="HOST,...",
     help="DNS names or IP addresses of machines that get a host node; repeatable.",
 )
-_directory: Final = click.argument(
+directory_argument: Final = click.argument(
     "directory", type=click.Path(path_type=Path, exists=True, file_okay=False)
 )
 
@@ -77,7 +77,7 @@ def command() -> None:
 
 
 @command.command("list")
-@_directory
+@directory_argument
 @common_options
 def list_all(*, directory: Path, as_json: bool) -> None:
     """List the certificates in DIRECTORY, with their names and expiry times."""
@@ -85,7 +85,7 @@ def list_all(*, directory: Path, as_json: bool) -> None:
 
 
 @command.command("issue")
-@_directory
+@directory_argument
 @gpu_hosts_option
 @click.option("--zone", help="With --gpu-host: their zone, if traffic between zones has a price.")
 @click.option(
@@ -132,7 +132,7 @@ def issue(  # noqa: PLR0913  # click gives each flag as an argument
             bundles.add_member(added[0], lifetime_s)
         else:
             added = _add_hosts(bundles, parse_gpu_hosts(gpu_hosts), node, zone, lifetime_s)
-        _print_added(authority, bundles, {one.name for one in added}, as_json)
+        print_added(directory, bundles, {one.name for one in added}, as_json)
         return
     if node is not None and client is None and hosts:
         issued = authority.issue_node(check_name(node, "--node"), hosts, lifetime_s)
@@ -174,7 +174,9 @@ def _add_hosts(
     return [bundles.add_host(machine, name, zone, lifetime_s) for machine in machines]
 
 
-def _print_added(authority: Authority, bundles: Bundles, names: set[str], as_json: bool) -> None:
+def print_added(directory: Path, bundles: Bundles, names: set[str], as_json: bool) -> None:
+    """Write the bundles, and say which of them have these nodes."""
+    authority = open_authority(directory)
     machines = {
         str(path): split_address(node.address)[0]
         for path, bundle in bundles.write().items()
@@ -203,7 +205,7 @@ def _update_bundles(directory: Path) -> None:
 
 
 @command.command("renew")
-@_directory
+@directory_argument
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @hosts_option
 @lifetime_option
@@ -220,13 +222,14 @@ def renew(
 
     Running nodes and clients reload their files without a restart.
     """
+    Inventory.read(directory)  # a damaged one would keep the new keys out of the bundles
     renewed = open_authority(directory).renew(names, hosts, lifetime_s)
     _update_bundles(directory)
     _print(renewed, as_json, "Install the new bundles, or copy each certificate and its key.")
 
 
 @command.command("add-ca")
-@_directory
+@directory_argument
 @common_options
 def add_ca(*, directory: Path, as_json: bool) -> None:
     """Start replacing the CA: add a new one to ca.pem and sign with it from now on."""
@@ -236,7 +239,7 @@ def add_ca(*, directory: Path, as_json: bool) -> None:
 
 
 @command.command("drop-ca")
-@_directory
+@directory_argument
 @common_options
 def drop_ca(*, directory: Path, as_json: bool) -> None:
     """Finish replacing the CA: remove the previous one from ca.pem and delete its key."""

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 _GIB: Final = 1 << 30
+_NAMES_MAX: Final = 8
 
 _STYLES: Final = {
     "up": "green",
@@ -334,6 +335,20 @@ def _supply_table(report: dict[str, Any]) -> Table:
     return table
 
 
+def _version_table(report: dict[str, Any]) -> Table:
+    """List the versions while they differ, as during an upgrade."""
+    names: dict[str, list[str]] = {}
+    for node in (*report["nodes"], *report["hosts"]):
+        if node["version"]:
+            names.setdefault(node["version"], []).append(node["name"])
+    rows: list[tuple[str, ...]] = []
+    for version, some in sorted(names.items()):
+        more = f" and {len(some) - _NAMES_MAX} more" if len(some) > _NAMES_MAX else ""
+        rows.append((version, ", ".join(some[:_NAMES_MAX]) + more))
+    heads = ("version", "nodes")
+    return Table("Versions", heads, rows if len(rows) > 1 else [], heads)
+
+
 def _compression_table(report: dict[str, Any]) -> Table:
     found = report["compression"] or {}
     rows: list[tuple[str, ...]] = [
@@ -409,6 +424,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
     has_prefetched = report["supplied"] and report["supplied"]["prefetched_tokens"]
     found = (
         problems,
+        _version_table(report),
         *model_tables(report["models"], report["limiting_resource"]),
         *([_supply_table(report)] if has_prefetched or not has_accounts else []),
         _compression_table(report),

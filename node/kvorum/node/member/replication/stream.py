@@ -86,6 +86,7 @@ class ReplicationStream:
         self.peer = peer
         self.queue = queue
         self.connected = False
+        self._logged_failure = ""
         self.traffic = TrafficStats()
         self._replicate = replicate_frames(channels.open(peer))
         self._method = PeerMethod(
@@ -215,17 +216,18 @@ class ReplicationStream:
             with rpc_errors(self.peer.name):
                 await half
         except KvorumError as reason:
-            _LOG.warning("replication stream failed: peer=%s: %s", self.peer.name, reason)
+            self._log_failure(str(reason))
             if isinstance(reason, IncarnationError):  # another node may have the peer's IP address
                 self._channels.reopen(self.peer.name)
         except (asyncio.InvalidStateError, TimeoutError) as error:
             # InvalidStateError: a write on a call that has just ended.
-            _LOG.warning(
-                "replication stream failed: peer=%s: %s %s",
-                self.peer.name,
-                type(error).__name__,
-                error,
-            )
+            self._log_failure(f"{type(error).__name__} {error}")
+
+    def _log_failure(self, reason: str) -> None:
+        """Both directions fail at each attempt to reconnect, usually for the same reason."""
+        if reason != self._logged_failure:
+            _LOG.warning("replication stream failed: peer=%s: %s", self.peer.name, reason)
+        self._logged_failure = reason
 
     async def _send(self, call: PeerCall, writer: ReplicationEncoder) -> None:
         await _write(call, Frame(self._opening()))
@@ -305,6 +307,7 @@ class ReplicationStream:
                 raise UnavailableError(f"{self.peer.name} closed the replication stream")
             if not self.connected:
                 self.connected = True
+                self._logged_failure = ""
                 _LOG.info("replication stream connected: peer=%s", self.peer.name)
             self._peer_pulls = response.pulls
             self._responded.set()
