@@ -384,7 +384,7 @@ def models() -> list[Panel]:
     entries = f"{hour(f'{MODEL}, entry')} / ignoring (entry) group_left {hour(MODEL)} > 0"
     gain = f"max by ({MODEL}) ({series('model_doubling_gain_ratio')})"
     engines = f"max by ({MODEL}, state) ({series('model_engines')}) > 0"
-    return [
+    graphs = [
         graph("Supplied, of the last hour's prompt tokens", "percentunit", {name: share}),
         graph("GPUs saved per model", "short", {name: gpus_saved()}),
         graph("Gain of hosts of twice the size", "percentunit", {name: gain}),
@@ -395,6 +395,7 @@ def models() -> list[Panel]:
         ).span(16),
         graph("Running engines", "short", {"{{model}}: {{state}}": engines}),
     ]
+    return [one.no_value("No vLLM engine has reported this") for one in graphs]
 
 
 def cost() -> list[Panel]:

@@ -21,6 +21,7 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientMetrics, NamespacePolicy
+from kvorum.client.lowlevel import access
 from kvorum.core.status.supply import Source
 from tests.integration.operations.observed import http_get, observed_cluster
 from tests.integration.operations.prometheus import Query, panels, prometheus
@@ -41,6 +42,7 @@ PROMPTS = 40
 
 EMPTY = {
     "GPU memory": "NVIDIA's DCGM exporter is not scraped",
+    "Running engines": "No vLLM engine has reported this",
     "Load level": "No autoscaler is running",
     "Offloaded slots": "No autoscaler is running",
     "Hit ratio of edges": "No edge node serves requests",
@@ -113,6 +115,8 @@ def serve(clients, metrics, done):
             cached = load(client, tokens).tokens
             client.lookup([1] * len(tokens))
             client.core.operations.tallies.record_supply({Source.DISK: cached}, 2 * len(tokens))
+            account = {"disk": cached, "new": len(tokens), "timed_tokens": 1, "timed_gpu_us": 100}
+            access.record_account(client, account)
             metrics.record_request(0.2, len(tokens), 16, cached_tokens=cached, ttft_s=0.1)
 
 
@@ -128,6 +132,7 @@ def deployment(request, tmp_path_factory):
         assert clients[0].pin(pinned.tokens) == PINNED_BLOCKS
         for number, client in enumerate(clients):
             metrics.track(client)
+            access.describe_engine(client, number + 1, "coder", "")
             for seed in range(PROMPTS):
                 store(client, Prompt.draw(PROMPT_BLOCKS, number, seed))
         server, _ = prometheus_client.start_http_server(0, "127.0.0.1", registry)

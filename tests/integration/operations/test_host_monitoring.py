@@ -104,7 +104,7 @@ def test_explain_finds_another_hosts_blocks_and_is_uncertain_of_a_miss(observed,
     command = ("explain", "--namespace", "chat", "--token-ids-file", str(file))
     missed = kvorum(*command)
     assert (missed["cause"], missed["certain"]) == ("NEVER_STORED", False)
-    assert missed["explanation"].startswith("No host node")
+    assert missed["explanation"].startswith("No host has this block")
     with observed.client("chat", host="host-0", locality="host") as client:
         assert client.store(prompt.tokens, prompt.kv)
         eventually(lambda: kvorum(*command)["blocks_found"] == 2, "the other host is found")

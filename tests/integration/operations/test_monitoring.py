@@ -174,7 +174,7 @@ def test_the_panels_have_data_without_host_nodes_and_a_killed_zone_fires_its_ale
     targets = {"members": observed.urls(), "hosts": [], "engines": [worker]}
     with prometheus(observed.directory, targets, has_tls=True) as query:
         for panel in panels("cache", "infrastructure", "service"):
-            if panel.title not in NO_DATA:
+            if panel.title not in NO_DATA and "vLLM" not in (panel.no_value or ""):
                 eventually(lambda panel=panel: panel.values(query), panel.title)
         (fill,) = (panel for panel in panels("cache") if panel.title == "Arena fill")
         assert fill.values(query).keys() == {"members"}
