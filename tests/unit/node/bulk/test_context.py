@@ -9,7 +9,9 @@ from collections.abc import Callable
 from kvorum.node.bulk.context import BusyPoller
 
 
-def test_poller_schedules_one_callback_for_many_requests() -> None:
+def test_poller_schedules_one_callback_for_many_requests(monkeypatch) -> None:
+    # With the real clock, a preemption of this process would end the polling.
+    monkeypatch.setattr("kvorum.node.bulk.context._now", lambda: 1_000.0)
     pending: list[Callable[[], None]] = []
     poller = BusyPoller(pending.append, 0.01)
     poller.on_request()
