@@ -60,8 +60,9 @@ sys.dont_write_bytecode = False
 # Idle BLAS and OpenMP threads spin, which takes CPU from the tests that run in parallel.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-# Importing the client sets this. Set later, it would differ from the fork servers' environment.
+# Importing the client sets these. Set later, they would differ from the fork servers' environment.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 # Where these are set pytest shows all that two values differ in: for payloads a hundred megabytes.
 for name in ("CI", "BUILD_NUMBER"):
