@@ -143,7 +143,7 @@ def test_a_container_needs_only_the_mount_also_after_a_reboot(site):
         ip netns add engine; ip link add docker0 type veth peer eth0 netns engine
         ip address add 172.17.0.1/24 dev docker0; ip link set docker0 up
         ip -n engine address add 172.17.0.2/24 dev eth0; ip -n engine link set eth0 up
-        ip -n engine route add default via 172.17.0.1
+        ip -n engine route add 10.99.0.0/24 via 172.17.0.1  # a default route would make DNS hang
         unshare --mount-proc sh -c 'echo 1 >/proc/sys/net/ipv4/ip_forward'
     """
     machine.run(bridge, "root")
