@@ -101,13 +101,16 @@ def table(rows: Sequence[Mapping[str, Any]], names: Sequence[str]) -> str:
     """Return the rows in Markdown, with a column for each interface."""
     texts = defaultdict[tuple[str, str, Size], dict[str, str]](dict)
     for row in rows:
-        text = f"{row['us'] / 1000:.3g} ms, {row['over_floor']:.3g}×"
+        text = f"{row['us'] / 1000:.3g} ms, {row['over_floor']:.3g}x"
         if "speedup" in row:
             text += f" ({row['speedup']:.2f})"
         texts[row["tier"], row["operation"], row["size"]][row["interface"]] = text
-    lines = [["Namespace", "Operation", "Blocks × bytes", *names], ["---"] * 3 + ["---:"] * len(names)]
+    lines = [
+        ["Namespace", "Operation", "Blocks x bytes", *names],
+        ["---"] * 3 + ["---:"] * len(names),
+    ]
     for (tier, operation, size), cells in texts.items():
-        label = f"{size.blocks} × {size.block_bytes:,}"
+        label = f"{size.blocks} x {size.block_bytes:,}"
         lines.append([tier, operation, label, *(cells.get(name, "") for name in names)])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 

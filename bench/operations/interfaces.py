@@ -187,7 +187,7 @@ class CommandLine(Interface):
     def _command(self, *words: object) -> Call:
         program = [sys.executable, "-m", "kvorum.cli.main", *map(str, words)]
         program += ["--endpoints", self._endpoints]
-        return lambda: subprocess.run(program, stdout=subprocess.DEVNULL, check=True)  # noqa: S603
+        return lambda: subprocess.run(program, stdout=subprocess.DEVNULL, check=True)
 
     def store(self, prompt: Prompt) -> Call:
         """`kvorum put`."""

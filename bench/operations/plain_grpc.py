@@ -6,6 +6,7 @@ nothing. So the same client sends and receives the same bytes with both.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -216,7 +217,7 @@ async def _serve_echo(ready: Path) -> None:
     server = grpc.aio.server(handlers=[_Echo()])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
-    ready.write_text(json.dumps(f"127.0.0.1:{port}") + "\n")
+    await asyncio.to_thread(ready.write_text, json.dumps(f"127.0.0.1:{port}") + "\n")
     await server.wait_for_termination()
 
 

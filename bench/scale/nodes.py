@@ -40,7 +40,7 @@ from kvorum.node.engine.events.blocks import ApplyNamespace, Lookup, Snapshot
 from kvorum.node.engine.events.cluster import USES_MIN
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import EngineStatus
-from kvorum.node.ipc.messages import TakeSnapshot
+from kvorum.node.ipc.messages import TakeSnapshots
 from kvorum.node.ipc.mirror_messages import SetLease
 from kvorum.node.member.cluster.hot_slots import HotSlots
 from kvorum.node.member.cluster.membership import Membership
@@ -101,8 +101,8 @@ class InProcessDriver:
 
     async def apply(self, event: Event[ReplyT]) -> ReplyT:
         """Send an event to the engine and return its reply."""
-        if isinstance(event, TakeSnapshot):
-            return cast("ReplyT", self._driver.snapshot(event.namespace, event.key))
+        if isinstance(event, TakeSnapshots):
+            return cast("ReplyT", self._driver.snapshots(event.namespace, event.keys))
         reply = self._handlers.get(type(event), self._driver.apply)(event)
         return cast("ReplyT", await reply if inspect.isawaitable(reply) else reply)
 
@@ -123,7 +123,7 @@ class InProcessDriver:
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
         """Open a read for a peer."""
-        return self._driver.snapshot(namespace, key)
+        return self._driver.snapshots(namespace, [key])[0]
 
     async def status(self) -> EngineStatus:
         """Return the engine's status."""

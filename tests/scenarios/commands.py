@@ -203,7 +203,7 @@ class Commands(Stage):
         """tombstone NAMESPACE WORD clock=MS: a peer deleted a block"""
         name, word = command.arguments
         clock = clock_number(command.options["clock"])
-        event = ApplyTombstone(self.name(name)[0], self.key(word), slot(word), clock)
+        event = ApplyTombstone(self.name(name)[0], (self.key(word),), slot(word), clock)
         return self.handle(event, lambda _: [])
 
     # ------------------------------------------------------------ reading
@@ -244,7 +244,7 @@ class Commands(Stage):
     def do_snapshot(self, command: Command) -> list[str]:
         """snapshot NAMESPACE WORD: read a whole block for a peer"""
         name, word = command.arguments
-        snapshot = self.engine.snapshot(self.name(name)[0], self.key(word), self.now_ms)
+        snapshot = self.engine.snapshots(self.name(name)[0], [self.key(word)], self.now_ms)[0]
         if isinstance(snapshot, Miss):
             return [f"absent {snapshot.name}"]
         where = self.open(Grant(snapshot.grant_id, snapshot.extents, word))

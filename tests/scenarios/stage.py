@@ -125,13 +125,14 @@ class Stage:
             return f"-> drop cold {effect.handle}"
         if isinstance(effect, Refetch):
             return f"-> refetch {self.word(effect.key)} of {effect.replicas}"
-        word, clock = self.word(effect.key), clock_text(effect.clock)
-        if isinstance(effect, PersistTombstone):
-            return f"-> keep tombstone {word} at {clock}"
+        clock = clock_text(effect.clock)
         if isinstance(effect, Replicate):
             how = " overwrite" if effect.overwrite else ""
-            return f"-> replicate {word} to {effect.replicas} at {clock}{how}"
-        return f"-> tombstone {word} to {effect.replicas} at {clock}"
+            return f"-> replicate {self.word(effect.key)} to {effect.replicas} at {clock}{how}"
+        words = " ".join(map(self.word, effect.keys))
+        if isinstance(effect, PersistTombstone):
+            return f"-> keep tombstone {words} at {clock}"
+        return f"-> tombstone {words} to {effect.replicas} at {clock}"
 
     @staticmethod
     def refusal(error: KvorumError) -> str:

@@ -156,15 +156,7 @@ class Fingerprint:
 
     def canonical(self) -> bytes:
         """Return the bytes that are hashed: every field with its name, in the order above."""
-        out = bytearray(_MAGIC)
-        for name, value in asdict(self).items():
-            out += struct.pack("<H", len(name)) + name.encode()
-            if isinstance(value, str):
-                text = value.encode()
-                out += b"s" + struct.pack("<H", len(text)) + text
-            else:
-                out += b"u" + struct.pack("<Q", value)
-        return bytes(out)
+        return _canonical(self)
 
     def digest(self) -> bytes:
         """Return the 64-byte SHA3-512 of the canonical bytes, which identifies it in requests."""
@@ -174,6 +166,19 @@ class Fingerprint:
     def parts(self) -> int:
         """The number of parts in a block: one per rank."""
         return self.tp_size * self.pp_size * self.cp_size
+
+
+@lru_cache(maxsize=256)  # computed for every lookup by token ids
+def _canonical(fingerprint: Fingerprint) -> bytes:
+    out = bytearray(_MAGIC)
+    for name, value in asdict(fingerprint).items():
+        out += struct.pack("<H", len(name)) + name.encode()
+        if isinstance(value, str):
+            text = value.encode()
+            out += b"s" + struct.pack("<H", len(text)) + text
+        else:
+            out += b"u" + struct.pack("<Q", value)
+    return bytes(out)
 
 
 @lru_cache(maxsize=256)  # computed for every store

@@ -21,6 +21,7 @@ Head = TypeVar("Head", bound=Message)
 
 PAYLOAD_FIELD: Final = 15
 _PAYLOAD_TAG: Final = PAYLOAD_FIELD << 3 | 2  # one byte, because the field number is below 16
+_SHORT_TAGS: Final = frozenset(field << 3 | 2 for field in range(1, PAYLOAD_FIELD))
 _VARINT_BYTES_MAX: Final = 10
 _VARINT32_BYTES_MAX: Final = 5  # of a tag and of a length
 _EMPTY: Final = memoryview(b"")
@@ -114,8 +115,12 @@ def _find_payload(data: bytes | bytearray) -> tuple[int, int, int]:
     Walks top-level fields only. A repeated payload, which protobuf would accept, is rejected.
     """
     found = (-1, 0, 0)
-    at = 0
-    while at < len(data):
+    at, last = 0, len(data) - 1
+    while at <= last:
+        # A message may have a thousand fields whose tag and length take one byte each.
+        if data[at] in _SHORT_TAGS and at < last and data[at + 1] < 0x80:
+            at += 2 + data[at + 1]
+            continue
         start = at
         tag, begin = _read_varint(data, at, _VARINT32_BYTES_MAX)
         at = _skip(data, tag, begin)
@@ -124,6 +129,8 @@ def _find_payload(data: bytes | bytearray) -> tuple[int, int, int]:
                 raise DecodeError("a message has two payloads")
             _, begin = _read_varint(data, begin, _VARINT32_BYTES_MAX)
             found = start, begin, at
+    if at > len(data):
+        raise DecodeError("a field is longer than its message")
     return found
 
 
@@ -141,8 +148,6 @@ def _skip(data: bytes | bytearray, tag: int, at: int) -> int:
             at += 4
         case _:
             raise DecodeError("a field has an unknown wire type")
-    if at > len(data):
-        raise DecodeError("a field is longer than its message")
     return at
 
 

@@ -18,7 +18,7 @@ from kvorum.node.engine.events.base import Effect, Event, Miss, NamespaceId, Nam
 from kvorum.node.engine.events.blocks import ApplyNamespace, Snapshot
 from kvorum.node.engine.settings import EngineSettings
 from kvorum.node.engine.status import EngineStatus
-from kvorum.node.ipc.messages import PromoteCold, SetSynced, SyncDeletes, TakeSnapshot
+from kvorum.node.ipc.messages import PromoteCold, SetSynced, SyncDeletes, TakeSnapshots
 from kvorum.node.runtime.arena import Arena
 from kvorum.node.runtime.clock import Clock
 from kvorum.node.runtime.driver import Driver
@@ -80,8 +80,8 @@ class DirectDriver:
         self._driver = driver
 
     async def apply(self, event: Event[ReplyT]) -> ReplyT:
-        if isinstance(event, TakeSnapshot):
-            return cast("ReplyT", self._driver.snapshot(event.namespace, event.key))
+        if isinstance(event, TakeSnapshots):
+            return cast("ReplyT", self._driver.snapshots(event.namespace, event.keys))
         if isinstance(event, PromoteCold):
             return cast("ReplyT", self.on_fetch(event))
         if isinstance(event, SyncDeletes):
@@ -104,7 +104,7 @@ class DirectDriver:
         self._driver.apply(event)
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
-        return self._driver.snapshot(namespace, key)
+        return self._driver.snapshots(namespace, [key])[0]
 
     async def status(self) -> EngineStatus:
         return self._driver.engine.status()

@@ -55,7 +55,6 @@ _LEASE_MS: Final = round(limits.LEASE_S_DEFAULT * 1000)
 _BATCHES_MAX: Final = 2
 """Batches of one call that a node has at once. More would wait there, and run into its timeouts."""
 _MISSES: Final = attrgetter("misses")
-_DELETED: Final = attrgetter("deleted_blocks")
 
 BuildRequest: TypeAlias = "Callable[[NodeStubs, dict[str, Any]], tuple[Any, Any]]"
 """Builds (method, request) from a node's stubs and the common request fields."""
@@ -204,15 +203,13 @@ class BlockOps:
         """Delete blocks and their descendants; raises if some block has no reachable replica.
 
         The names of the replicas and host nodes that did not confirm are added to `unconfirmed`.
-        With `in_bulk` they are of many prompts, each in its order, and the result may be too low.
+        With `in_bulk` they are not counted first, so the result may be too low.
         """
         removal, present = _Removal(), 0
         # A zone without the blocks also sends tombstones, which may reach their holder first.
         # With host nodes, the members have no blocks to count.
         if not in_bulk and (meta.local or meta.home is not None):
             present = await self._count_present(meta, blocks, deadline)
-        if in_bulk and meta.home is not None:
-            blocks = await self._delete_descendants(meta, blocks, deadline)
         block_results = await removal.send(
             meta,
             lambda meta: self._call_replicas(
@@ -230,25 +227,6 @@ class BlockOps:
             unconfirmed.update(removal.hosts, doubtful, *(one.failed for one in block_results))
         deleted = sum(max(count for _, count in one.responses) for one in block_results)
         return max(deleted, present)
-
-    async def _delete_descendants(
-        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
-    ) -> list[BlockId]:
-        """Delete all but the first block of each segment through one replica; return the others.
-
-        Each replica would pass every tombstone on to its peers, which is most of a delete's cost.
-        One suffices for the hosts' log, and the first blocks take their descendants with them.
-        """
-        heads, rest = [], list[BlockId]()
-        for _, segment in groupby(blocks, attrgetter("slot")):
-            heads.append(next(segment))
-            rest += segment  # noqa: B031  # it continues after the head
-        results = await self._call_first_replica(
-            meta.without_home(), rest, _build_delete, _DELETED, deadline, writes=False
-        )
-        for result in results:
-            result.require()
-        return heads
 
     async def _count_present(
         self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
@@ -458,10 +436,12 @@ class BlockOps:
             )
         by_node: defaultdict[Member, list[int]] = defaultdict(list)
         members_of = meta.holders_of if hot_copies or meta.local else meta.replicas_of
-        replicas = [members_of(block.slot) for block in blocks]
-        for position, members in enumerate(replicas):
+        replicas: list[Sequence[Member]] = []
+        for slot, segment in groupby(blocks, attrgetter("slot")):
+            members, start = members_of(slot), len(replicas)
+            replicas += [members for _ in segment]
             for member in members:
-                by_node[member].append(position)
+                by_node[member] += range(start, len(replicas))
         results: dict[tuple[int, Member], T | KvorumError] = {}
         pending: dict[asyncio.Task[None], _Request] = {}
         for member, positions in by_node.items():

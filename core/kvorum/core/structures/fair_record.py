@@ -77,9 +77,12 @@ class FairRecord(Generic[P, K, V]):
 
     def pop_oldest(self, partition: P) -> tuple[K, V]:
         """Remove and return the oldest entry of a partition that has any."""
-        key, value = next(iter(self._partitions[partition].items()))
-        self.pop(partition, key)
-        return key, value
+        entries = self._partitions[partition]
+        oldest = entries.popitem(last=False)
+        self._count -= 1
+        if not entries:
+            del self._partitions[partition]
+        return oldest
 
     def _find_largest(self) -> P:
         largest = self._largest
@@ -134,10 +137,10 @@ class FairShares(Generic[P]):
         self._counts: dict[P, int] = {}
         self._total = 0
 
-    def add(self, partition: P) -> None:
-        """Count an entry."""
-        self._counts[partition] = self._counts.get(partition, 0) + 1
-        self._total += 1
+    def add(self, partition: P, count: int = 1) -> None:
+        """Count entries."""
+        self._counts[partition] = self._counts.get(partition, 0) + count
+        self._total += count
 
     def has_room(self, partition: P) -> bool:
         """Return whether a partition may add an entry."""

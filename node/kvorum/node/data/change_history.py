@@ -191,7 +191,7 @@ class ChangeHistory:
             )
 
     def record(
-        self, kind: ChangeKind, namespace: NamespaceId, key: bytes, slot: int, clock: int
+        self, kind: ChangeKind, namespace: NamespaceId, keys: Sequence[bytes], slot: int, clock: int
     ) -> None:
         """Log a delete or an overwrite, whether a client or a peer has sent it."""
         if kind is ChangeKind.OVERWRITE and not self._overwrites.is_open:
@@ -199,14 +199,16 @@ class ChangeHistory:
         record = self._driver.engine.namespace(namespace)
         if record is None:
             return
-        change = Tombstone(key, slot, clock, self._driver.clock.now_ms())
-        self._logs[kind].append(record, change)
+        now_ms = self._driver.clock.now_ms()
+        changes = [Tombstone(key, slot, clock, now_ms) for key in keys]
+        self._logs[kind].append(record, *changes)
         if kind is ChangeKind.OVERWRITE:
             self._is_sync_due.set()
         if kind is ChangeKind.DELETE and self._unshared is not None:
-            self._unshared.add(namespace)
+            self._unshared.add(namespace, len(keys))
         if self._filter is not None:
-            self._filter.add(kind, namespace_digest(record), change)
+            for change in changes:
+                self._filter.add(kind, namespace_digest(record), change)
 
     def record_policy(self, before: NamespaceRecord, policy: Policy) -> dict[int, int]:
         """If a TTL was raised or removed, log which blocks had expired by then.
@@ -224,7 +226,7 @@ class ChangeHistory:
         for slot, old_ms, new_ms in ttls:
             if 0 < old_ms < now_ms and (new_ms > old_ms or not new_ms):
                 clock = expired[slot] = (now_ms - old_ms) << COUNTER_BITS
-                self.record(ChangeKind.OVERWRITE, before.id, NO_KEY, slot, clock)
+                self.record(ChangeKind.OVERWRITE, before.id, (NO_KEY,), slot, clock)
         return expired
 
     def record_departure(self, slots: Iterable[int]) -> None:
@@ -372,14 +374,14 @@ class ChangeHistory:
         # displace later ones, and send them back to that peer.
         is_known = self._filter is None and clock >> COUNTER_BITS < current_ms
         if is_delete and not is_first_start and not is_known:
-            self._driver.apply(ApplyTombstone(namespace, key, slot, clock))
+            self._driver.apply(ApplyTombstone(namespace, (key,), slot, clock))
             return
         if slot < limits.SLOTS and self._driver.apply(DropOlder(namespace, key, clock, is_delete)):
             self._invalidations.append(Block(namespace, key, slot))
             if is_delete and is_known:
-                self._driver.apply(ApplyTombstone(namespace, key, slot, clock))
+                self._driver.apply(ApplyTombstone(namespace, (key,), slot, clock))
         if self._filter is not None:  # only the filter can tell that the log lacks it
-            self.record(kind, namespace, key, slot, clock)
+            self.record(kind, namespace, (key,), slot, clock)
 
     # The restore
 

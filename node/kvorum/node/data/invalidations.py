@@ -20,8 +20,8 @@ from kvorum.node.engine.events.base import (
 )
 from kvorum.node.engine.events.blocks import (
     AbortReplica,
-    BeginReplica,
-    CommitReplica,
+    BeginReplicas,
+    CommitReplicas,
     DropOverwritten,
     ReplicaGrant,
     Stat,
@@ -62,8 +62,8 @@ class InvalidationLog:
         """Return the handlers of reads, and of replicated blocks, which cause no effect."""
         return {
             ReadInvalidations: self.read,
-            BeginReplica: self._begin_replica,
-            CommitReplica: self._commit_replica,
+            BeginReplicas: self._begin_replicas,
+            CommitReplicas: self._commit_replicas,
             AbortReplica: self._abort_replica,
             DropOverwritten: self._drop_overwritten,
         }
@@ -71,7 +71,8 @@ class InvalidationLog:
     def apply_effect(self, effect: Effect) -> None:
         """Log a delete, or a client's overwrite."""
         if isinstance(effect, ReplicateTombstone | PersistTombstone):
-            self.append(Block(effect.namespace, effect.key, effect.slot))
+            for key in effect.keys if self._is_followed else ():
+                self.append(Block(effect.namespace, key, effect.slot))
         elif isinstance(effect, Replicate) and effect.overwrite:
             self._log_overwrite(effect)
 
@@ -131,15 +132,17 @@ class InvalidationLog:
             if not slots or block.slot in slots:
                 appended.set()
 
-    def _begin_replica(self, event: BeginReplica) -> ReplicaGrant | Outcome | KvorumError:
-        reply = self._driver.apply(event)
-        if isinstance(reply, ReplicaGrant):
-            self._replicas[reply.id] = event.block
-        return reply
+    def _begin_replicas(self, event: BeginReplicas) -> list[ReplicaGrant | Outcome | KvorumError]:
+        replies = self._driver.apply(event)
+        for block, reply in zip(event.blocks, replies, strict=True):
+            if isinstance(reply, ReplicaGrant):
+                self._replicas[reply.id] = block
+        return replies
 
-    def _commit_replica(self, event: CommitReplica) -> Outcome | KvorumError:
-        if (block := self._replicas.pop(event.grant_id, None)) is not None:
-            self.before_commit(block)
+    def _commit_replicas(self, event: CommitReplicas) -> list[Outcome | KvorumError]:
+        for grant_id in event.grant_ids:
+            if (block := self._replicas.pop(grant_id, None)) is not None:
+                self.before_commit(block)
         return self._driver.apply(event)
 
     def _drop_overwritten(self, event: DropOverwritten) -> None:

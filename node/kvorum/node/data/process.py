@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvorum.core.config.tuning import Tuning
 from kvorum.core.errors import DeadlineError, InternalError, KvorumError
@@ -52,7 +52,7 @@ from kvorum.node.engine.events.base import (
     Replicate,
     ReplicateTombstone,
 )
-from kvorum.node.engine.events.blocks import ApplyNamespace, Delete, Pin, Snapshot, Tick
+from kvorum.node.engine.events.blocks import ApplyNamespace, Delete, EndReads, Pin, Snapshot, Tick
 from kvorum.node.engine.events.cluster import (
     DropSlots,
     DropSuspects,
@@ -100,7 +100,7 @@ from kvorum.node.ipc.messages import (
     SetTenants,
     SetTuning,
     SyncDeletes,
-    TakeSnapshot,
+    TakeSnapshots,
     WaitArenaCopied,
     WritePayloads,
 )
@@ -138,6 +138,7 @@ _PIN_WRITE_S: Final = 300.0
 """Timeout for writing the blocks of a pin. The caller's deadline usually comes first."""
 _REPLACEMENT_WAIT_S: Final = 2.0
 """How long a new tenant waits, so that a small arena takes its first store. Far below a lease."""
+_Snapshots: TypeAlias = list[Snapshot | Miss]
 _TOMBSTONES: Final = (ReplicateTombstone, PersistTombstone)
 _LOCAL_EFFECTS: Final = (DropCold, PersistTombstone, ReadAhead)
 
@@ -296,7 +297,7 @@ class DataProcess:
             FinishCold: self._finish_cold,
             GetDigest: self._digest,
             ListVersions: self._versions,
-            TakeSnapshot: self._snapshot,
+            TakeSnapshots: self._snapshots,
             PullReplicas: self._puller.pull,
             WritePayloads: self._write_payloads,
             Delete: self._delete,
@@ -433,17 +434,28 @@ class DataProcess:
     async def _finish_cold(self, _: FinishCold) -> Unwritten:
         return Unwritten() if self._tiers is None else await self._tiers.finish_writes()
 
-    def _snapshot(self, request: TakeSnapshot) -> Snapshot | Miss | Awaitable[Snapshot | Miss]:
-        """Open a snapshot for replication, reading the block first if it is cold or compressed."""
-        found = self._driver.snapshot(request.namespace, request.key)
-        if found is not Miss.OFFLOADED or not request.promote:
-            return found
-        return self._snapshot_of_cold(request)
+    def _snapshots(self, request: TakeSnapshots) -> _Snapshots | Awaitable[_Snapshots]:
+        """Open snapshots, after reading the blocks that are cold or compressed."""
+        found = self._driver.snapshots(request.namespace, request.keys)
+        cold = [at for at, one in enumerate(found) if one is Miss.OFFLOADED]
+        return self._add_cold(request, found, cold) if cold and request.promote else found
 
-    async def _snapshot_of_cold(self, request: TakeSnapshot) -> Snapshot | Miss:
+    async def _add_cold(
+        self, request: TakeSnapshots, found: _Snapshots, positions: Sequence[int]
+    ) -> _Snapshots:
+        """Promote each block by itself, so that none displaces another before it is open."""
         purpose = Purpose.COPY if request.for_peer else Purpose.READ
-        await self._promoter.promote(request.namespace, (request.key,), purpose)
-        return self._driver.snapshot(request.namespace, request.key)
+
+        async def add(position: int) -> None:
+            keys = (request.keys[position],)
+            await self._promoter.promote(request.namespace, keys, purpose)
+            (found[position],) = self._driver.snapshots(request.namespace, keys)
+
+        for error in await asyncio.gather(*map(add, positions), return_exceptions=True):
+            if error is not None:
+                self._driver.apply(EndReads([x.grant_id for x in found if isinstance(x, Snapshot)]))
+                raise error
+        return found
 
     async def _write_payloads(self, request: WritePayloads) -> tuple[bytes, ...] | int:
         directory = Path(self._settings.state_dir, PAYLOAD_DIRECTORY)
@@ -555,7 +567,7 @@ class DataProcess:
         return HostProgress(self._driver, self._host_outbox, sync_pins)
 
     def _record_overwrite(self, namespace: NamespaceId, key: bytes, slot: int, clock: int) -> None:
-        self._changes.record(ChangeKind.OVERWRITE, namespace, key, slot, clock)
+        self._changes.record(ChangeKind.OVERWRITE, namespace, (key,), slot, clock)
 
     def _build_pin_log(self, tiers: Tiers) -> PinLog:
         promote = partial(tiers.promote, purpose=Purpose.WARM)
@@ -615,7 +627,7 @@ class DataProcess:
                 self._tiers.apply_effect(effect)  # the remote tier needs deletes and overwrites too
             if isinstance(effect, _TOMBSTONES):
                 self._changes.record(
-                    ChangeKind.DELETE, effect.namespace, effect.key, effect.slot, effect.clock
+                    ChangeKind.DELETE, effect.namespace, effect.keys, effect.slot, effect.clock
                 )
         if isinstance(effect, _LOCAL_EFFECTS):
             if self._tiers is None and not isinstance(effect, PersistTombstone):

@@ -84,8 +84,10 @@ class LogWatermarks:
 
     def add(self, space: bytes, slot: int, clock: int) -> None:
         """Cover one change."""
-        self.slots[slot] = max(clock, self.slots.get(slot, 0))
-        self.namespaces[space] = max(clock, self.namespaces.get(space, 0))
+        if clock > self.slots.get(slot, -1):
+            self.slots[slot] = clock
+        if clock > self.namespaces.get(space, -1):
+            self.namespaces[space] = clock
 
     def merge(self, other: LogWatermarks) -> None:
         """Cover the changes of `other` too."""
@@ -214,20 +216,22 @@ class TombstoneLog:
         """Return a namespace's deletes from before the restart, oldest first; only once."""
         return self._restored.pop(namespace_digest(record), [])
 
-    def append(self, record: NamespaceRecord, one: Tombstone) -> None:
-        """Append a change; if that fails, `sync` persists a watermark instead."""
-        space, self._now_ms = namespace_digest(record), one.noted_ms
+    def append(self, record: NamespaceRecord, *changes: Tombstone) -> None:
+        """Append changes; if that fails, `sync` persists watermarks instead."""
+        space, self._now_ms = namespace_digest(record), changes[-1].noted_ms
         try:
             if self._count >= self._records_max:
                 self._rotate()
-            self._write((space, *one))
+            self._write(*[(space, *one) for one in changes])
         except OSError as error:
             if not self._unpersisted:
                 _LOG.warning("cannot append to the log of %s: %s", self._name, error)
-            self._unpersisted.add(space, one.slot, one.clock)
+            for one in changes:
+                self._unpersisted.add(space, one.slot, one.clock)
             return
-        self._count += 1
-        self._index(self._number, space, one)
+        self._count += len(changes)
+        for one in changes:
+            self._index(self._number, space, one)
 
     def forget(self, watermarks: LogWatermarks) -> None:
         """Append watermarks for changes whose keys are unknown."""

@@ -44,6 +44,7 @@ from kvorum.node.engine.events.blocks import (
     DescribeReplicas,
     DropOverwritten,
     EndRead,
+    EndReads,
     EvictAhead,
     GetFilter,
     LocateParts,
@@ -183,7 +184,7 @@ class Engine:
         Raises:
             KvorumError: the event was rejected. Events whose reply type includes errors return
                 them instead. If it evicted blocks first, the next event returns those effects, as
-                it does those of `snapshot` and of deferred updates.
+                it does those of `snapshots` and of deferred updates.
         """
         if self._access_buffer.pending:
             self._access_buffer.flush()
@@ -360,18 +361,20 @@ class Engine:
         """Reject all further write commits, including those of open grants."""
         self._handlers[CommitWriteBatch] = self._batch_writes.reject
 
-    def snapshot(self, namespace: NamespaceId, key: bytes, now_ms: int) -> Snapshot | Miss:
-        """Open a read of a whole block for replication, without counting an access.
+    def snapshots(
+        self, namespace: NamespaceId, keys: Sequence[bytes], now_ms: int
+    ) -> list[Snapshot | Miss]:
+        """Open a read of each whole block, as for replication, without counting an access.
 
-        The bytes stay valid until `EndRead`. A block that is not readable returns its miss
-        reason, OFFLOADED if it is cold or recoded.
+        Its bytes stay valid until `EndRead`. A block that is not readable has its miss reason,
+        OFFLOADED if it is cold or recoded.
 
         Raises:
-            OverloadedError: too many reads are open.
+            OverloadedError: too many reads would be open, so none is.
         """
         self.catch_up()
         self._clock.advance(now_ms)
-        return self._reads.snapshot(namespace, key)
+        return self._reads.snapshots(namespace, keys)
 
     def read_versions(
         self,
@@ -380,7 +383,7 @@ class Engine:
         bytes_max: int,
         now_ms: int,
     ) -> tuple[int, list[list[tuple[int, int]] | Miss]]:
-        """Like `snapshot`, for a run of blocks whose (key, group, size) a peer knows.
+        """Like `snapshots`, for a run of blocks whose (key, group, size) a peer knows.
 
         Returns one grant id, or 0, and for each leading item the offset and size of its parts.
         Another version is EVICTED. The run has at least one item, and ends before it would exceed
@@ -457,6 +460,7 @@ class Engine:
             SetQuota: self._state.reservations.quotas.set,
             Lookup: lookups.lookup,
             EndRead: self._reads.end,
+            EndReads: self._reads.end_all,
             Corrupt: self._reads.corrupt,
             Touch: lookups.touch,
             LocateParts: lookups.locate_parts,

@@ -25,7 +25,10 @@ Queued: TypeAlias = "Replicate | ReplicateTombstone | DropOverwritten"
 
 @dataclass(frozen=True, slots=True)
 class QueueEntry:
-    """A queued block, delete or invalidation with its sequence number."""
+    """A queued block, delete or invalidation with its sequence number.
+
+    Each key of a delete has a number of its own, and `sequence` is the last of them.
+    """
 
     sequence: int
     effect: Queued
@@ -35,6 +38,11 @@ class QueueEntry:
     def size_bytes(self) -> int:
         """Payload size; 0 unless it is a block."""
         return self.effect.size_bytes if isinstance(self.effect, Replicate) else 0
+
+    @property
+    def deletes(self) -> int:
+        """The number of deleted keys; 0 unless it is a delete."""
+        return len(self.effect.keys) if isinstance(self.effect, ReplicateTombstone) else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +59,7 @@ class ReplicationQueue:
 
     Beyond `capacity_entries` or `capacity_bytes`, the oldest unsent block is dropped and left to
     repair. Deletes are dropped last, because repair may not find a block that should be gone.
+    Each key of a delete counts as an entry, except in `window_entries`.
     `window_entries` and `window_bytes` bound what is in flight; a larger entry is sent alone.
 
     Up to `capacity_entries` invalidations wait outside the queue until it has room, so that they
@@ -58,7 +67,7 @@ class ReplicationQueue:
 
     Attributes:
         acknowledged: the last sequence number that the peer acknowledged.
-        deletes: the deletes that it has not acknowledged.
+        deletes: the deleted keys that it has not acknowledged.
         overflowed: entries dropped from the queue, and blocks evicted before they were sent.
         lost_changes: deletes and invalidations among those.
         refused: number of entries that the peer rejected.
@@ -96,6 +105,7 @@ class ReplicationQueue:
         self._sent_last = 0
         self.acknowledged = 0
         self.deletes = 0
+        self._delete_entries = 0
         self.overflowed = 0
         self.lost_changes = 0
         self.refused = 0
@@ -106,7 +116,7 @@ class ReplicationQueue:
 
     @property
     def _count(self) -> int:
-        return len(self._waiting) + len(self._sent)
+        return len(self._waiting) + len(self._sent) - self._delete_entries + self.deletes
 
     @property
     def last(self) -> int:
@@ -134,9 +144,13 @@ class ReplicationQueue:
         return self._sequence
 
     def _append(self, effect: Queued, now_ms: int) -> None:
-        self._sequence += 1
+        if isinstance(effect, ReplicateTombstone):
+            self._sequence += len(effect.keys)
+            self.deletes += len(effect.keys)
+            self._delete_entries += 1
+        else:
+            self._sequence += 1
         entry = QueueEntry(self._sequence, effect, now_ms)
-        self.deletes += isinstance(effect, ReplicateTombstone)
         if isinstance(effect, Replicate):
             name = (effect.namespace, effect.key)
             earlier = self._stores.get(name)
@@ -155,10 +169,14 @@ class ReplicationQueue:
             self._invalidate(entry.effect, entry.pushed_ms)
             return
         self._give_up(entry)
-        self.overflowed += 1
-        if isinstance(entry.effect, ReplicateTombstone):
-            self.deletes -= 1
-            self.lost_changes += 1
+        self._end_delete(entry)
+        self.overflowed += entry.deletes or 1
+        self.lost_changes += entry.deletes
+
+    def _end_delete(self, entry: QueueEntry) -> None:
+        if entry.deletes:
+            self.deletes -= entry.deletes
+            self._delete_entries -= 1
 
     def _replace(self, entry: QueueEntry, later: Queued) -> None:
         """Let a later entry stand for `entry`, which only an overwrite does for an overwrite."""
@@ -220,7 +238,7 @@ class ReplicationQueue:
             gone.append(next(iter(self._waiting.values())))
             self._remove(gone[-1].sequence)
         for entry in gone:
-            self.deletes -= isinstance(entry.effect, ReplicateTombstone)
+            self._end_delete(entry)
             if entry.sequence in refused:
                 self.refused += 1
                 self.refusals.append(entry.effect)

@@ -13,7 +13,7 @@ import logging
 import mmap
 import os
 import socket
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from kvorum.core import limits
@@ -23,9 +23,10 @@ from kvorum.node.engine.events.blocks import (
     AbortReplica,
     AbortWriteBatch,
     BeginReadBatch,
-    BeginReplica,
+    BeginReplicas,
     BeginWriteBatch,
     EndRead,
+    EndReads,
     Pin,
     ReadBatch,
     ReplicaGrant,
@@ -48,7 +49,7 @@ from kvorum.node.ipc.messages import (
     MessageKind,
     Ping,
     PromoteCold,
-    TakeSnapshot,
+    TakeSnapshots,
     WaitArenaCopied,
     WritePayloads,
     build_codecs,
@@ -153,8 +154,8 @@ def release_events(request: Event[Any], reply: object) -> Iterable[Event[None]]:
     return () if release is None else release(reply)
 
 
-def _replica(reply: object) -> Iterable[Event[None]]:
-    return [AbortReplica(reply.id)] if isinstance(reply, ReplicaGrant) else []
+def _replicas(replies: Sequence[object]) -> Iterable[Event[None]]:
+    return [AbortReplica(one.id) for one in replies if isinstance(one, ReplicaGrant)]
 
 
 def _read_batch(reply: ReadBatch) -> Iterable[Event[None]]:
@@ -165,15 +166,15 @@ def _write_batch(reply: WriteBatch) -> Iterable[Event[None]]:
     return [AbortWriteBatch(reply.grant_id)] if reply.grant_id else []
 
 
-def _snapshot(reply: Snapshot | Miss) -> Iterable[Event[None]]:
-    return [EndRead(reply.grant_id)] if isinstance(reply, Snapshot) else []
+def _snapshots(replies: Sequence[Snapshot | Miss]) -> Iterable[Event[None]]:
+    return [EndReads([one.grant_id for one in replies if isinstance(one, Snapshot)])]
 
 
-_GRANTING: Final[Mapping[type[Event[Any]], _Undo]] = {
+_GRANTING: Final[dict[type[Event[Any]], _Undo]] = {
     BeginReadBatch: _read_batch,
-    BeginReplica: _replica,
+    BeginReplicas: _replicas,
     BeginWriteBatch: _write_batch,
-    TakeSnapshot: _snapshot,
+    TakeSnapshots: _snapshots,
 }
 
 
@@ -293,8 +294,8 @@ class RemoteDriver(asyncio.Protocol):
         return self._all_records
 
     async def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
-        """See `Engine.snapshot`; a cold block is promoted first."""
-        return await self.apply(TakeSnapshot(namespace, key))
+        """See `Engine.snapshots`; a cold block is promoted first."""
+        return (await self.apply(TakeSnapshots(namespace, (key,))))[0]
 
     async def status(self) -> EngineStatus:
         """Return the engine's current status."""

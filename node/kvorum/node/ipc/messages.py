@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final
@@ -70,14 +71,14 @@ class GetOneSided(Event[OneSidedAccess | None]):
 
 
 @dataclass(frozen=True, slots=True)
-class TakeSnapshot(Event[Snapshot | Miss]):
-    """See `Engine.snapshot`; a cold block is promoted first, if `promote` is set.
+class TakeSnapshots(Event[list[Snapshot | Miss]]):
+    """See `Engine.snapshots`; cold blocks are promoted first, if `promote` is set.
 
     With `for_peer`, a cold block goes to a read buffer instead of the arena.
     """
 
     namespace: NamespaceId
-    key: bytes
+    keys: Sequence[bytes]
     promote: bool = True
     for_peer: bool = False
 
@@ -264,7 +265,7 @@ _OWN: Final[tuple[type[Event[Any]], ...]] = (
     ListUsage,
     GetTimings,
     GetOneSided,
-    TakeSnapshot,
+    TakeSnapshots,
     PullReplicas,
     WritePayloads,
     PromoteCold,

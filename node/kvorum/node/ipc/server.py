@@ -32,7 +32,7 @@ from kvorum.node.ipc.messages import (
     REQUESTS,
     MessageKind,
     Ping,
-    TakeSnapshot,
+    TakeSnapshots,
     build_codecs,
     reply_codec,
     request_codec,
@@ -86,7 +86,7 @@ class IpcServer(asyncio.Protocol):
         self._driver = driver
         self._handlers: dict[type[Event[Any]], Callable[[Any], object]] = {
             Ping: lambda _: None,
-            TakeSnapshot: lambda request: driver.snapshot(request.namespace, request.key),
+            TakeSnapshots: lambda request: driver.snapshots(request.namespace, request.keys),
             ApplyNamespace: self.apply_namespace,
             **handlers,
         }
@@ -171,8 +171,8 @@ class IpcServer(asyncio.Protocol):
         except Exception as error:  # noqa: BLE001  # a bug must not stop the node
             self._answer_error(identity, error)
             return
-        if isinstance(reply, Awaitable):
-            task = asyncio.ensure_future(self._serve_later(number, identity, reply))
+        if hasattr(reply, "__await__"):  # much faster than `isinstance` with the ABC
+            task = asyncio.ensure_future(self._serve_later(number, identity, cast("Any", reply)))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         elif identity:

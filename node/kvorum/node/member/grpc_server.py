@@ -188,16 +188,17 @@ def make_server(
     batch_pb2_grpc.add_BatchServiceServicer_to_server(batches, generic)
     usage = UsageService(deps.node, deps.usage)
     directory = DirectoryService(deps.node, usage, deps.holder, tls=config.tls)
-    host_pb2_grpc.add_DirectoryServiceServicer_to_server(directory, server)
+    unbatched = frames.generic_only(server)
+    host_pb2_grpc.add_DirectoryServiceServicer_to_server(directory, unbatched)
     pins = {"HoldPins": unary(deps.holder.HoldPins, host_pb2.HoldPinsRequest)}
     server.add_generic_rpc_handlers(
         [grpc.method_handlers_generic_handler("kvorum.v1.HostService", pins)]
     )
     resp = RespService(deps.node.authorizer, deps.keys, deps.membership)
     resp.add_to(server)
-    usage_pb2_grpc.add_UsageServiceServicer_to_server(usage, server)
+    usage_pb2_grpc.add_UsageServiceServicer_to_server(usage, unbatched)
     audit = AuditService(deps.node, deps.audit, deps.monitor.refusals)
-    audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, server)
+    audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, unbatched)
     server.add_generic_rpc_handlers([probes.handler(), reflection_handler((*SERVICES, HEALTH))])
     return server, (*streaming, batches, resp, directory, audit)
 

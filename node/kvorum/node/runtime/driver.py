@@ -144,9 +144,9 @@ class Driver:
         """See `EngineClient.namespace`."""
         return require_namespace(identity, self.engine.namespace(identity))
 
-    def snapshot(self, namespace: NamespaceId, key: bytes) -> Snapshot | Miss:
-        """See `EngineClient.snapshot`."""
-        return self.engine.snapshot(namespace, key, self.clock.now_ms())
+    def snapshots(self, namespace: NamespaceId, keys: Sequence[bytes]) -> list[Snapshot | Miss]:
+        """See `Engine.snapshots`."""
+        return self.engine.snapshots(namespace, keys, self.clock.now_ms())
 
 
 def start_offloader(engine: str) -> Offloader | None:

@@ -79,6 +79,12 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
     return False
 
 
+async def await_shared(shared: asyncio.Future[_T]) -> _T:
+    """Like `asyncio.shield`, which since Python 3.14 logs an error that its waiter has left."""
+    await asyncio.wait((shared,))
+    return shared.result()
+
+
 def ignore_exception(done: asyncio.Future[Any]) -> None:
     """Mark a future's exception as retrieved, so that the loop does not log it."""
     if not done.cancelled():

@@ -84,16 +84,16 @@ class CallStats:
     miss_reasons: Counter[Miss] = field(default_factory=Counter)
     resp: RespStats = field(default_factory=RespStats)
 
-    def count_block(self, namespace: NamespaceId, tokens: int, *, is_hit: bool) -> None:
-        """Count one block that was looked up without the engine."""
-        if is_hit:
-            self.hits[namespace] += 1
-            self.hit_blocks += 1
-            self.hit_tokens += tokens
-        else:
-            self.misses[namespace] += 1
-            self.missed_blocks += 1
-            self.missed_tokens += tokens
+    def count_blocks(self, namespace: NamespaceId, tokens: int, hits: int, misses: int) -> None:
+        """Count blocks of `tokens` each that were looked up without the engine."""
+        if hits:
+            self.hits[namespace] += hits
+            self.hit_blocks += hits
+            self.hit_tokens += hits * tokens
+        if misses:
+            self.misses[namespace] += misses
+            self.missed_blocks += misses
+            self.missed_tokens += misses * tokens
 
     def requests(self) -> Histogram:
         """Return the durations of all data requests over gRPC and RESP."""

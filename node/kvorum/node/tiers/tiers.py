@@ -237,10 +237,10 @@ class Tiers:
             self.demoter.wake()
         elif isinstance(effect, ReadAhead):
             self.promoter.read_ahead(effect.namespace, effect.keys, Purpose.LOOKUP)
-        elif self._remote is not None and (
-            isinstance(effect, ReplicateTombstone)
-            or (isinstance(effect, Replicate) and effect.overwrite)
-        ):
+        elif self._remote is not None and isinstance(effect, ReplicateTombstone):
+            for key in effect.keys:
+                self._remote.delete_soon(effect.namespace, key)
+        elif self._remote is not None and isinstance(effect, Replicate) and effect.overwrite:
             self._remote.delete_soon(effect.namespace, effect.key)
 
     @property

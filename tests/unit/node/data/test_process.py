@@ -135,7 +135,7 @@ async def test_deleted_block_is_not_resurrected_after_a_restart(tmp_path: Path) 
     request = Delete(SPACE, OPAQUE.digest(), (keys[0],), (slot_of(keys[0]),))
     await cast("Awaitable[object]", process._handlers()[Delete](request))
     clock = process._driver.clock.now_ms() << 16
-    process._driver.apply(ApplyTombstone(SPACE, keys[1], slot_of(keys[1]), clock))
+    process._driver.apply(ApplyTombstone(SPACE, (keys[1],), slot_of(keys[1]), clock))
     await process._tiers.close()
     process = process_of(tmp_path / "another", state=tmp_path / "state")  # killed, not closed
     await process._start()

@@ -96,7 +96,7 @@ class Link:
             await self.stream.receive(frame)
 
     def copy_of(self, one):
-        found = self.target.driver.snapshot(SPACE, one.key)
+        found = self.target.driver.snapshots(SPACE, [one.key])[0]
         if isinstance(found, Miss):
             return None
         self.target.driver.apply(EndRead(found.grant_id))
@@ -216,7 +216,7 @@ async def test_a_cancelled_pull_releases_its_memory_and_keeps_only_intact_blocks
 async def test_an_edge_discards_a_block_that_is_invalidated_during_its_pull(tmp_path, drops_slot):
     async with linked() as link:
         stored = [await link.store(MIB, bytes([number]) * 64) for number in (33, 66)]
-        snapshots = [link.source.driver.snapshot(SPACE, one.key) for one, _ in stored]
+        snapshots = [link.source.driver.snapshots(SPACE, [one.key])[0] for one, _ in stored]
         for snapshot in snapshots:
             link.source.driver.apply(EndRead(snapshot.grant_id))
         stale, kept = (snapshot.block for snapshot in snapshots)

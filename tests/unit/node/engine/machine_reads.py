@@ -109,7 +109,7 @@ class ReadRules(Machine):
             return
         model = self.models[name]
         seen = model.find(word, self.now_ms)
-        snapshot = self.engine.snapshot(NamespaceId("t", name), key_of(word), self.now_ms)
+        snapshot = self.engine.snapshots(NamespaceId("t", name), [key_of(word)], self.now_ms)[0]
         if seen is None:
             assert snapshot is model.reason(word)
             return
@@ -193,8 +193,9 @@ class AdminRules(Machine):
         assert count == len(gone)
         deleted = {word, *gone}
         replicated = [one for one in self.effects if isinstance(one, ReplicateTombstone)]
-        assert len(replicated) == len(self.effects) == len(deleted)
-        assert {effect.key for effect in replicated} == {key_of(one) for one in deleted}
+        assert len(replicated) == len(self.effects)
+        keys = [key for effect in replicated for key in effect.keys]
+        assert sorted(keys) == sorted(map(key_of, deleted))
         model.tombstones |= dict.fromkeys(deleted, replicated[0].clock)
 
     @rule(name=NAME, word=WORD, age_ms=st.integers(-1_000, 30_000))
@@ -206,7 +207,7 @@ class AdminRules(Machine):
         for root in [word] if word in model.blocks else model.children(word):
             if model.blocks[root].clock <= clock:
                 model.drop(root, Miss.INVALIDATED)
-        self.handle(ApplyTombstone(NamespaceId("t", name), key_of(word), slot(word), clock))
+        self.handle(ApplyTombstone(NamespaceId("t", name), (key_of(word),), slot(word), clock))
         assert all(isinstance(effect, PersistTombstone) for effect in self.effects)
 
     @rule(name=NAME, word=WORD)

@@ -168,9 +168,9 @@ def test_reads_are_bounded() -> None:
     with pytest.raises(OverloadedError):
         engine.handle(read, 0)
     with pytest.raises(OverloadedError):
-        engine.snapshot(SPACE, key_of("a"), 0)
+        engine.snapshots(SPACE, [key_of("a")], 0)[0]
     engine.handle(EndRead(grants[0]), 0)
-    assert isinstance(engine.snapshot(SPACE, key_of("a"), 0), Snapshot)
+    assert isinstance(engine.snapshots(SPACE, [key_of("a")], 0)[0], Snapshot)
 
 
 def test_status_reports_memory_blocks_hits_and_misses() -> None:

@@ -59,7 +59,7 @@ def test_lookup_counts_as_a_read_only_if_it_returns_locations(others: str) -> No
 def test_replication_snapshot_does_not_count_as_a_read() -> None:
     one = engine()
     put(one, "chat", "a")
-    copied = one.snapshot(CHAT, key_of("a"), 1)
+    copied = one.snapshots(CHAT, [key_of("a")], 1)[0]
     assert isinstance(copied, Snapshot)
     one.handle(EndRead(copied.grant_id), 1)
     assert one.status().hot_slots == ()

@@ -19,7 +19,7 @@ def store(key: int, size_bytes: int = 10) -> Replicate:
 
 
 def tombstone(key: int) -> ReplicateTombstone:
-    return ReplicateTombstone(SPACE, bytes([key]), 0, 2, 1)
+    return ReplicateTombstone(SPACE, (bytes([key]),), 0, 2, 1)
 
 
 def sequences(entries: tuple[QueueEntry, ...]) -> list[int]:

@@ -155,7 +155,7 @@ class Workload:
 
     def read(self, names: list[str]) -> None:
         """Open a read as a peer does, which does not count as a use."""
-        snapshot = self.engine.snapshot(SPACE, key_of(self.random.choice(names)), self.now_ms)
+        snapshot = self.engine.snapshots(SPACE, [key_of(self.random.choice(names))], self.now_ms)[0]
         if isinstance(snapshot, Snapshot):
             self.reads.append(snapshot.grant_id)
 

@@ -29,7 +29,7 @@ from kvorum.node.engine.events.blocks import (
     AbortWriteBatch,
     ApplyNamespace,
     BeginReadBatch,
-    BeginReplica,
+    BeginReplicas,
     BeginWriteBatch,
     CommitWriteBatch,
     EndRead,
@@ -37,7 +37,7 @@ from kvorum.node.engine.events.blocks import (
 )
 from kvorum.node.ipc import client, server
 from kvorum.node.ipc.host_messages import WaitHeldChange
-from kvorum.node.ipc.messages import FlushCold, Ping, PromoteCold, SyncDeletes, TakeSnapshot
+from kvorum.node.ipc.messages import FlushCold, Ping, PromoteCold, SyncDeletes, TakeSnapshots
 from tests.integration.support.settling import eventually_async
 from tests.unit.node.fake_node import OPAQUE, ROOT, SPACE
 from tests.unit.node.ipc.connected import Connected, connected
@@ -159,8 +159,8 @@ def block(number: int) -> ReplicaBlock:
     [
         begin(2, 3),
         BeginReadBatch(SPACE, OPAQUE.digest(), [(key(1), 0, 0)]),
-        BeginReplica(block(4)),
-        TakeSnapshot(SPACE, key(1)),
+        BeginReplicas([block(4), block(5)]),
+        TakeSnapshots(SPACE, [key(1)]),
     ],
     ids=lambda event: type(event).__name__,
 )

@@ -119,7 +119,9 @@ class IoExecutor:
         queued = self._start(self._transfers, task)
         running = asyncio.wrap_future(queued)
         try:
-            return await asyncio.shield(running)
+            # Not `shield`, which would log the error of a transfer that was aborted on purpose.
+            await asyncio.wait((running,))
+            return running.result()
         except asyncio.CancelledError:
             if running.cancelled():  # by `close`
                 raise_if_cancelled()

@@ -71,13 +71,16 @@ class CacheReads:
         record = self._driver.namespace(namespace)
         if request.keys:
             return await self._lookup(request, record, tuple(request.keys), context)
-        chain = self._chain(record, request.token_ids, proto_conversion.extras_of(request.extras))
+        has_extras = request.HasField("extras")
+        extras = proto_conversion.extras_of(request.extras) if has_extras else None
+        chain = self._chain(record, request.token_ids, extras)
         response = await self._lookup(request, record, chain.keys, context)
-        response.extras_applied = request.HasField("extras")
+        response.extras_applied = has_extras
         if request.describe:
             response.root_key = chain.root
             for state, key, slot in zip(response.blocks, chain.keys, chain.slots(), strict=True):
-                state.block.key, state.block.slot = key, slot
+                block = state.block
+                block.key, block.slot = key, slot
         return response
 
     async def _lookup(
@@ -162,7 +165,9 @@ class CacheReads:
         shard_of = self._served_slots.slots.owner
         return [shard_of(block.slot) == self._shard for block in blocks]
 
-    def _chain(self, record: NamespaceRecord, token_ids: Sequence[int], extras: KeyExtras) -> Chain:
+    def _chain(
+        self, record: NamespaceRecord, token_ids: Sequence[int], extras: KeyExtras | None
+    ) -> Chain:
         blocks = len(token_ids) // record.fingerprint.block_tokens
         if blocks > limits.LOOKUP_BLOCKS_MAX:
             raise TooLargeError(

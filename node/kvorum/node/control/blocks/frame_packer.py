@@ -30,23 +30,24 @@ class FramePacker(Generic[HeadT]):
     Attributes:
         head: the header message, initially empty. The caller adds a chunk for each `add`.
         room: payload bytes that still fit.
+        head_room: likewise for the header.
     """
 
     def __init__(self, head: HeadT) -> None:
         self.head = head
         self.room = limits.FRAME_BYTES
-        self._head_room = limits.FRAME_BYTES
+        self.head_room = limits.FRAME_BYTES
         self._pieces: list[memoryview] = []
 
     @property
     def full(self) -> bool:
         """Whether the payload or header limit is reached."""
-        return self.room <= 0 or self._head_room <= 0
+        return self.room <= 0 or self.head_room <= 0
 
     @property
     def empty(self) -> bool:
         """Whether nothing was added."""
-        return self._head_room == limits.FRAME_BYTES
+        return self.head_room == limits.FRAME_BYTES
 
     def add(self, data: memoryview, head_bytes: int = CHUNK_HEAD_BYTES) -> None:
         """Append payload, which must not change until the frame is encoded.
@@ -58,7 +59,7 @@ class FramePacker(Generic[HeadT]):
         if data.nbytes:
             self._pieces.append(data)
         self.room -= data.nbytes
-        self._head_room -= head_bytes
+        self.head_room -= head_bytes
 
     def frame(self) -> Frame[HeadT]:
         """Return the finished frame."""

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from kvorum.core import limits
 from kvorum.core.checksum import verify
 from kvorum.core.errors import ChecksumError, KvorumError, OverloadedError
 from kvorum.node.control.blocks.frame_packer import FRAME_HEAD_BYTES, FramePacker
@@ -30,11 +31,11 @@ from kvorum.node.engine.events.blocks import (
     Corrupt,
     DescribeReplicas,
     DropOverwritten,
-    EndRead,
+    EndReads,
     Snapshot,
 )
 from kvorum.node.engine.replication_queue import QueueEntry
-from kvorum.node.ipc.messages import TakeSnapshot
+from kvorum.node.ipc.messages import TakeSnapshots
 from kvorum.node.runtime.driver import EngineClient
 from kvorum.v1 import common_pb2, replication_pb2
 from kvorum.v1.frames import Frame
@@ -42,7 +43,8 @@ from kvorum.v1.frames import Frame
 Write: TypeAlias = "Callable[[Frame[replication_pb2.ReplicateRequest]], Awaitable[None]]"
 LOST: Final = frozenset({Miss.EVICTED, Miss.CHECKSUM, Miss.OFFLOADED})
 """Miss reasons for which the peer should have received the block."""
-_ENTRY_HEAD_BYTES: Final = 512
+_ENTRY_HEAD_BYTES: Final = limits.FRAME_BYTES // limits.BATCH_ITEMS_MAX
+"""More than an entry needs, so that a message also keeps to the limit on their number."""
 _NOTHING: Final = memoryview(b"")
 _DELETED: Final = NamespaceId("", "")
 PULLED_BYTES_MIN: Final = 32 << 10
@@ -123,13 +125,18 @@ class ReplicationEncoder:
         if self.may_pull and self.compressor is None:
             large = [at for at, one in effects.items() if one.size_bytes >= PULLED_BYTES_MIN]
             await self._describe({at: effects.pop(at) for at in large})
-        events = [TakeSnapshot(one.namespace, one.key, for_peer=True) for one in effects.values()]
+        by_namespace = defaultdict[NamespaceId, dict[int, bytes]](dict)
+        for sequence, effect in effects.items():
+            by_namespace[effect.namespace][sequence] = effect.key
+        events = [
+            TakeSnapshots(namespace, list(keys.values()), for_peer=True)
+            for namespace, keys in by_namespace.items()
+        ]
         replies = await self._driver.apply_all(events)
-        for sequence, reply in zip(effects, replies, strict=True):
+        for keys, reply in zip(by_namespace.values(), replies, strict=True):
             if not isinstance(reply, KvorumError):
-                self._opened[sequence] = reply
-                if isinstance(reply, Snapshot):
-                    self._reading.add(reply.grant_id)
+                self._opened.update(zip(keys, reply, strict=True))
+                self._reading.update([one.grant_id for one in reply if isinstance(one, Snapshot)])
         if self.compressor is not None:
             opened = {at: self._opened.get(at) for at in effects}
             found = {at: one for at, one in opened.items() if isinstance(one, Snapshot)}
@@ -155,7 +162,7 @@ class ReplicationEncoder:
         """Send one entry; return False if it was skipped."""
         effect = entry.effect
         if isinstance(effect, ReplicateTombstone):
-            await self._send_removal(entry, effect)
+            await self._send_removals(entry, effect, effect.keys)
             return True
         if isinstance(effect, DropOverwritten):
             return await self._send_invalidation(entry, effect)
@@ -179,14 +186,12 @@ class ReplicationEncoder:
             started_s = time.monotonic()
             await self._write(frame.frame())
             self._traffic.writing_s += time.monotonic() - started_s
-        for grant_id in self._packed:
-            self._close_read(grant_id)
+        self._close_reads(self._packed)
         self._packed.clear()
 
     def close(self) -> None:
         """Close all open reads."""
-        for grant_id in tuple(self._reading):
-            self._close_read(grant_id)
+        self._close_reads(self._reading)
 
     async def _read(self, entry: QueueEntry) -> Snapshot | ReplicaBlock | Miss:
         """Return the entry's verified block, only its description if it is pulled, or a miss."""
@@ -201,7 +206,7 @@ class ReplicationEncoder:
             if not isinstance(snapshot, Snapshot):
                 return snapshot
             if self._is_pulled(entry.sequence, snapshot):  # it did not compress
-                self._close_read(snapshot.grant_id)
+                self._close_reads([snapshot.grant_id])
                 return snapshot.block
             if await self._verify(snapshot):
                 return snapshot
@@ -223,13 +228,15 @@ class ReplicationEncoder:
                     verify(*part)
         except ChecksumError:
             self._driver.post(Corrupt(snapshot.grant_id))
-            self._close_read(snapshot.grant_id)
+            self._close_reads([snapshot.grant_id])
             return False
         return True
 
-    def _close_read(self, grant_id: int) -> None:
-        self._reading.discard(grant_id)
-        self._driver.post(EndRead(grant_id))
+    def _close_reads(self, grant_ids: Collection[int]) -> None:
+        if grant_ids:
+            event = EndReads(list(grant_ids))
+            self._reading.difference_update(event.grant_ids)
+            self._driver.post(event)
 
     async def _send_description(self, sequence: int, block: ReplicaBlock) -> None:
         message = self._message(sequence, block)
@@ -290,23 +297,30 @@ class ReplicationEncoder:
 
     async def _send_invalidation(self, entry: QueueEntry, effect: DropOverwritten) -> bool:
         if self.may_invalidate:
-            await self._send_removal(entry, effect)
+            await self._send_removals(entry, effect, (effect.key,))
         return self.may_invalidate
 
-    async def _send_removal(
-        self, entry: QueueEntry, effect: ReplicateTombstone | DropOverwritten
+    async def _send_removals(
+        self, entry: QueueEntry, effect: ReplicateTombstone | DropOverwritten, keys: Sequence[bytes]
     ) -> None:
+        """Add an entry for each key, all to one message: the peer accepts or refuses them all."""
+        head_bytes = _ENTRY_HEAD_BYTES * len(keys)
+        if self._frame.full or self._frame.head_room < head_bytes:
+            await self.flush()
         message = replication_pb2.ReplicateEntry(
-            sequence=entry.sequence,
             tenant=effect.namespace.tenant,
             namespace=effect.namespace.name,
-            block=common_pb2.BlockRef(key=effect.key, slot=effect.slot),
+            block=common_pb2.BlockRef(slot=effect.slot),
             clock=effect.clock,
             age_ms=max(self._driver.clock.now_ms() - entry.pushed_ms, 0),
             tombstone=isinstance(effect, ReplicateTombstone),
             invalidation=isinstance(effect, DropOverwritten),
         )
-        await self._begin(message, 0)
+        block, append = message.block, self._frame.head.entries.append
+        for sequence, key in enumerate(keys, entry.sequence - len(keys) + 1):
+            message.sequence, block.key = sequence, key
+            append(message)  # a copy
+        self._frame.add(_NOTHING, head_bytes)
 
     async def _begin(self, message: replication_pb2.ReplicateEntry, frames: int) -> None:
         packer = await self._frame_with_room()

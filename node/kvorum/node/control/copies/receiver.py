@@ -36,8 +36,8 @@ from kvorum.node.engine.events.base import Extent, Miss, NamespaceId, Outcome, R
 from kvorum.node.engine.events.blocks import (
     AbortReplica,
     ApplyTombstone,
-    BeginReplica,
-    CommitReplica,
+    BeginReplicas,
+    CommitReplicas,
     DropOverwritten,
     ReplicaGrant,
 )
@@ -48,7 +48,6 @@ from kvorum.v1.frames import Frame
 
 _LOG: Final = logging.getLogger(__name__)
 _Reply: TypeAlias = "ReplicaGrant | Outcome | KvorumError"
-_Event: TypeAlias = "ApplyTombstone | DropOverwritten | BeginReplica"
 _AGE_MS_MAX: Final = 2**62
 _CODING: Final = "kvorum.node.control.copies.wire_codec"
 
@@ -167,6 +166,7 @@ class ReplicaStream:
         self._begun = 0
         self._entry: _Entry | None = None
         self._prepared: dict[int, _Reply] = {}
+        self._runs: dict[int, list[bytes]] = {}  # the current message's; see `fold_tombstones`
         self._complete: list[_Entry] = []
         self._has_deleted = False
         self._has_expanded = False
@@ -188,7 +188,7 @@ class ReplicaStream:
         check_count(head.entries, limits.BATCH_ITEMS_MAX, "entries", low=0)
         check_count(head.chunks, limits.BATCH_ITEMS_MAX, "chunks", low=0)
         check_payload(frame.payload.nbytes, [chunk.length for chunk in head.chunks])
-        entries = deque(head.entries)
+        entries, self._runs = fold_tombstones(head.entries)
         start = 0
         for chunk in head.chunks:
             while entries and entries[0].sequence <= chunk.sequence:
@@ -240,23 +240,29 @@ class ReplicaStream:
         if self._coding is None and any(part.wire_sizes for one in run for part in one.parts):
             # Slow to import, and needed only on nodes that receive compressed blocks.
             self._coding = await asyncio.to_thread(importlib.import_module, _CODING)
-        wanted: dict[int, _Event] = {}
+        removals: dict[int, ApplyTombstone | DropOverwritten] = {}
+        blocks: dict[int, ReplicaBlock] = {}
         for message in run:
             try:
                 check_replica(message)
             except KvorumError as error:
                 self._prepared[message.sequence] = error
-            else:
-                wanted[message.sequence] = self._event(message)
+                continue
+            if message.tombstone or message.invalidation:
+                removals[message.sequence] = self._removal(message)
                 self._has_deleted |= message.tombstone
-        replies: Sequence[_Reply | None]
+            else:
+                blocks[message.sequence] = self._block(message)
+        errors = await self._driver.apply_all(list(removals.values()))
+        for sequence, refusal in zip(removals, errors, strict=True):
+            self._prepared[sequence] = refusal or Outcome.STORED
+        if not blocks:
+            return
         if _is_pulled(run[0]):
-            blocks = [one.block for one in wanted.values() if isinstance(one, BeginReplica)]
-            replies = await self._pull(blocks)
+            replies = await self._pull(list(blocks.values()))
         else:
-            replies = await self._driver.apply_all(list(wanted.values()))
-        for sequence, reply in zip(wanted, replies, strict=True):
-            self._prepared[sequence] = Outcome.STORED if reply is None else reply
+            replies = await self._driver.apply(BeginReplicas(list(blocks.values())))
+        self._prepared.update(zip(blocks, replies, strict=True))
 
     async def _pull(self, blocks: Sequence[ReplicaBlock]) -> list[_Reply]:
         """Have the data process store blocks. After a failure the sender includes the payload."""
@@ -275,7 +281,7 @@ class ReplicaStream:
         return [_missed(reply) if isinstance(reply, Miss) else reply for reply in replies]
 
     def _begin(self, message: replication_pb2.ReplicateEntry) -> None:
-        if self._entry is not None or message.sequence <= self._begun:
+        if self._entry is not None or self._sequences(message.sequence).start <= self._begun:
             raise InvalidArgumentError(
                 f"entry {message.sequence} is out of order after entry {self._begun}",
                 field="entries.sequence",
@@ -322,19 +328,16 @@ class ReplicaStream:
         expand = self._coding.expander(part.wire_codec, fingerprint, self._driver.offloader)
         return CompressedPartWriter(*whole, WireEncoding(tuple(part.wire_sizes), expand))
 
-    def _event(self, message: replication_pb2.ReplicateEntry) -> _Event:
+    def _removal(self, message: replication_pb2.ReplicateEntry) -> ApplyTombstone | DropOverwritten:
         namespace, block = NamespaceId(message.tenant, message.namespace), message.block
         if message.tombstone:
-            return ApplyTombstone(namespace, block.key, block.slot, message.clock)
-        if message.invalidation:
-            return DropOverwritten(namespace, block.key, block.slot, message.clock)
-        return BeginReplica(self._block(namespace, message))
+            keys = tuple(self._runs[message.sequence])
+            return ApplyTombstone(namespace, keys, block.slot, message.clock)
+        return DropOverwritten(namespace, block.key, block.slot, message.clock)
 
-    def _block(
-        self, namespace: NamespaceId, message: replication_pb2.ReplicateEntry
-    ) -> ReplicaBlock:
+    def _block(self, message: replication_pb2.ReplicateEntry) -> ReplicaBlock:
         return ReplicaBlock(
-            namespace=namespace,
+            namespace=NamespaceId(message.tenant, message.namespace),
             fingerprint_digest=message.fingerprint_digest,
             key=message.block.key,
             parent=message.parent,
@@ -388,9 +391,9 @@ class ReplicaStream:
         # No part accepts more than its size, so all parts are complete. The engine owns them from
         # here on, so a cancellation must not abort them.
         granted = [entry for entry in done if entry.grant_id is not None]
-        commits = [CommitReplica(entry.grant_id) for entry in granted if entry.grant_id is not None]
+        grant_ids = [entry.grant_id for entry in granted if entry.grant_id is not None]
         try:
-            outcomes = await self._driver.apply_all(commits)
+            outcomes = await self._driver.apply(CommitReplicas(grant_ids)) if grant_ids else []
         except OverloadedError:
             self._complete = done  # the commit was not sent
             raise
@@ -407,8 +410,13 @@ class ReplicaStream:
         level = logging.DEBUG if self._has_rejected else logging.WARNING
         self._has_rejected = True
         _LOG.log(level, "replica rejected: sequence=%d: %s", entry.sequence, error)
-        self._rejected.append(entry.sequence)
+        self._rejected += self._sequences(entry.sequence)
         self._abort_entry(entry, is_corrupt=isinstance(error, ChecksumError))
+
+    def _sequences(self, last: int) -> range:
+        """Return the sequence numbers for which an entry stands."""
+        count = len(self._runs[last]) if last in self._runs else 1
+        return range(last - count + 1, last + 1)
 
     def _abort_entry(self, entry: _Entry, *, is_corrupt: bool = False) -> None:
         if entry.grant_id is not None:
@@ -428,16 +436,43 @@ def _missed(reason: Miss) -> _Reply:
     return Outcome.ALREADY_STORED
 
 
+def fold_tombstones(
+    entries: Iterable[replication_pb2.ReplicateEntry],
+) -> tuple[deque[replication_pb2.ReplicateEntry], dict[int, list[bytes]]]:
+    """Let the last tombstone of each run stand for all. Also return their keys, by its number."""
+    kept = deque[replication_pb2.ReplicateEntry]()
+    runs: dict[int, list[bytes]] = {}
+    previous: tuple[object, ...] = ()
+    for entry in entries:
+        if not entry.tombstone:
+            previous = ()
+            kept.append(entry)
+            continue
+        sequence, block = entry.sequence, entry.block
+        run = entry.tenant, entry.namespace, block.slot, entry.clock
+        keys = []
+        if run == previous and kept[-1].sequence == sequence - 1:
+            keys = runs.pop(kept.pop().sequence)
+        keys.append(block.key)
+        runs[sequence] = keys
+        kept.append(entry)
+        previous = () if entry.parts else run  # that is invalid, and must be rejected
+    return kept, runs
+
+
 def independent_prefix(
     entries: Iterable[replication_pb2.ReplicateEntry],
 ) -> list[replication_pb2.ReplicateEntry]:
-    """Return the longest prefix of independent entries: distinct blocks, or tombstones."""
+    """Return the longest prefix of independent entries: distinct blocks, or removals."""
     run: list[replication_pb2.ReplicateEntry] = []
     keys = set[bytes]()
     for entry in entries:
         if run and (entry.tombstone != run[0].tombstone or entry.sequence <= run[-1].sequence):
             break
-        if run and _is_pulled(entry) != _is_pulled(run[0]):
+        if run and (_is_pulled(entry), entry.invalidation) != (
+            _is_pulled(run[0]),
+            run[0].invalidation,
+        ):
             break
         if not entry.tombstone and entry.block.key in keys:
             break

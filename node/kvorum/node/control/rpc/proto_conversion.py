@@ -107,7 +107,8 @@ def check_blocks(blocks: Sequence[common_pb2.BlockRef]) -> None:
     """Check the size of a batch and each of its blocks."""
     check_count(blocks, limits.BATCH_ITEMS_MAX, "blocks")
     for index, block in enumerate(blocks):
-        check_block(block, f"blocks[{index}]")
+        if len(block.key) != limits.KEY_BYTES or block.slot >= limits.SLOTS:
+            check_block(block, f"blocks[{index}]")
 
 
 def check_lookup(request: cache_pb2.LookupRequest) -> None:

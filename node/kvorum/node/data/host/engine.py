@@ -130,16 +130,16 @@ class HostEngine(LeasedEngine):
         self._clock.advance_past(clock)
         if change.action is Action.UNPIN and not change.keys:
             state.pins.release_until(namespace, clock)
-        removed = []
-        for key in change.split_keys():
+        keys, removed = change.split_keys(), []
+        # Timestamps still reject old pins and old blocks.
+        if change.action is Action.DELETE:
+            state.tombstones.record(namespace, keys, change.slot, clock)
+            state.pins.delete(namespace, ((key, change.slot) for key in keys), clock)
+        for key in keys:
             if change.action is Action.UNPIN:
                 self._unpin(namespace, PinMark(key, change.slot, clock, pinned=False))
                 continue
-            # Timestamps still reject old pins and old blocks.
-            if change.action is Action.DELETE:
-                state.tombstones.record(namespace, key, change.slot, clock)
-                state.pins.delete(namespace, ((key, change.slot),), clock)
-            else:
+            if change.action is not Action.DELETE:
                 state.tombstones.record_overwrite(namespace, key, change.slot, clock)
             removed += self._remove(namespace, key, change)
         return removed

@@ -6,7 +6,7 @@ import enum
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.core.fingerprint import Fingerprint
 from kvorum.core.lookups.miss_reason import MissReason
@@ -244,11 +244,15 @@ class Replicate(NamedTuple):
     overwrite: bool
 
 
+RUN_KEYS_MAX: Final = 256
+"""Keys in a *run* of tombstones, which have one slot and one timestamp, and travel together."""
+
+
 class ReplicateTombstone(NamedTuple):
-    """Effect: persist this delete and send it to the other replicas of its slot."""
+    """Effect: persist the delete of up to `RUN_KEYS_MAX` blocks, and send it to their shard."""
 
     namespace: NamespaceId
-    key: bytes
+    keys: tuple[bytes, ...]
     slot: int
     replicas: int
     clock: int
@@ -258,7 +262,7 @@ class PersistTombstone(NamedTuple):
     """Effect: persist a delete received from a peer."""
 
     namespace: NamespaceId
-    key: bytes
+    keys: tuple[bytes, ...]
     slot: int
     clock: int
 

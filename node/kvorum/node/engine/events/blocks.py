@@ -261,6 +261,13 @@ class EndRead(Event[None]):
     grant_id: int
 
 
+@dataclass(slots=True)
+class EndReads(Event[None]):
+    """Release several read grants."""
+
+    grant_ids: Sequence[int]
+
+
 @dataclass(frozen=True, slots=True)
 class Corrupt(Event[None]):
     """Discard the block of an open `Snapshot`, because its bytes failed verification."""
@@ -268,7 +275,7 @@ class Corrupt(Event[None]):
     grant_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReplicaGrant:
     """A grant to write all parts of a peer's block until `CommitReplica` or `AbortReplica`."""
 
@@ -322,9 +329,9 @@ class AbortReplica(Event[None]):
     is_corrupt: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Snapshot:
-    """A whole block returned by `Engine.snapshot`, readable until `EndRead`."""
+    """A whole block returned by `Engine.snapshots`, readable until `EndRead`."""
 
     grant_id: int
     block: ReplicaBlock
@@ -356,10 +363,10 @@ class Prune(Event[None]):
 
 @dataclass(frozen=True, slots=True)
 class ApplyTombstone(Event[None]):
-    """Apply a peer's delete with HLC timestamp `clock`."""
+    """Apply a peer's delete of blocks of one slot, with HLC timestamp `clock`."""
 
     namespace: NamespaceId
-    key: bytes
+    keys: tuple[bytes, ...]
     slot: int
     clock: int
 

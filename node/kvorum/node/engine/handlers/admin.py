@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from itertools import repeat
 from operator import sub
@@ -12,7 +13,7 @@ from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InvalidArgumentError, KvorumError
 from kvorum.core.structures.columns import gather, group_sums, grouped, records, sorted_by, take
 from kvorum.core.validation import check_range
-from kvorum.node.engine.events.base import BlockInfo, Miss, ReplicateTombstone
+from kvorum.node.engine.events.base import RUN_KEYS_MAX, BlockInfo, Miss, ReplicateTombstone
 from kvorum.node.engine.events.blocks import ApplyTombstone, Delete, Pin, Prune, Stat
 from kvorum.node.engine.events.cluster import GetPinCost
 from kvorum.node.engine.handlers.validation import check_keys
@@ -80,12 +81,22 @@ class AdminHandler:
                 "keys",
                 field="blocks.slot",
             )
-        for slot in event.slots:
+        for slot in set(event.slots):
             check_range(slot, 0, limits.SLOTS - 1, "blocks.slot")
-        return tuple(
-            self._delete(namespace, key, slot)
-            for key, slot in zip(event.keys, event.slots, strict=True)
-        )
+        hlc = self._clock.tick()
+        deleted: dict[bytes, int] = {}  # the slot of each key
+        counts = []
+        for key, slot in zip(event.keys, event.slots, strict=True):
+            if key in deleted:  # most of a prompt has gone with the first block of its segment
+                counts.append(0)
+                continue
+            gone = self._delete(namespace, key, slot, hlc)
+            # A block that is absent here needs a tombstone too: a peer may have it.
+            deleted[key] = slot
+            deleted.update(gone)
+            counts.append(len(gone))
+        self._add_tombstones(namespace, deleted, hlc)
+        return tuple(counts)
 
     def prune(self, event: Prune) -> None:
         """Evict segments that no lookup can reach, at most `evictions_max` blocks."""
@@ -109,20 +120,20 @@ class AdminHandler:
     def apply_tombstone(self, event: ApplyTombstone) -> None:
         """Apply a peer's delete, unless the block was stored again later."""
         namespace = self._namespaces.get(event.namespace)
-        check_keys((event.key,), 1)
+        check_keys(event.keys, limits.BATCH_ITEMS_MAX)
         check_range(event.slot, 0, limits.SLOTS - 1, "block.slot")
         self._clock.observe(event.clock)
-        self._tombstones.record_remote(namespace, event.key, event.slot, event.clock)
-        self._pins.delete(namespace, ((event.key, event.slot),), event.clock)
-        row = namespace.rows.get(event.key)
-        targets = self._store.orphans_of(namespace, event.key) if row is None else (row,)
-        for one in targets:
-            # Newer descendants are dropped too: they would be unreachable, and their origin has
-            # them.
-            if self._rows.clock[one] <= event.clock:
-                if self._rows.pins[one]:
-                    self._pins.delete(namespace, self._store.subtree_keys(one), event.clock)
-                self._store.drop(one, Miss.INVALIDATED)
+        self._tombstones.record_remote(namespace, event.keys, event.slot, event.clock)
+        self._pins.delete(namespace, zip(event.keys, repeat(event.slot)), event.clock)
+        for key in event.keys:
+            row = namespace.rows.get(key)
+            for one in self._store.orphans_of(namespace, key) if row is None else (row,):
+                # Newer descendants are dropped too: they would be unreachable, and their origin
+                # has them.
+                if self._rows.clock[one] <= event.clock:
+                    if self._rows.pins[one]:
+                        self._pins.delete(namespace, self._store.subtree_keys(one), event.clock)
+                    self._store.drop(one, Miss.INVALIDATED)
 
     def restore_tombstones(self, event: RestoreTombstones) -> None:
         """Load tombstones persisted before the restart."""
@@ -150,8 +161,10 @@ class AdminHandler:
             return row
         return self._history.reason(namespace, self._rows.parent[self._rows.root_of(row)])
 
-    def _delete(self, namespace: Namespace, key: bytes, slot: int) -> int:
-        hlc = self._clock.tick()
+    def _delete(
+        self, namespace: Namespace, key: bytes, slot: int, hlc: int
+    ) -> list[tuple[bytes, int]]:
+        """Drop a block and its descendants; return the key and slot of those that were here."""
         row = self._store.find(namespace, key)
         targets = self._store.orphans_of(namespace, key) if row is None else (row,)
         gone: list[tuple[bytes, int]] = []
@@ -160,17 +173,18 @@ class AdminHandler:
         self._pins.delete(namespace, ((key, slot), *gone), hlc)
         for one in targets:
             self._store.drop(one, Miss.INVALIDATED)
-        # Write a tombstone even if the block is absent here: a peer may have it.
-        self._add_tombstone(namespace, key, slot, hlc)
-        for name, child_slot in gone:
-            if name != key:
-                self._add_tombstone(namespace, name, child_slot, hlc)
-        return len(gone)
+        return gone
 
-    def _add_tombstone(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
-        self._tombstones.record(namespace, key, slot, hlc)
-        record = namespace.record
-        self._effects.append(ReplicateTombstone(record.id, key, slot, record.policy.replicas, hlc))
+    def _add_tombstones(self, namespace: Namespace, slots: dict[bytes, int], hlc: int) -> None:
+        by_slot = defaultdict[int, list[bytes]](list)
+        for key, slot in slots.items():
+            by_slot[slot].append(key)
+        name, replicas = namespace.record.id, namespace.record.policy.replicas
+        for slot, keys in by_slot.items():
+            self._tombstones.record(namespace, keys, slot, hlc)
+            for start in range(0, len(keys), RUN_KEYS_MAX):
+                run = tuple(keys[start : start + RUN_KEYS_MAX])
+                self._effects.append(ReplicateTombstone(name, run, slot, replicas, hlc))
 
     def _describe(self, namespace: Namespace, rows: list[int]) -> list[BlockInfo]:
         table, parts, now_ms = self._rows, self._parts, self._clock.now_ms

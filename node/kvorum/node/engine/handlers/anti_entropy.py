@@ -77,7 +77,7 @@ class MigrationHandler:
             if namespace is not None:
                 record = namespace.record
                 replicas = record.policy.replicas
-                found.append(ReplicateTombstone(record.id, key, slot, replicas, hlc))
+                found.append(ReplicateTombstone(record.id, (key,), slot, replicas, hlc))
         return tuple(found)
 
     def drop_blocks(self, event: DropBlocks) -> int:

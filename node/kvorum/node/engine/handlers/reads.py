@@ -12,13 +12,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvorum.core.errors import InternalError, OverloadedError
-from kvorum.core.structures.columns import gather
+from kvorum.core.structures.columns import gather, grouped
 from kvorum.node.engine.events.base import Event, Extent, Miss, NamespaceId, ReplicaBlock
 from kvorum.node.engine.events.blocks import (
     BeginReadBatch,
     Corrupt,
     CorruptPart,
     EndRead,
+    EndReads,
     PartSpan,
     ReadBatch,
     Snapshot,
@@ -139,6 +140,11 @@ class ReadHandler:
                     self._slot_reads.add(self._rows.slot[row])
                 self._store.end_read(row, run)
 
+    def end_all(self, event: EndReads) -> None:
+        """Release several read grants."""
+        for grant_id in event.grant_ids:
+            self.end(EndRead(grant_id))
+
     def corrupt(self, event: Corrupt) -> None:
         """Discard a snapshot's block unless it was replaced; the grant stays open."""
         grant = self._grants.get(event.grant_id)
@@ -173,14 +179,36 @@ class ReadHandler:
         self._corruption.discard_arena_bytes(row)
         return True
 
-    def snapshot(self, name: NamespaceId, key: bytes) -> Snapshot | Miss:
-        """Implement `Engine.snapshot`."""
-        found = self._find_readable(name, key)
-        if isinstance(found, Miss):
-            return found
-        namespace, row, buffer = found
-        grant_id = self._open_whole(row, buffer)
-        return Snapshot(grant_id, self._store.replica(namespace, row), self.extents(row, buffer))
+    def snapshots(self, name: NamespaceId, keys: Sequence[bytes]) -> list[Snapshot | Miss]:
+        """Implement `Engine.snapshots`."""
+        namespace = self._namespaces.find(name)
+        if namespace is None:
+            return [Miss.NEVER_STORED] * len(keys)
+        answers: list[Snapshot | Miss] = []
+        readable: list[tuple[int, int, Buffer | None]] = []
+        for key, row in zip(keys, self._store.find_many(namespace, keys), strict=True):
+            if row is None:
+                answers.append(self._history.reason(namespace, key))
+                continue
+            buffer = self._buffer(row)
+            if buffer is not None or not self._rows.flags[row] & UNREADABLE:
+                readable.append((len(answers), row, buffer))
+            answers.append(Miss.OFFLOADED)
+        if not readable:
+            return answers
+        self._check_open(len(readable))
+        rows = [row for _, row, _ in readable]
+        blocks = self._store.replicas(namespace, rows)
+        extents = self._parts.extents(self._parts.runs_of_many(gather(self._rows.run, rows)))
+        in_arena = grouped(extents, namespace.parts)
+        for (at, row, buffer), block, parts in zip(readable, blocks, in_arena, strict=True):
+            if buffer is None:
+                answers[at] = Snapshot(self._open([row], hits=0), block, parts)
+            else:
+                grant_id = self._open([], hits=0, buffers=[buffer])
+                answers[at] = Snapshot(grant_id, block, self.extents(row, buffer))
+        self._unread.remove(rows)
+        return answers
 
     def read_versions(
         self, name: NamespaceId, items: Sequence[tuple[bytes, int, int]], bytes_max: int
@@ -221,30 +249,6 @@ class ReadHandler:
         grant_id = self._open(resident, hits=0, buffers=list(buffered.values()))
         self._unread.remove([*resident, *buffered])
         return grant_id, answers
-
-    def _find_readable(
-        self, name: NamespaceId, key: bytes
-    ) -> tuple[Namespace, int, Buffer | None] | Miss:
-        """Find a block that is readable in the arena, or else in the returned buffer."""
-        namespace = self._namespaces.find(name)
-        if namespace is None:
-            return Miss.NEVER_STORED
-        row = self._store.find(namespace, key)
-        if row is None:
-            return self._history.reason(namespace, key)
-        buffer = self._buffer(row)
-        if self._rows.flags[row] & UNREADABLE and buffer is None:
-            return Miss.OFFLOADED
-        return namespace, row, buffer
-
-    def _open_whole(self, row: int, buffer: Buffer | None) -> int:
-        self._check_open()
-        if buffer is None:
-            grant_id = self._open([row], hits=0)
-        else:
-            grant_id = self._open([], hits=0, buffers=[buffer])
-        self._unread.remove((row,))
-        return grant_id
 
     def extents(self, row: int, buffer: Buffer | None) -> tuple[Extent, ...]:
         """Return the parts of a block in `buffer`, or else in the arena."""
@@ -357,8 +361,8 @@ class ReadHandler:
             return Miss.INVALIDATED  # the requested group was replaced
         return row
 
-    def _check_open(self) -> None:
-        if len(self._grants) >= self._open_max:
+    def _check_open(self, count: int = 1) -> None:
+        if len(self._grants) + count > self._open_max:
             self._counters.refused_overloaded += 1
             raise OverloadedError(
                 f"too many open reads: {len(self._grants)}",

@@ -264,7 +264,7 @@ class ReplicaHandler:
         before = self._tombstones.latest(namespace, block.parent)
         if before < block.clock:
             return False
-        self._tombstones.record_remote(namespace, block.key, block.slot, before)
+        self._tombstones.record_remote(namespace, (block.key,), block.slot, before)
         return True
 
     def _resend_tombstone(self, namespace: Namespace, block: ReplicaBlock) -> None:
@@ -274,7 +274,7 @@ class ReplicaHandler:
             record = namespace.record
             self._effects.append(
                 ReplicateTombstone(
-                    record.id, block.key, block.slot, record.policy.replicas, deleted
+                    record.id, (block.key,), block.slot, record.policy.replicas, deleted
                 )
             )
 
@@ -417,7 +417,7 @@ class ClockSkewHandler:
             if namespace is not None:
                 record = namespace.record
                 self._effects.append(
-                    ReplicateTombstone(record.id, key, slot, record.policy.replicas, hlc)
+                    ReplicateTombstone(record.id, (key,), slot, record.policy.replicas, hlc)
                 )
         return len(found)
 

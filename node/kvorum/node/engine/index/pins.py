@@ -159,6 +159,8 @@ class PinTable:
 
     def delete(self, namespace: Namespace, blocks: Iterable[tuple[bytes, int]], hlc: int) -> None:
         """Unpin the (key, slot) pairs that were deleted at `hlc`. Call it before dropping them."""
+        if namespace.number not in self._marks and not self._waiting:
+            return
         for key, slot in blocks:
             if 0 < self._pinned_at(namespace, key) <= hlc:
                 self.unpin(namespace, key, slot, hlc)

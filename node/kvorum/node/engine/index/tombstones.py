@@ -69,16 +69,18 @@ class Tombstones:
     def __len__(self) -> int:
         return len(self._known)
 
-    def record(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
+    def record(self, namespace: Namespace, keys: Sequence[bytes], slot: int, hlc: int) -> None:
         """Record a delete at HLC timestamp `hlc`; the latest delete wins."""
-        namespace.deletes += 1
-        self._insert(namespace, key, slot, hlc, self._clock.now_ms)
+        namespace.deletes += len(keys)
+        self._insert(namespace, keys, slot, hlc, self._clock.now_ms)
 
-    def record_remote(self, namespace: Namespace, key: bytes, slot: int, hlc: int) -> None:
-        """Record a peer's delete and emit `PersistTombstone` if it is new."""
-        if hlc > self.latest(namespace, key):
-            self._effects.append(PersistTombstone(namespace.record.id, key, slot, hlc))
-        self.record(namespace, key, slot, hlc)
+    def record_remote(
+        self, namespace: Namespace, keys: Sequence[bytes], slot: int, hlc: int
+    ) -> None:
+        """Record a peer's delete, and emit `PersistTombstone` for the keys to which it is new."""
+        namespace.deletes += len(keys)
+        if new := self._insert(namespace, keys, slot, hlc, self._clock.now_ms):
+            self._effects.append(PersistTombstone(namespace.record.id, tuple(new), slot, hlc))
 
     def restore(self, namespace: Namespace, event: RestoreTombstones) -> None:
         """Load persisted tombstones and watermarks."""
@@ -89,7 +91,7 @@ class Tombstones:
         namespace.deletes += len(event.tombstones)
         for one in event.tombstones:
             self._clock.advance_past(one.clock)
-            self._insert(namespace, *one)
+            self._insert(namespace, (one.key,), one.slot, one.clock, one.noted_ms)
 
     def beyond(self, limit: int, count_max: int) -> list[tuple[int, bytes, int]]:
         """Clamp watermarks to `limit`; return (namespace number, key, slot) of later deletes."""
@@ -154,10 +156,21 @@ class Tombstones:
         self._oldest_ms = oldest_ms
         return count
 
-    def _insert(self, namespace: Namespace, key: bytes, slot: int, hlc: int, noted_ms: int) -> None:
+    def _insert(
+        self, namespace: Namespace, keys: Sequence[bytes], slot: int, hlc: int, noted_ms: int
+    ) -> list[bytes]:
+        """Add or renew tombstones; return the keys that had none as late as this."""
         self._oldest_ms = min(self._oldest_ms, noted_ms)
-        latest = max(hlc, self.latest(namespace, key))
-        if displaced := self._known.put(namespace.number, key, (latest, noted_ms, slot)):
-            number, _, (old_hlc, _, old_slot) = displaced
-            self.watermarks.add(number, old_slot, old_hlc)
-            self.overflowed += 1
+        new = []
+        for key in keys:
+            entry = hlc, noted_ms, slot
+            known = self._known.get(namespace.number, key)
+            if known is not None and known[0] >= hlc:
+                entry = known[0], noted_ms, slot
+            else:
+                new.append(key)
+            if displaced := self._known.put(namespace.number, key, entry):
+                number, _, (old_hlc, _, old_slot) = displaced
+                self.watermarks.add(number, old_slot, old_hlc)
+                self.overflowed += 1
+        return new

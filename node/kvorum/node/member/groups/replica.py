@@ -49,7 +49,7 @@ from kvorum.core.pacing.backoff import Backoff
 from kvorum.core.write_id import WRITE_ID_FIELD
 from kvorum.node.control.cluster.group import AppliedIndex
 from kvorum.node.member.groups.peer_client import GroupClient
-from kvorum.node.runtime.process import ignore_exception, wait_for_event
+from kvorum.node.runtime.process import await_shared, ignore_exception, wait_for_event
 
 DEADLINE_MS_MAX: Final = 110_000
 """Longest command deadline: slightly below the state machines' limit, to allow for clock skew."""
@@ -250,7 +250,7 @@ class CoalescedCall:
         if self._next is None:
             self._next = asyncio.ensure_future(self._run(self._current))
             self._next.add_done_callback(ignore_exception)
-        return await asyncio.shield(self._next)
+        return await await_shared(self._next)
 
     async def _run(self, before: asyncio.Task[int] | None) -> int:
         if before is not None and not before.done():

@@ -374,6 +374,6 @@ class DeleteAuditor:
         for at, clock in found.deleted.items():
             block = blocks[at]
             await self._driver.apply(
-                ApplyTombstone(namespace, block.key, slot=block.slot, clock=clock)
+                ApplyTombstone(namespace, (block.key,), slot=block.slot, clock=clock)
             )
         return found

@@ -22,7 +22,12 @@ from typing import Final, TypeAlias
 from kvorum.core import limits
 from kvorum.core.errors import TooLargeError
 from kvorum.node.control.cluster.slot_map import ServedSlots
-from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord, Replicate
+from kvorum.node.engine.events.base import (
+    NamespaceId,
+    NamespaceRecord,
+    Replicate,
+    ReplicateTombstone,
+)
 from kvorum.node.engine.events.cluster import BUCKETS, DropBlocks, FindMissing, GetDigest
 from kvorum.node.engine.replication_queue import REFUSALS_MAX
 from kvorum.node.member.cluster.hot_slots import HotSlots
@@ -198,7 +203,8 @@ class Handoff:
         for queue, overflowed, count in before:
             new_rejections = queue.refused - count
             is_known = is_known and queue.overflowed == overflowed
-            refused.update(one.key for one in islice(reversed(queue.refusals), new_rejections))
+            rejected = islice(reversed(queue.refusals), new_rejections)
+            refused.update(one.key for one in rejected if not isinstance(one, ReplicateTombstone))
             if new_rejections > REFUSALS_MAX:  # too many to know which blocks were rejected
                 refused.update(block.key for block in blocks)
         self._rejections.record(

@@ -6,7 +6,7 @@ Arguments are checked in the same order as in Redis 7, and errors have the same 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
@@ -52,7 +52,7 @@ class Step(NamedTuple):
     replies: Callable[[Result], list[Reply]]
 
 
-Translate: TypeAlias = Callable[[Request, int], Iterator[Step]]
+Translate: TypeAlias = Callable[[Request, int], Iterable[Step]]
 """Takes a request and the Unix time in ms. Raises `CommandError` only before the first step."""
 
 
@@ -73,9 +73,9 @@ class KeyCommand(NamedTuple):
         """Return the keys that a request names."""
         return request.words[1 :: self.key_step] if self.key_step else request.words[1:2]
 
-    def steps(self, request: Request, now_ms: int) -> Iterator[Step]:
+    def steps(self, request: Request, now_ms: int) -> Iterable[Step]:
         """Check the keys and translate the request."""
-        if max(map(len, self.keys(request))) > KEY_BYTES_MAX:
+        if request.size_bytes > KEY_BYTES_MAX and max(map(len, self.keys(request))) > KEY_BYTES_MAX:
             raise CommandError(f"ERR key is too long; limit: {KEY_BYTES_MAX} bytes")
         return self.translate(request, now_ms)
 
@@ -100,8 +100,12 @@ def _operation(
     return Operation(action, key, slot_of(block_key(key)), options, ttl_ms, 0, value)
 
 
+def _replies(reply: Callable[[Result], Reply]) -> Callable[[Result], list[Reply]]:
+    return lambda result: [result.error or reply(result)]
+
+
 def _step(operation: Operation, reply: Callable[[Result], Reply]) -> Step:
-    return Step(operation, lambda result: [result.error or reply(result)])
+    return Step(operation, _replies(reply))
 
 
 def _count(operations: Iterator[Operation], reply: Callable[[int], Reply]) -> Iterator[Step]:
@@ -140,7 +144,8 @@ def _time_left(unit_ms: int, result: Result) -> Reply:
 def _single(
     action: Action, reply: Callable[[Result], Reply], options: Option = Option.NONE
 ) -> Translate:
-    return lambda request, _: iter([_step(_operation(action, request.words[1], options), reply)])
+    replies = _replies(reply)
+    return lambda request, _: [Step(_operation(action, request.words[1], options), replies)]
 
 
 def _each(action: Action) -> Translate:

@@ -46,7 +46,7 @@ class Eligibility:
         refilling = f"{own} is refilling after a restart"
         if self._refill.pending and not last_resort:
             return refilling
-        for holders in self._holders(slots, replicas):
+        for holders in self.holders(slots, replicas):
             if own not in holders and self._any_remains(holders):
                 return f"{own} has no copy of the key"
             # A sole holder gets its keys back from the peers that kept them during its restart.
@@ -58,7 +58,7 @@ class Eligibility:
 
     def is_current(self, slots: Collection[int], replicas: int) -> bool:
         """Return whether this member has the writes that others accepted during its stalls."""
-        return self._barrier.is_passed(lambda: set[str]().union(*self._holders(slots, replicas)))
+        return self._barrier.is_passed(lambda: set[str]().union(*self.holders(slots, replicas)))
 
     async def wait_current(self, slots: Collection[int], replicas: int, since_ms: int) -> None:
         """Wait for `is_current`, for a batch that arrived at the running time `since_ms`.
@@ -71,7 +71,7 @@ class Eligibility:
                 raise UnavailableError(f"{self._member.name} is catching up after a stall")
             await asyncio.sleep(_POLL_S)
 
-    def _holders(self, slots: Collection[int], replicas: int) -> list[set[str]]:
+    def holders(self, slots: Collection[int], replicas: int) -> list[set[str]]:
         """Return the holders for each replica order among the slots."""
         cluster_map, shard = self._map_store.map, self._member.shard
         orders = len(cluster_map.shard_members(shard))

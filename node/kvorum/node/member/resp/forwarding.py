@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
@@ -66,6 +67,10 @@ _CALL_FAILURES: Final = (
     TimeoutError,
     EOFError,
 )
+
+# Calling an enum class takes as long as the rest of an operation's conversion.
+_action: Final = functools.lru_cache(Action)
+_options: Final = functools.lru_cache(Option)
 
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[Any, Any]"
 
@@ -152,16 +157,16 @@ class RespService:
         self, request: ForwardRequest, context: Context, lease: LocalLease | None
     ) -> None:
         check_range(len(request.operations), 0 if lease else 1, BATCH_OPERATIONS_MAX, "operations")
-        reads = sum(
-            one.action == Action.GET.value or bool(one.options & Option.GET)
-            for one in request.operations
-        )
-        size = reads * request.inline_bytes + sum(one.size_bytes for one in request.operations)
+        size, inline_bytes, get, swap = 0, request.inline_bytes, Action.GET.value, Option.GET.value
+        for one in request.operations:
+            size += one.size_bytes
+            if one.action == get or one.options & swap:
+                size += inline_bytes
         check_range(size, 0, 2 * REQUEST_BYTES_MAX, "operations.size_bytes")
         budget = self._budget if lease is None else self._locked_budget
         memory = budget.hold(size) if size > 2 * SMALL_BYTES_MAX else contextlib.nullcontext()
         async with asyncio.timeout(FORWARD_S_MAX), memory:
-            operations = [await _operation(one, context.read) for one in request.operations]
+            operations = await _operations(request, context.read)
             name = NamespaceId(request.tenant, request.namespace)
             batch = Batch(
                 name, request.created, operations, request.inline_bytes, request.last_resort
@@ -360,7 +365,12 @@ async def _exchange(
     response: ForwardResponse = (await _next_frame(call.read)).head
     if response.HasField("refusal"):
         return status.from_detail(response.refusal)
-    return [await _result(one, call.read) for one in response.results]
+    results = list(map(_result, response.results))
+    for at, result in enumerate(results):
+        if result.value is not None and len(result.value[0]) != result.size:
+            value = await _receive_value(result.value[0], result.size, call.read)
+            results[at] = result._replace(value=value)
+    return results
 
 
 _Read: TypeAlias = Callable[[], Awaitable[Any]]
@@ -414,46 +424,55 @@ def _locks(tenant: str, one: resp_pb2.DatabaseLocks) -> DatabaseLocks:
 
 
 def _operation_message(one: Operation) -> KeyOperation:
-    return KeyOperation(
-        action=one.action,  # type: ignore[arg-type]  # the numbers are equal
-        key=one.key,
-        slot=one.slot,
-        options=one.options,
-        ttl_ms=one.ttl_ms,
-        expires_ms=one.expires_ms,
-        cursor=one.cursor,
-        size_bytes=sum(map(len, one.value)),
-        first_chunk=one.value[0] if one.value else b"",
-    )
+    """Set only the fields that the operation uses, because each takes time."""
+    message = KeyOperation(action=one.action, key=one.key, slot=one.slot)  # type: ignore[arg-type]  # the numbers are equal
+    if one.value:
+        message.size_bytes, message.first_chunk = sum(map(len, one.value)), one.value[0]
+    if one.options != 0:
+        message.options = one.options
+    if one.cursor:
+        message.cursor = one.cursor
+    if one.ttl_ms is not None:
+        message.ttl_ms = one.ttl_ms
+    if one.expires_ms is not None:
+        message.expires_ms = one.expires_ms
+    return message
 
 
-async def _operation(one: KeyOperation, read: _Read) -> Operation:
-    ttl_ms = one.ttl_ms if one.HasField("ttl_ms") else None
-    expires_ms = one.expires_ms if one.HasField("expires_ms") else None
-    try:
-        value = await _receive_value(one.first_chunk, one.size_bytes, read)
-    except EOFError:
-        raise UnavailableError("the stream ended within a value") from None
-    action, options = Action(one.action), Option(one.options)
-    return Operation(action, one.key, one.slot, options, ttl_ms, one.cursor, value, expires_ms)
+async def _operations(request: ForwardRequest, read: _Read) -> list[Operation]:
+    operations = []
+    for one in request.operations:
+        value: Chunks = (one.first_chunk,)
+        if len(value[0]) != one.size_bytes:
+            try:
+                value = await _receive_value(value[0], one.size_bytes, read)
+            except EOFError:
+                raise UnavailableError("the stream ended within a value") from None
+        ttl_ms = one.ttl_ms if one.HasField("ttl_ms") else None
+        expires_ms = one.expires_ms if one.HasField("expires_ms") else None
+        action, options = _action(one.action), _options(one.options)
+        operations.append(
+            Operation(action, one.key, one.slot, options, ttl_ms, one.cursor, value, expires_ms)
+        )
+    return operations
 
 
 def _result_message(one: Result) -> KeyResult:
-    return KeyResult(
-        ok=one.ok,
-        size=one.size,
-        ttl_ms=one.ttl_ms,
-        version=one.version,
-        first_chunk=None if one.value is None else b"".join(one.value[:1]),
-        keys=one.keys,
-        cursor=one.cursor,
-        error=None if one.error is None else status.to_detail(one.error),
-    )
+    message = KeyResult(ok=one.ok, size=one.size, ttl_ms=one.ttl_ms, version=one.version)
+    if one.value is not None:
+        message.first_chunk = b"".join(one.value[:1])
+    if one.keys or one.cursor:
+        message.keys.extend(one.keys)
+        message.cursor = one.cursor
+    if one.error is not None:
+        message.error.CopyFrom(status.to_detail(one.error))
+    return message
 
 
-async def _result(one: KeyResult, read: _Read) -> Result:
+def _result(one: KeyResult) -> Result:
+    """Return a result with only the first chunk of its value."""
+    if one.HasField("first_chunk"):
+        return Result(one.ok, one.size, one.ttl_ms, one.version, (one.first_chunk,))
     if one.HasField("error"):
         return Result(error=status.from_detail(one.error))
-    has_value = one.HasField("first_chunk")
-    value = await _receive_value(one.first_chunk, one.size, read) if has_value else None
-    return Result(one.ok, one.size, one.ttl_ms, one.version, value, list(one.keys), one.cursor)
+    return Result(one.ok, one.size, one.ttl_ms, one.version, None, one.keys[:], one.cursor)

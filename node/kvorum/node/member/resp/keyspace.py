@@ -35,6 +35,7 @@ from kvorum.node.engine.events.base import NamespaceId, NamespaceRecord
 from kvorum.node.member.cluster.membership import Membership, MemberState
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.resp.forwarding import Forwarder
+from kvorum.node.member.resp.merging import Attempt, BatchMerger
 from kvorum.node.member.resp.operations import (
     CURSOR_BITS,
     WRITES,
@@ -115,6 +116,7 @@ class Keyspace:
         self._channels = channels
         self._identity = node.lifecycle.identity
         self._forwarders: dict[str, Forwarder] = {}
+        self._mergers: dict[str, BatchMerger] = {}
         self._creating = asyncio.Lock()
         self._partitions: tuple[ClusterMap | None, list[int]] = None, []
 
@@ -181,7 +183,7 @@ class Keyspace:
         async def attempt(candidate: _Candidate, positions: list[int], created: int) -> None:
             own = [operations[at] for at in positions]
             batch = Batch(name, created, own, inline_bytes, search.last_resort)
-            found, error = await _attempt(self._executor(candidate.member), batch)
+            found, error = await self._merger(candidate.member).execute(batch)
             for at, result in zip(positions, found, strict=True):
                 if result is not None:
                     results[at] = _after_repeat(operations[at], result, unsure.get(at))
@@ -213,10 +215,19 @@ class Keyspace:
         self, slots: dict[int, int], search: _Search
     ) -> dict[_Candidate, list[int]]:
         """Group positions by the primary of their slot, leaving out those that have none."""
-        groups: defaultdict[_Candidate, list[int]] = defaultdict(list)
+        cluster_map = self._node.map_store.map
+        # Slots of one shard that are equal modulo its size have the same replica order.
+        owners = cluster_map.slots.owners
+        shards = set(map(owners.__getitem__, slots.values()))
+        sizes = {shard: len(cluster_map.shard_members(shard)) for shard in shards}
+        orders = defaultdict[tuple[int, int], list[int]](list)
         for at, slot in slots.items():
-            if (candidate := self._primary(slot, search.failed)) is not None:
-                groups[candidate].append(at)
+            shard = owners[slot]
+            orders[shard, slot % sizes[shard]].append(at)
+        groups: defaultdict[_Candidate, list[int]] = defaultdict(list)
+        for positions in orders.values():
+            if (candidate := self._primary(slots[positions[0]], search.failed)) is not None:
+                groups[candidate] += positions
         return groups
 
     async def read_large(
@@ -392,6 +403,12 @@ class Keyspace:
                 return candidate
         return None
 
+    def _merger(self, member: Member) -> BatchMerger:
+        if member.name not in self._mergers:
+            execute = functools.partial(_attempt, self._executor(member))
+            self._mergers[member.name] = BatchMerger(execute)
+        return self._mergers[member.name]
+
     def _executor(self, member: Member) -> KeyStore | Forwarder:
         if member.name == self._identity.member.name:
             return self._store
@@ -430,10 +447,7 @@ def _locks_by_member(
     return found
 
 
-async def _attempt(
-    executor: KeyStore | Forwarder, batch: Batch
-) -> tuple[list[Result | None], KvorumError | None]:
-    """Return the results, with None for operations to repeat on another member, and the reason."""
+async def _attempt(executor: KeyStore | Forwarder, batch: Batch) -> Attempt:
     operations = batch.operations
     try:
         results = await executor.execute(batch)

@@ -84,6 +84,11 @@ class LockTable:
     def __init__(self) -> None:
         self._locks: dict[Resource, _Lock] = {}
 
+    def is_free(self, resource: Resource, is_exclusive: bool) -> bool:  # as stored
+        """Return whether a request for a lock would be granted at once."""
+        lock = self._locks.get(resource)
+        return lock is None or not (is_exclusive or lock.is_exclusive or lock.waiters)
+
     def request(self, wanted: Mapping[Resource, bool]) -> Ticket:
         """Queue for locks. Call `release` once, whether or not they were granted."""
         ticket = Ticket(wanted)
@@ -91,7 +96,7 @@ class LockTable:
             lock = self._locks.get(resource)
             if lock is None:
                 self._locks[resource] = _Lock(is_exclusive=is_exclusive)
-            elif is_exclusive or lock.is_exclusive or lock.waiters:
+            elif not self.is_free(resource, is_exclusive):
                 lock.waiters[ticket] = is_exclusive
                 ticket.missing += 1
             else:

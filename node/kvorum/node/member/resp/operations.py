@@ -68,7 +68,7 @@ class Operation(NamedTuple):
     @property
     def reads_value(self) -> bool:
         """Whether its result has a value. If that is too large, the operation has no effect."""
-        return self.action is Action.GET or Option.GET in self.options
+        return self.action is Action.GET or (self.options != 0 and Option.GET in self.options)
 
     @property
     def deletes(self) -> bool:

@@ -31,6 +31,9 @@ INTEGER_END: Final = 2**63
 _ARGUMENT_OVERHEAD_BYTES: Final = 64
 _BULK_BYTES_END: Final = (512 << 20) + 1  # beyond it Redis reports a protocol error
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_COUNT: Final = re.compile(rb"\*(%s)\r\n" % _INTEGER.pattern)
+_SIZE: Final = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r\n")
+_HEAD_BYTES_MAX: Final = 32
 _WORD: Final = re.compile(
     rb"""\s*+([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?=\s|\Z)""", re.DOTALL
 )
@@ -74,7 +77,10 @@ class Parser:
     """Splits a byte stream into requests."""
 
     def __init__(self) -> None:
-        self._buffer = bytearray()
+        self._data = b""
+        self._start = 0  # of what is not parsed yet
+        self._later: list[bytes] = []  # received after `_data`
+        self._missing_bytes = 0  # of a chunk. Until they are here, nothing is joined.
         self._request = Request()
         self._arguments_left = 0
         self._bytes_left = -1  # of the current argument; -1 before its length
@@ -88,7 +94,11 @@ class Parser:
 
     def feed(self, data: bytes) -> None:
         """Add received bytes."""
-        self._buffer += data
+        self._later.append(data)
+        self._missing_bytes -= len(data)
+        if self._missing_bytes <= 0:
+            self._data, self._start = b"".join([self._data[self._start :], *self._later]), 0
+            self._later, self._missing_bytes = [], 0
 
     def take(self, *, authenticated: bool = True) -> Request | None:
         """Return the next request, which may be empty, or None if it is incomplete.
@@ -97,73 +107,75 @@ class Parser:
             ProtocolError: the stream is malformed.
         """
         if not self._arguments_left:
-            if not self._buffer.startswith(b"*"):
+            if (head := _COUNT.match(self._data, self._start)) is None:
                 return self._inline()
-            if (count := self._length("multibulk", -INTEGER_END, 2**31)) is None:
-                return None
+            if not -INTEGER_END <= (count := int(head[1])) < 2**31:
+                raise ProtocolError("invalid multibulk length")
             if count > UNAUTHENTICATED_ARGUMENTS_MAX and not authenticated:
                 raise ProtocolError("unauthenticated multibulk length")
-            self._arguments_left = max(count, 0)
+            self._start, self._arguments_left = head.end(), max(count, 0)
         while self._arguments_left:
-            if self._bytes_left < 0 and not self._begin_argument(authenticated=authenticated):
+            if not self._take_chunk(authenticated):
+                self._drop_parsed()
                 return None
-            if not self._take_chunk():
-                return None
-        request, self._request = self._request, Request()
+        request, self._request = self._request, Request([], {})
         return request
 
+    def _drop_parsed(self) -> None:
+        self._data, self._start = self._data[self._start :], 0
+
     def _inline(self) -> Request | None:
-        end = self._buffer.find(b"\n", 0, LINE_BYTES_MAX)
-        if end < 0:
-            if len(self._buffer) >= LINE_BYTES_MAX:
-                raise ProtocolError("too big inline request")
-            return None
-        words = list(_split(bytes(self._buffer[:end]).rstrip()))
-        del self._buffer[: end + 1]
-        return Request(words, size_bytes=end + _ARGUMENT_OVERHEAD_BYTES * len(words))
+        data, start = self._data, self._start
+        if data.startswith(b"*", start):
+            self._check_incomplete("multibulk")
+        elif (end := data.find(b"\n", start, start + LINE_BYTES_MAX)) >= 0:
+            words = list(_split(data[start:end].rstrip()))
+            self._start = end + 1
+            return Request(words, size_bytes=end - start + _ARGUMENT_OVERHEAD_BYTES * len(words))
+        elif len(data) - start >= LINE_BYTES_MAX:
+            raise ProtocolError("too big inline request")
+        self._drop_parsed()
+        return None
 
-    def _length(self, kind: str, low: int, high: int) -> int | None:
-        """Consume a line of a type byte and a number from `low` to below `high`."""
-        end = self._buffer.find(b"\r\n", 0, 32)
-        if end < 0 and len(self._buffer) < 32:
-            return None
-        digits = self._buffer[1 : max(end, 0)]
-        if not _INTEGER.fullmatch(digits) or not low <= (number := int(digits)) < high:
+    def _check_incomplete(self, kind: str) -> None:
+        """Raise if the next line, which has no valid length, is complete or too long."""
+        line = self._data[self._start : self._start + _HEAD_BYTES_MAX]
+        if kind == "bulk" and line and not line.startswith(b"$"):
+            raise ProtocolError(f"expected '$', got '{chr(line[0])}'")
+        if b"\r\n" in line or len(line) == _HEAD_BYTES_MAX:
             raise ProtocolError(f"invalid {kind} length")
-        del self._buffer[: end + 2]
-        return number
 
-    def _begin_argument(self, *, authenticated: bool) -> bool:
-        if self._buffer and not self._buffer.startswith(b"$"):
-            raise ProtocolError(f"expected '$', got '{chr(self._buffer[0])}'")
-        if (size := self._length("bulk", 0, _BULK_BYTES_END)) is None:
-            return False
-        if size > UNAUTHENTICATED_BYTES_MAX and not authenticated:
-            raise ProtocolError("unauthenticated bulk length")
-        self._bytes_left, self._is_continued = size, False
-        self._request.size_bytes += size + _ARGUMENT_OVERHEAD_BYTES
-        if self._request.size_bytes > REQUEST_BYTES_MAX:
-            self._request = Request(size_bytes=self._request.size_bytes)
-        return True
-
-    def _take_chunk(self) -> bool:
-        buffer, request = self._buffer, self._request
+    def _take_chunk(self, authenticated: bool) -> bool:  # called for every argument
+        data, start, request, left = self._data, self._start, self._request, self._bytes_left
+        if left < 0:
+            if (head := _SIZE.match(data, start)) is None:
+                self._check_incomplete("bulk")
+                return False
+            if (left := int(head[1])) >= _BULK_BYTES_END:
+                raise ProtocolError("invalid bulk length")
+            if left > UNAUTHENTICATED_BYTES_MAX and not authenticated:
+                raise ProtocolError("unauthenticated bulk length")
+            start, self._is_continued = head.end(), False
+            request.size_bytes += left + _ARGUMENT_OVERHEAD_BYTES
         is_kept = request.size_bytes <= REQUEST_BYTES_MAX
-        size = min(self._bytes_left, CHUNK_BYTES if is_kept else LINE_BYTES_MAX)
-        is_last = size == self._bytes_left
-        if len(buffer) < (end := size + 2 * is_last):
+        chunk_bytes = CHUNK_BYTES if is_kept else LINE_BYTES_MAX
+        is_last = left <= chunk_bytes
+        end = start + (left if is_last else chunk_bytes)
+        following = end + 2 if is_last else end
+        if not is_kept:
+            request.words, request.tails = [], {}
+        if len(data) < following:
+            self._start, self._bytes_left = start, left
+            self._missing_bytes = self._missing_bytes or following - len(data)
             return False
-        if is_last and buffer[size:end] != b"\r\n":
+        if is_last and data[end:following] != b"\r\n":
             raise ProtocolError("expected CRLF after a bulk string")
-        if is_kept:
-            chunk = bytes(memoryview(buffer)[:size])
-            if self._is_continued:
-                request.tails.setdefault(len(request.words) - 1, []).append(chunk)
-            else:
-                request.words.append(chunk)
-        del buffer[:end]
-        self._is_continued = True
-        self._bytes_left = -1 if is_last else self._bytes_left - size
+        if is_kept and self._is_continued:
+            request.tails.setdefault(len(request.words) - 1, []).append(data[start:end])
+        elif is_kept:
+            request.words.append(data[start:end])
+        self._start, self._is_continued = following, True
+        self._bytes_left = -1 if is_last else left - chunk_bytes
         self._arguments_left -= is_last
         return True
 
@@ -200,7 +212,7 @@ def quoted(word: bytes, bytes_max: int = 128) -> str:
     return word[:bytes_max].partition(b"\0")[0].decode("latin-1")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Bulk:
     """A bulk string in chunks."""
 
@@ -233,16 +245,16 @@ def error_text(error: CommandError | KvorumError) -> str:
 def encode(reply: Reply, version: int) -> list[bytes]:
     """Return the pieces of a reply in protocol `version`, 2 or 3."""
     match reply:
-        case None:
-            pieces = [b"_\r\n" if version == 3 else b"$-1\r\n"]
+        case Bulk():
+            pieces = [b"$%d\r\n" % sum(map(len, reply.chunks)), *reply.chunks, b"\r\n"]
         case str():
             pieces = [b"+%s\r\n" % reply.encode()]
+        case None:
+            pieces = [b"_\r\n" if version == 3 else b"$-1\r\n"]
         case int():
             pieces = [b":%d\r\n" % reply]
         case bytes():
             pieces = [b"$%d\r\n%s\r\n" % (len(reply), reply)]
-        case Bulk(chunks):
-            pieces = [b"$%d\r\n" % sum(map(len, chunks)), *chunks, b"\r\n"]
         case ArrayStart(count):
             pieces = [b"*%d\r\n" % count]
         case list():

@@ -14,6 +14,7 @@ import contextlib
 import os
 import re
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -39,7 +40,6 @@ from kvorum.node.member.resp.operations import (
     WRITES,
     Action,
     Operation,
-    Option,
     Result,
 )
 from kvorum.node.member.resp.protocol import (
@@ -82,6 +82,8 @@ _SUBCOMMANDS: Final = {
 }
 _BEFORE_AUTH: Final = frozenset({"auth", "hello", "quit"})
 _NOT_QUEUED: Final = frozenset({"multi", "exec", "discard", "quit"})
+_NO_RESULT: Final = Result()
+_ERRORS: Final = (CommandError, KvorumError)
 _FLUSHES: Final = frozenset({"flushdb", "flushall"})
 
 
@@ -286,21 +288,22 @@ class Session:
             await self._add(constant(error))
 
     async def _add(self, step: Step) -> None:
-        if (operation := step.operation) is not None:
+        ends_batch = False
+        if (operation := step.operation) is not None and operation.action in WRITES:
             size = sum(map(len, operation.value))
             # A large value is read after its batch, which therefore must not change it.
-            if operation.action in WRITES and operation.key in self._read_keys:
+            if operation.key in self._read_keys:
                 await self._execute_steps()
             # A transaction is refused as a whole if one of its values does not fit.
             if self._has_multi_key_steps and size > SMALL_BYTES_MAX:
                 await self._execute_steps()
-            if operation.action is Action.GET:
-                self._read_keys.add(operation.key)
             self._written_bytes += size
+            # A SET with GET is repeated if the old value is large, so it must end its batch.
+            ends_batch = self._written_bytes > SMALL_BYTES_MAX or operation.reads_value
+        elif operation is not None and operation.action is Action.GET:
+            self._read_keys.add(operation.key)
         self._steps.append(step)
-        is_full = len(self._steps) >= BATCH_OPERATIONS_MAX or self._written_bytes > SMALL_BYTES_MAX
-        # A SET with GET is repeated if the old value is large, so it must end its batch.
-        if is_full or (operation is not None and Option.GET in operation.options):
+        if ends_batch or len(self._steps) >= BATCH_OPERATIONS_MAX:
             await self._execute_steps()
 
     async def _execute_steps(self, *, unlock: bool = False) -> None:
@@ -318,6 +321,7 @@ class Session:
             inline_bytes = SMALL_BYTES_MAX // max(reads, 1)
             results = await self._execute(operations, inline_bytes, unlock=unlock)
             self._stats.durations.observe(time.monotonic() - started_s)
+            self._count_reads(operations, results)
         elif unlock and self._transaction is not None:
             await self._execute([], 0, unlock=True)
         await self._reply_to(steps, results)
@@ -338,28 +342,32 @@ class Session:
         found = iter(results)
         changed_keys: set[bytes] = set()
         for operation, replies in steps:
-            result = Result() if operation is None else next(found)
+            result = _NO_RESULT if operation is None else next(found)
             # A large value was newer than the batch, so later reads of its key must be too.
             if operation is not None and operation.key in changed_keys:
                 (result,) = await self._execute([operation], 0)
-            if operation is not None and operation.reads_value:
-                self._stats.reads["hit" if result.ok else "miss"] += 1
-                self._count_lookup(result)
-                if result.lacks_value(operation):
-                    sent = await self._send_large(operation, result, replies)
-                    if sent.version != result.version:
-                        changed_keys.add(operation.key)
-                    continue
-            elif operation is not None and operation.action is Action.STAT and not result.ok:
-                # Clients such as LMCache check a key first, and send a GET only if it exists.
-                self._count_lookup(result)
+            if result.value is None and operation is not None and result.lacks_value(operation):
+                sent = await self._send_large(operation, result, replies)
+                if sent.version != result.version:
+                    changed_keys.add(operation.key)
+                continue
             for reply in replies(result):
-                await self._reply(reply)
+                self._append(reply)
+            if self._reply_bytes > SMALL_BYTES_MAX:
+                await self._send_replies()
 
-    def _count_lookup(self, result: Result) -> None:
+    def _count_reads(self, operations: Sequence[Operation], results: Sequence[Result]) -> None:
+        hits = misses = absent = 0
         calls = self._node.admission.stats
-        calls.count_block(self._namespace, FINGERPRINT.block_tokens, is_hit=result.ok)
-        calls.delivered_bytes += result.size
+        for operation, result in zip(operations, results, strict=True):
+            if operation.reads_value:
+                hits += result.ok
+                misses += not result.ok
+                calls.delivered_bytes += result.size
+            elif operation.action is Action.STAT and not result.ok:
+                absent += 1  # clients such as LMCache send a GET only for a key that exists
+        self._stats.reads += Counter(hit=hits, miss=misses)
+        calls.count_blocks(self._namespace, FINGERPRINT.block_tokens, hits, misses + absent)
 
     async def _send_large(
         self, operation: Operation, result: Result, replies: Callable[[Result], list[Reply]]
@@ -376,27 +384,30 @@ class Session:
                 self._namespace, operation, result, self._transaction
             )
         pieces = [piece for reply in replies(result) for piece in self._encode(reply)]
+        self._stats.sent_bytes += sum(map(len, pieces))
         await self._outbox.send(pieces, reserved_bytes)
         return result
 
     async def _reply(self, reply: Reply) -> None:
-        pieces = self._encode(reply)
-        self._replies += pieces
-        self._reply_bytes += sum(map(len, pieces))
+        self._append(reply)
         if self._reply_bytes > SMALL_BYTES_MAX:
             await self._send_replies()
 
+    def _append(self, reply: Reply) -> None:
+        pieces = self._encode(reply)
+        self._replies += pieces
+        self._reply_bytes += sum(map(len, pieces))
+
     def _encode(self, reply: Reply) -> list[bytes]:
-        if isinstance(reply, CommandError | KvorumError):
+        if isinstance(reply, _ERRORS):
             self._stats.errors[error_text(reply).partition(" ")[0]] += 1
-        pieces = encode(reply, self._version)
-        self._stats.sent_bytes += sum(map(len, pieces))
-        return pieces
+        return encode(reply, self._version)
 
     async def _send_replies(self) -> None:
         if self._replies:
             if self.tenant is None and not self._outbox.is_idle:
                 raise ConnectionAbortedError("an unauthenticated client is not receiving")
+            self._stats.sent_bytes += self._reply_bytes
             replies, self._replies, self._reply_bytes = self._replies, [], 0
             await self._outbox.send(replies)
 

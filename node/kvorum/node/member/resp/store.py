@@ -1,82 +1,56 @@
 """Executes operations on the Redis keys that this node holds.
 
-A key is one block of the eventual tier, so it is verified, evicted, tiered and replicated like any
-other. The first frame has the expiry time and the key, and each further frame a chunk of the value.
-An expired key counts as absent, and its block stays until it is evicted or overwritten.
+A batch locks its keys, reads them together, applies its operations to a `Draft`, and then writes
+the changed keys together.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
-import struct
-import time
-from collections.abc import AsyncIterator, Collection, Sequence
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
 
 from kvorum.core import limits
-from kvorum.core.checksum import crc32c, frame_views
 from kvorum.core.errors import (
     DeadlineError,
-    InternalError,
     KvorumError,
-    NamespaceNotFoundError,
     NotOwnerError,
     OutcomeUnknownError,
-    OverloadedError,
-    QuotaError,
-    TooLargeError,
     UnavailableError,
 )
-from kvorum.core.keys import slot_of
-from kvorum.core.pacing.backoff import Backoff
 from kvorum.node.config import NodeConfig
 from kvorum.node.engine.events.base import (
-    Condition,
-    Event,
     Miss,
     NamespaceId,
     NamespaceRecord,
-    WriteItem,
-)
-from kvorum.node.engine.events.blocks import (
-    AbortWriteBatch,
-    BeginWriteBatch,
-    CommitWriteBatch,
-    Corrupt,
-    Delete,
-    EndRead,
-    Snapshot,
-    Touch,
-    WriteSpan,
 )
 from kvorum.node.engine.events.cluster import ListBlocks
-from kvorum.node.ipc.messages import TakeSnapshot
 from kvorum.node.member.context import ServiceContext
 from kvorum.node.member.replication.replicator import Replicator
+from kvorum.node.member.resp.blocks import KeyBlocks
 from kvorum.node.member.resp.buffers import MemoryBudget
+from kvorum.node.member.resp.draft import Draft, Entry, needs_entry
 from kvorum.node.member.resp.eligibility import Eligibility
 from kvorum.node.member.resp.locks import DATABASE, LockTable, Resource, Ticket
 from kvorum.node.member.resp.operations import (
-    ABSENT,
     CURSOR_BITS,
-    NO_EXPIRY,
     WRITES,
     Action,
     Batch,
     DatabaseLocks,
     Operation,
-    Option,
     Result,
     block_key,
 )
-from kvorum.node.member.resp.protocol import CHUNK_BYTES, INTEGER_END, Chunks
+from kvorum.node.member.resp.protocol import Chunks
 
-OPERATIONS_MAX: Final = 32
-"""Reads, and writes, of Redis keys that a node executes at once; further ones wait.
+OPERATIONS_MAX: Final = 512
+"""Reads, and writes, of Redis keys that a node executes at once, in up to 32 batches.
 
-It keeps each iteration of the event loop short, so that heartbeats and Raft are not delayed.
+Further ones wait. That keeps each iteration of the event loop short, so that heartbeats and Raft
+are not delayed.
 """
 LOCK_WAIT_S_MAX: Final = 20.0
 """How long a RESP command waits for others on its keys.
@@ -84,31 +58,11 @@ LOCK_WAIT_S_MAX: Final = 20.0
 It is less than `FORWARD_S_MAX`, after which the sender would turn to a member without these locks.
 """
 
-_HEADER: Final = struct.Struct("<4sq")  # the magic, and the Unix expiry time in ms or NO_EXPIRY
-_MAGIC: Final = b"KVR1"
-_ROOT: Final = bytes(limits.KEY_BYTES)
+_BATCH_OPERATIONS_MIN: Final = OPERATIONS_MAX // 32
+_LISTINGS: Final = frozenset({Action.LIST, Action.COUNT})
 _ROW_BITS: Final = 32
-_ROOM_S: Final = 10.0
-"""How long a write waits for transfers in progress to release arena memory."""
-_ROOM_AFTER_TIMEOUT_S: Final = 0.5
-"""The same until a write succeeds again, so that the waits of queued writes do not add up."""
 _HANDOVER_S: Final = 3.0
 _POLL_S: Final = 0.002
-
-_ReplyT = TypeVar("_ReplyT")
-
-
-class _StalledError(Exception):
-    """The node stalled during an operation, which has had no effect and must start again."""
-
-
-class _Entry(NamedTuple):
-    """A key that is open for reading. `frames` are views of the arena, the header first."""
-
-    key: bytes
-    expires_ms: int
-    snapshot: Snapshot
-    frames: Sequence[memoryview]
 
 
 class _Run(NamedTuple):
@@ -148,16 +102,13 @@ class KeyStore:
         self._driver = node.driver
         self._replicator = replicator
         self._eligibility = eligibility
-        self._part_bytes_max = config.part_bytes_max
-        # Half of what the engine may stage, so that it does not refuse the blocks of peers.
-        self._staging = MemoryBudget(config.capacity_bytes // 4)
+        self._blocks = KeyBlocks(node, config)
         self._member = node.lifecycle.identity.member
         self._locks = LockTable()
         self._transactions: set[Ticket] = set()
         # Separate, so that writes that wait for arena memory do not hold up reads.
-        self._reads = asyncio.Semaphore(OPERATIONS_MAX)
-        self._writes = asyncio.Semaphore(OPERATIONS_MAX)
-        self._room_s = _ROOM_S
+        self._reads = MemoryBudget(OPERATIONS_MAX)
+        self._writes = MemoryBudget(OPERATIONS_MAX)
         self._cursor_tag = secrets.randbits(CURSOR_BITS - _ROW_BITS)
 
     def lease(self) -> LocalLease:
@@ -186,8 +137,7 @@ class KeyStore:
                 record, slots, last_resort=last_resort, may_be_draining=may_be_draining
             )
             if one.largest_bytes:
-                self._check_size(_HEADER.size + one.largest_bytes)
-                self._check_quota(record, _HEADER.size + one.largest_bytes)
+                self._blocks.check_size(record, one.largest_bytes)
             wanted[name, DATABASE] = one.is_whole
             wanted |= {(name, slot): False for slot in one.read_slots}
             wanted |= {(name, slot): True for slot in one.written_slots}
@@ -243,19 +193,19 @@ class KeyStore:
         )
         locks = LockTable() if is_locked else self._locks
         run = _Run(record, batch.inline_bytes, since_ms, locks, frozen_ms)
-        calls = [self._execute(run, one) for one in batch.operations]
-        results = [await calls[0]] if len(calls) == 1 else await asyncio.gather(*calls)
+        results = await self._execute(run, batch.operations, {x: x in written for x in slots})
         # A substitute passes its writes on before it replies, because the primary may take over.
-        homes = self._node.map_store.map.homes
-        await self._replicate_to({homes(self._member.shard, slot, 1)[0].name for slot in written})
+        await self._replicate_to(set[str]().union(*self._eligibility.holders(written, 1)))
         return results
 
     async def read_copy(self, record: NamespaceRecord, key: bytes, version: int) -> Chunks | None:
         """Return the local copy of a value if it has this version."""
-        async with self._open(record, block_key(key), promote=False) as entry:
-            if isinstance(entry, Miss) or entry.snapshot.block.group != version:
+        async with self._blocks.open(record, [block_key(key)], promote=False) as (entry,):
+            if isinstance(entry, Miss) or entry.snapshot is None or entry.version != version:
                 return None
-            return await self._copy(entry)
+            if (value := await entry.copy()) is None:
+                self._blocks.discard(entry.snapshot)
+            return value
 
     async def _admit(
         self,
@@ -297,262 +247,88 @@ class KeyStore:
                     break
                 await asyncio.sleep(_POLL_S)
 
-    async def _execute(self, run: _Run, operation: Operation) -> Result:
-        record, slot, is_write = run.record, operation.slot, operation.action in WRITES
-        # Locks are granted in order, so they also keep the order of a batch.
-        ticket = run.locks.request({(record.id, DATABASE): False, (record.id, slot): is_write})
+    async def _execute(
+        self, run: _Run, operations: Sequence[Operation], is_written: Mapping[int, bool]
+    ) -> list[Result]:
+        """Execute the operations on free slots apart, so that their locks are not held up."""
+        name = run.record.id
+        free = {x for x, writes in is_written.items() if run.locks.is_free((name, x), writes)}
+        if len(free) in (0, len(is_written)):
+            return await self._execute_locked(run, operations, is_written)
+        groups: tuple[list[Operation], list[Operation]] = [], []
+        for operation in operations:
+            groups[operation.slot in free].append(operation)
+        calls = [self._execute_locked(run, group, is_written) for group in groups]
+        results = [iter(found) for found in await asyncio.gather(*calls)]
+        return [next(results[operation.slot in free]) for operation in operations]
+
+    async def _execute_locked(
+        self, run: _Run, operations: Sequence[Operation], is_written: Mapping[int, bool]
+    ) -> list[Result]:
+        record, slots = run.record, {operation.slot for operation in operations}
+        wanted = {(record.id, slot): is_written[slot] for slot in slots}
+        turns = self._writes if any(wanted.values()) else self._reads
+        ticket = run.locks.request({(record.id, DATABASE): False} | wanted)
+        results: dict[int, Result] = {}
+        failure = Result()
         try:
-            if ticket.missing:
-                await ticket.wait(self._lock_wait_s(run.since_ms))
-            if operation.action in (Action.LIST, Action.COUNT):
-                return await self._list(run, operation)
-            async with self._writes if is_write else self._reads:
-                while True:
-                    try:
-                        return await self._apply(run, operation)
-                    except _StalledError:
+            await ticket.wait(self._lock_wait_s(run.since_ms))
+            for at, operation in enumerate(operations):
+                if operation.action in _LISTINGS:
+                    results[at] = await self._list(run, operation)
+            async with turns.hold(max(len(operations), _BATCH_OPERATIONS_MIN)):
+                while left := {at: x for at, x in enumerate(operations) if at not in results}:
+                    results |= await self._attempt(run, left, slots)
+                    if len(results) < len(operations):
                         replicas = record.policy.replicas
-                        await self._eligibility.wait_current([slot], replicas, run.since_ms)
+                        await self._eligibility.wait_current(slots, replicas, run.since_ms)
         except KvorumError as error:
-            return Result(error=error)
+            failure = Result(error=error)
         finally:
             run.locks.release(ticket)
+        return [results.get(at, failure) for at in range(len(operations))]
 
-    async def _apply(self, run: _Run, operation: Operation) -> Result:
-        record, inline_bytes = run.record, run.inline_bytes
-        action, key = operation.action, block_key(operation.key)
-        if action is Action.SET and not operation.options:
-            return await self._set(record, operation, None)
-        async with self._open(record, key, run.frozen_ms) as found:
-            entry = None if isinstance(found, Miss) else found
-            if Option.GET in operation.options:
-                return await self._swap(record, operation, entry, inline_bytes)
-            if action is Action.SET:
-                return await self._set(record, operation, entry)
-            if action is Action.EXPIRE:
-                return await self._expire(record, operation, entry)
-            if action is Action.DELETE:
-                await self._delete(record, key)  # also if absent: another replica may have it
-                return Result(ok=entry is not None)
-            return await self._read(record, entry, inline_bytes if action is Action.GET else -1)
+    async def _attempt(
+        self, run: _Run, operations: Mapping[int, Operation], slots: Collection[int]
+    ) -> dict[int, Result]:
+        """Return results by position. An operation without one has had no effect, and is repeated.
 
-    @contextlib.asynccontextmanager
-    async def _open(
-        self,
-        record: NamespaceRecord,
-        key: bytes,
-        now_ms: int | None = None,
-        *,
-        promote: bool = True,
-    ) -> AsyncIterator[_Entry | Miss]:
-        found = await self._driver.apply(TakeSnapshot(record.id, key, promote))
-        if isinstance(found, Miss):
-            yield found
-            return
-        try:
-            yield self._entry(found, now_ms or self.unix_ms())
-        finally:
-            self._driver.post(EndRead(found.grant_id))
-
-    def _entry(self, snapshot: Snapshot, now_ms: int) -> _Entry | Miss:
-        extent = snapshot.extents[0]
-        frames = frame_views(self._driver.view(extent), extent.frame_sizes)
-        header = bytes(frames[0][:CHUNK_BYTES])
-        if not self._is_intact(snapshot, 0, frames[0]):
-            return Miss.CHECKSUM
-        key = header[_HEADER.size :]
-        if not header.startswith(_MAGIC) or block_key(key) != snapshot.block.key:
-            return Miss.NEVER_STORED  # a block that was stored through another protocol
-        _, expires_ms = _HEADER.unpack_from(header)
-        if expires_ms != NO_EXPIRY and expires_ms < now_ms:
-            return Miss.EXPIRED
-        return _Entry(key, expires_ms, snapshot, frames)
-
-    def _is_intact(self, snapshot: Snapshot, index: int, frame: bytes | memoryview) -> bool:
-        """Verify a frame. A corrupt block is dropped, and fetched again from another replica."""
-        is_intact = crc32c(frame) == snapshot.extents[0].frame_crc32c[index]
-        if not is_intact:
-            self._driver.post(Corrupt(snapshot.grant_id))
-        return is_intact
-
-    async def _copy(self, entry: _Entry) -> Chunks | None:
-        chunks: list[bytes] = []
-        for index, frame in enumerate(entry.frames[1:], 1):
-            if chunks:
-                await asyncio.sleep(0)
-            chunks.append(bytes(frame))
-            if not self._is_intact(entry.snapshot, index, chunks[-1]):
-                return None
-        return chunks
-
-    async def _read(self, record: NamespaceRecord, entry: _Entry | None, limit: int) -> Result:
-        if entry is None:
-            return Result()
-        block, size, value = entry.snapshot.block, sum(map(len, entry.frames[1:])), None
-        self._driver.post(Touch(record.id, block.fingerprint_digest, (block.key,), 0))
-        if size <= limit and (value := await self._copy(entry)) is None:
-            return Result()
-        ttl_ms = entry.expires_ms
-        if ttl_ms != NO_EXPIRY:
-            ttl_ms = max(ttl_ms - self.unix_ms(), 0)
-        return Result(ok=True, size=size, ttl_ms=ttl_ms, version=block.group, value=value)
-
-    def _expires_ms(self, operation: Operation) -> int:
-        if operation.expires_ms is not None:
-            return operation.expires_ms
-        if operation.ttl_ms is None:
-            return NO_EXPIRY
-        return min(max(self.unix_ms() + operation.ttl_ms, 0), INTEGER_END - 1)
-
-    async def _set(
-        self, record: NamespaceRecord, operation: Operation, old: _Entry | None
-    ) -> Result:
-        if (Option.XX if old is None else Option.NX) in operation.options:
-            return Result()
-        expires_ms = self._expires_ms(operation)
-        if old is not None and Option.KEEPTTL in operation.options:
-            expires_ms = old.expires_ms
-        chunks, checksums = list(filter(None, operation.value)), list[int]()
-        for chunk in chunks:
-            if checksums:
-                await asyncio.sleep(0)
-            checksums.append(crc32c(chunk))
-        await self._write(record, operation.key, expires_ms, chunks, checksums)
-        return Result(ok=True)
-
-    async def _swap(
-        self, record: NamespaceRecord, operation: Operation, old: _Entry | None, limit: int
-    ) -> Result:
-        found = await self._read(record, old, limit)
-        if not found.ok or found.value is not None:
-            await self._set(record, operation, old if found.ok else None)
-        return found if found.ok else Result(ttl_ms=ABSENT)
-
-    async def _expire(
-        self, record: NamespaceRecord, operation: Operation, old: _Entry | None
-    ) -> Result:
-        if old is None:
-            return Result()
-        expires_ms, has_expiry = self._expires_ms(operation), old.expires_ms != NO_EXPIRY
-        holds = {
-            Option.NX: not has_expiry,
-            Option.XX: has_expiry,
-            Option.GT: has_expiry and expires_ms > old.expires_ms,
-            Option.LT: not has_expiry or expires_ms < old.expires_ms,
-        }
-        if not all(holds[option] for option in operation.options):
-            return Result()
-        if operation.deletes:
-            await self._delete(record, old.snapshot.block.key)
-        else:  # with the old checksums, so that a corrupt value stays detectable
-            checksums = old.snapshot.extents[0].frame_crc32c[1:]
-            await self._write(record, old.key, expires_ms, old.frames[1:], checksums)
-        return Result(ok=True)
-
-    def _require_current(self, record: NamespaceRecord, slot: int) -> None:
-        """Stop a write whose condition may be outdated, or that was repeated on another member.
-
-        In the latter case its sender has cancelled the call, which ends it while it waits.
+        That happens to those on a key whose change was not stored.
         """
-        if not self._eligibility.is_current([slot], record.policy.replicas):
-            raise _StalledError
-
-    async def _delete(self, record: NamespaceRecord, key: bytes) -> None:
-        self._require_current(record, slot_of(key))
-        digest = record.fingerprint.digest()
-        await self._change(Delete(record.id, digest, (key,), (slot_of(key),)))
-
-    async def _change(self, event: Event[_ReplyT]) -> _ReplyT:
-        try:
-            return await self._driver.apply(event)
-        except UnavailableError as error:  # the data process may still apply it
-            raise OutcomeUnknownError(f"the write may have been applied: {error.message}") from None
-
-    def _check_size(self, size: int) -> None:
-        if size > self._part_bytes_max:
-            raise TooLargeError(
-                f"key and value are too large: {size} bytes",
-                field="part_max",
-                limit=f"{self._part_bytes_max} bytes",
-            )
-
-    def _check_quota(self, record: NamespaceRecord, size: int) -> None:
-        for quota in self._quotas(record):
-            if size > quota:
-                raise QuotaError(
-                    f"key and value exceed the quota: {size} bytes", limit=f"{quota} bytes"
-                )
-
-    def _quotas(self, record: NamespaceRecord) -> list[int]:
-        quotas = (record.policy.quota_bytes, self._node.groups.view.quotas.get(record.id.tenant))
-        return [quota for quota in quotas if quota]
-
-    async def _write(
-        self,
-        record: NamespaceRecord,
-        key: bytes,
-        expires_ms: int,
-        chunks: Sequence[bytes | memoryview],
-        checksums: Sequence[int],
-    ) -> None:
-        header, block = _HEADER.pack(_MAGIC, expires_ms) + key, block_key(key)
-        sizes = (len(header), *map(len, chunks))
-        self._check_size(sum(sizes))
-        item = WriteItem(block, _ROOT, 0, slot_of(block), 0, 1, sizes, (crc32c(header), *checksums))
-        ends_s = time.monotonic() + self._room_s
-        async with self._staging.hold(sum(sizes)):
-            grant_id, span = await self._reserve(record, item, ends_s)
-            await self._commit(record, item.slot, grant_id, span, (header, *chunks))
-
-    async def _commit(
-        self,
-        record: NamespaceRecord,
-        slot: int,
-        grant_id: int,
-        span: WriteSpan,
-        frames: Sequence[bytes | memoryview],
-    ) -> None:
-        try:
-            views = frame_views(self._driver.span(span.offset, span.size), map(len, frames))
-            for index, (view, frame) in enumerate(zip(views, frames, strict=True)):
-                if index > 1:
-                    await asyncio.sleep(0)
-                view[:] = frame
-            self._require_current(record, slot)
-        except BaseException:
-            self._driver.post(AbortWriteBatch(grant_id))
-            raise
-        (reply,) = await self._change(CommitWriteBatch(grant_id, (0,)))
-        # Without the namespace, a concurrent FLUSHDB has removed the key already.
-        if isinstance(reply, KvorumError) and not isinstance(reply, NamespaceNotFoundError):
-            raise reply
-
-    async def _reserve(
-        self, record: NamespaceRecord, item: WriteItem, ends_s: float
-    ) -> tuple[int, WriteSpan]:
-        # A unique writer name gives every write its own version and timestamp.
-        writer, digest = secrets.token_hex(8), record.fingerprint.digest()
-        event = BeginWriteBatch(record.id, digest, writer, Condition.OVERWRITE, [item])
-        backoff = Backoff(_POLL_S, 0.1)
-        while True:
-            grant_id, (span,) = await self._driver.apply(event)
-            if isinstance(span, WriteSpan):
-                self._room_s = _ROOM_S
-                return grant_id, span
-            if not isinstance(span, KvorumError):
-                raise InternalError("the engine reported a new value as already stored")
-            if not self._may_fit_later(record, item, span):
-                raise span
-            if time.monotonic() > ends_s:
-                self._room_s = _ROOM_AFTER_TIMEOUT_S
-                raise span
-            # No pause is due if the event only reached its limit of evictions.
-            await asyncio.sleep(0 if span.retry_after_s == 0 else backoff.next_s())
-
-    def _may_fit_later(self, record: NamespaceRecord, item: WriteItem, error: KvorumError) -> bool:
-        if isinstance(error, QuotaError):
-            return all(2 * sum(item.frame_sizes) <= quota for quota in self._quotas(record))
-        return isinstance(error, OverloadedError)
+        record, blocks, now_ms = run.record, self._blocks, run.frozen_ms or self.unix_ms()
+        keys = {operation.key for operation in operations.values() if needs_entry(operation)}
+        results: dict[int, Result] = {}
+        last_changes: dict[bytes, int] = {}  # positions by key
+        async with blocks.open(record, list(map(block_key, keys)), now_ms) as found:
+            entries = {one.key: one for one in found if isinstance(one, Entry)}
+            check_size = partial(blocks.check_size, record)
+            draft = Draft(entries, run.inline_bytes, self.unix_ms, now_ms, check_size)
+            for at, operation in operations.items():
+                count = draft.change_count
+                try:
+                    results[at] = await draft.apply(operation)
+                except KvorumError as error:
+                    results[at] = Result(error=error)
+                if draft.change_count > count:
+                    last_changes[operation.key] = at
+            blocks.touch(record, draft.used.values())
+            for snapshot in draft.corrupt:
+                blocks.discard(snapshot)
+            # After a stall, a write's condition may be outdated. Or it was repeated on another
+            # member, and then its sender has cancelled this call, which ends while it waits.
+            is_current = partial(self._eligibility.is_current, slots, record.policy.replicas)
+            outcomes = await blocks.save(record, draft.changes, is_current)
+        saved = {key for key, error in outcomes.items() if error is None}
+        for at, operation in operations.items() if len(saved) < len(last_changes) else ():
+            if operation.key in saved or operation.key not in last_changes:
+                continue
+            failure = outcomes.get(operation.key)
+            is_unknown = isinstance(failure, OutcomeUnknownError)
+            if is_unknown or (failure is not None and at == last_changes[operation.key]):
+                results[at] = Result(error=failure)
+            else:
+                del results[at]
+        return results
 
     async def _list(self, run: _Run, operation: Operation) -> Result:
         record = run.record
@@ -566,16 +342,12 @@ class KeyStore:
         start = row if tag == self._cursor_tag else 0
         page = await self._driver.apply(ListBlocks(record.id, slots, start))
         wants_keys = operation.action is Action.LIST
-
-        async def find(key: bytes) -> bytes | Miss:
-            async with (
-                self._reads,
-                self._open(record, key, run.frozen_ms, promote=wants_keys) as entry,
-            ):
-                return entry if isinstance(entry, Miss) else entry.key
-
-        found = await asyncio.gather(*(find(block.key) for block in page.blocks))
-        keys = [one for one in found if isinstance(one, bytes)]
+        blocks = [block.key for block in page.blocks]
+        async with (
+            self._reads.hold(max(len(blocks), _BATCH_OPERATIONS_MIN)),
+            self._blocks.open(record, blocks, run.frozen_ms, promote=wants_keys) as found,
+        ):
+            keys = [one.key for one in found if isinstance(one, Entry)]
         return Result(
             ok=True,
             size=len(keys) + found.count(Miss.OFFLOADED),

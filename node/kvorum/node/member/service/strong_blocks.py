@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from itertools import compress
 from struct import iter_unpack
 from typing import Any, Final, TypeAlias
 
@@ -106,11 +107,11 @@ class StrongBlocks:
         else:
             miss = miss_value(Miss.FINGERPRINT)
             states = [cache_pb2.BlockState(miss=miss, shard=shard) for shard in shards]
-        for state, shard in zip(states, shards, strict=True):
-            if shard == own and not request.tallied:
-                stats.count_block(record.id, tokens, is_hit=not state.miss)
-                if state.miss:
-                    stats.miss_reasons[Miss(state.miss)] += 1
+        if not request.tallied:
+            own_states = list(compress(states, map(own.__eq__, shards)))
+            misses = [Miss(state.miss) for state in own_states if state.miss]
+            stats.count_blocks(record.id, tokens, len(own_states) - len(misses), len(misses))
+            stats.miss_reasons.update(misses)
         return cache_pb2.LookupResponse(
             answerer=self.answerer(staleness_ms),
             present_blocks=manifest_ops.present_prefix(states),

@@ -19,8 +19,8 @@ from kvorum.node.engine.events.base import Event
 from kvorum.node.engine.events.blocks import (
     ApplyNamespace,
     BeginReadBatch,
-    BeginReplica,
-    CommitReplica,
+    BeginReplicas,
+    CommitReplicas,
     Delete,
     Lookup,
     ReplicaGrant,
@@ -216,7 +216,7 @@ async def test_a_block_that_a_peer_replaces_is_dropped(
     assert isinstance(snapshot, Snapshot)
     old, handlers = snapshot.block, core.log.handlers()
     new = old._replace(group=old.group ^ 1, clock=old.clock - 1, overwrite=overwrite)
-    grant = handlers[BeginReplica](BeginReplica(new))
+    (grant,) = handlers[BeginReplicas](BeginReplicas([new]))
     assert isinstance(grant, ReplicaGrant)
-    handlers[CommitReplica](CommitReplica(grant.id))
+    handlers[CommitReplicas](CommitReplicas([grant.id]))
     await eventually_async(lambda: not edge.engine.status().blocks)

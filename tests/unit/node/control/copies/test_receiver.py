@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import pytest
 
@@ -16,7 +14,6 @@ from kvorum.node.control.copies.encoder import ReplicationEncoder, TrafficStats
 from kvorum.node.control.copies.receiver import ReplicaStream
 from kvorum.node.engine.events.base import (
     DropCold,
-    Event,
     Miss,
     NamespaceId,
     NamespaceRecord,
@@ -25,7 +22,7 @@ from kvorum.node.engine.events.base import (
     Refetch,
     Replicate,
 )
-from kvorum.node.engine.events.blocks import ApplyNamespace, CommitReplica, Delete, Stat
+from kvorum.node.engine.events.blocks import ApplyNamespace, CommitReplicas, Delete, Stat
 from kvorum.node.engine.replication_queue import ReplicationQueue
 from kvorum.v1 import cache_pb2, common_pb2, replication_pb2
 from kvorum.v1.frames import Frame, decode_replicate_request, encode
@@ -368,14 +365,14 @@ async def test_overloaded_commit_leaks_no_grant(
 ) -> None:
     """Method: the engine grants memory for a block, and then refuses the commit as overloaded."""
     target = fake_node()
-    apply_all = target.async_driver.apply_all
+    apply = target.async_driver.apply
 
-    async def busy(events: Sequence[Event[Any]]) -> list[Any]:
-        if any(isinstance(event, CommitReplica) for event in events):
+    async def busy(event):
+        if isinstance(event, CommitReplicas):
             raise OverloadedError("busy")
-        return await apply_all(events)
+        return await apply(event)
 
-    monkeypatch.setattr(target.async_driver, "apply_all", busy)
+    monkeypatch.setattr(target.async_driver, "apply", busy)
     stream = ReplicaStream(target.async_driver)
     with pytest.raises(OverloadedError):
         await stream.receive(message(entry(1), runs=[(1, 0, 0, 1)], payload=b"x"))

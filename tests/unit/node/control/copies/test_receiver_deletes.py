@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
+from kvorum.node.control.copies.encoder import ReplicationEncoder, TrafficStats
 from kvorum.node.control.copies.receiver import ReplicaStream
-from kvorum.node.engine.events.base import Event, Miss
+from kvorum.node.engine.events.base import Miss
 from kvorum.node.engine.events.blocks import ApplyNamespace, Delete
-from tests.unit.node.control.copies.test_receiver import DATA, blocks, history, stored
+from kvorum.node.engine.replication_queue import ReplicationQueue
+from tests.unit.node.control.copies.test_receiver import DATA, Wire, blocks, history, stored
 from tests.unit.node.fake_node import OPAQUE, SPACE, fake_node
 
 
@@ -58,19 +58,86 @@ async def test_deletes_between_blocks_do_not_break_up_engine_batches(
         if number in (20, 40):
             doomed = items.pop(number // 2).block
             source.driver.apply(Delete(SPACE, OPAQUE.digest(), (doomed.key,), (doomed.slot,)))
-    turns: list[int] = []
-    apply_all = target.async_driver.apply_all
+    events = []
+    apply = target.async_driver.apply
 
-    async def counted(events: Sequence[Event[Any]]) -> list[Any]:
-        turns.append(len(events))
-        return await apply_all(events)
+    async def counted(event):
+        events.append(event)
+        return await apply(event)
 
-    monkeypatch.setattr(target.async_driver, "apply_all", counted)
+    monkeypatch.setattr(target.async_driver, "apply", counted)
     [message] = await history(source, skipped=2)
     stream = ReplicaStream(target.async_driver)
     await stream.receive(message)
     assert (stream.acknowledged, stream.pop_rejected()) == (62, [])
     assert blocks(target, *items) == blocks(source, *items)
     assert target.driver.engine.status().blocks == 58
-    assert sum(turns) > 100, "all of it"
-    assert len(turns) <= 12, "each run is asked for, and committed"
+    assert len(events) == 9, "three runs of blocks are begun and committed; two deletes; one sync"
+
+
+def delete(node, count, slots=1):
+    """Delete blocks that the node does not have; return their keys."""
+    keys = tuple(number.to_bytes(64) for number in range(count))
+    node.driver.apply(Delete(SPACE, OPAQUE.digest(), keys, (*(at % slots for at in range(count)),)))
+    return keys
+
+
+async def test_a_peer_applies_the_tombstones_of_a_slot_together():
+    source, target = fake_node(), fake_node()
+    keys = delete(source, 600, slots=2)
+    assert [len(effect.keys) for effect in source.effects] == [256, 44, 256, 44]
+    [message] = await history(source)
+    # The last release reads one key from each entry.
+    assert [entry.sequence for entry in message.head.entries] == list(range(1, 601))
+    assert sorted(entry.block.key for entry in message.head.entries) == list(keys)
+    stream = ReplicaStream(target.async_driver)
+    await stream.receive(message)
+    assert (stream.acknowledged, stream.pop_rejected()) == (600, [])
+    persisted = [(effect.slot, effect.keys) for effect in target.effects]
+    assert persisted == [(0, keys[::2]), (1, keys[1::2])]
+
+
+async def test_no_message_has_too_many_tombstones_or_a_part_of_a_run():
+    source, queue, wire = fake_node(), ReplicationQueue(10_000, 1 << 30), Wire()
+    for _ in range(2):
+        delete(source, 1_000, slots=5)
+    for effect in source.effects:
+        queue.push(effect, 0)
+    assert (len(queue), queue.deletes) == (2_000, 2_000)
+    writer = ReplicationEncoder(source.async_driver, wire.write, lambda: None, TrafficStats())
+    for entry in queue.take():
+        await writer.send(entry)
+    await writer.flush()
+    assert [len(frame.head.entries) for frame in wire.frames] == [1_000, 1_000]
+    queue.acknowledge(1_000)
+    assert (len(queue), queue.deletes) == (1_000, 1_000)
+
+
+async def test_every_tombstone_of_a_rejected_run_is_reported():
+    """A sender of the last release has a queue entry for each."""
+    source, target = fake_node(), fake_node()
+    delete(source, 3)
+    [message] = await history(source)
+    for entry in message.head.entries:
+        entry.namespace = "unknown"
+    stream = ReplicaStream(target.async_driver)
+    await stream.receive(message)
+    assert (stream.acknowledged, stream.pop_rejected()) == (3, [1, 2, 3])
+
+
+async def test_tombstones_of_different_times_keep_their_own():
+    source, target = fake_node(), fake_node()
+    for number in range(3):
+        source.driver.apply(Delete(SPACE, OPAQUE.digest(), (number.to_bytes(64),), (0,)))
+    wanted = [(effect.keys, effect.clock) for effect in source.effects]
+    [message] = await history(source)
+    await ReplicaStream(target.async_driver).receive(message)
+    assert [(effect.keys, effect.clock) for effect in target.effects] == wanted
+
+
+def test_a_full_queue_counts_each_key_that_it_drops():
+    source, queue = fake_node(), ReplicationQueue(20, 1 << 30)
+    delete(source, 32, slots=2)
+    for effect in source.effects:
+        queue.push(effect, 0)
+    assert (len(queue), queue.deletes, queue.overflowed, queue.lost_changes) == (16, 16, 16, 16)

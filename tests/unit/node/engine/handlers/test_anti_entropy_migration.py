@@ -96,7 +96,7 @@ def test_tombstones_of_a_slot_can_be_listed_and_applied_on_another_node() -> Non
     (found,) = one.handle(ListTombstones((slot_of("a"),)), 6)[0][:1]
     assert (found.namespace, found.slot) == (CHAT, slot_of("a"))
     assert one.handle(ListTombstones((slot_of("x"),)), 6)[0] == ()
-    other.handle(ApplyTombstone(found.namespace, found.key, found.slot, found.clock), 7)
+    other.handle(ApplyTombstone(found.namespace, found.keys, found.slot, found.clock), 7)
     (again,) = other.handle(ListTombstones((slot_of("a"),)), 8)[0]
     assert again == found
 

@@ -169,7 +169,7 @@ def test_batched_reads_and_lookups_match_snapshots(lease_ms: int) -> None:
     batch, _ = engine.handle(BeginReadBatch(SPACE, DIGEST, items * 2), 6)
     check_invariants(engine)
     for (key, _, _), view, span in zip(items, reply.blocks, batch.answers, strict=False):
-        snapshot = engine.snapshot(SPACE, key, 6)
+        snapshot = engine.snapshots(SPACE, [key], 6)[0]
         assert isinstance(snapshot, Snapshot)
         (extent,) = snapshot.extents
         assert not isinstance(span, int)

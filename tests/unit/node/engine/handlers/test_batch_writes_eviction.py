@@ -141,7 +141,7 @@ def test_a_prefix_with_its_own_use_is_not_evicted_with_its_descendants(reason: s
     if reason == "used":
         lookup(engine, "chat", "aa")
     if reason == "read":  # by a peer, which leaves its usage equal to that of its descendants
-        engine.snapshot(SPACE, key_of("aa"), 1)
+        engine.snapshots(SPACE, [key_of("aa")], 1)[0]
     if reason == "pinned":
         engine.handle(Pin(SPACE, DIGEST, (key_of("aa"),), True), 1)
     store(engine, [item(word) for word in words("dddd")])

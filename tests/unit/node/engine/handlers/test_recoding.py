@@ -126,7 +126,7 @@ def test_no_reader_gets_the_offset_of_a_recoded_block(blocks):
     assert batch.answers == [Cold(key, 0) for key in keys]
     assert engine.read(SPACE, DIGEST, (keys[0], 0, 0), 0) is None
     assert engine.find(SPACE, DIGEST, keys[0], 0, 0) is None
-    assert engine.snapshot(SPACE, keys[0], 0) is Miss.OFFLOADED
+    assert engine.snapshots(SPACE, [keys[0]], 0)[0] is Miss.OFFLOADED
     found, effects = engine.handle(
         Lookup(SPACE, DIGEST, keys, (True,) * blocks, 50, locate=True), 0
     )

@@ -74,7 +74,7 @@ class Shard:
 
     def deliver(self, source: int, target: int, now_ms: int) -> None:
         effect = self.queues[source, target].popleft()
-        snapshot = self.engines[source].snapshot(effect.namespace, effect.key, now_ms)
+        snapshot = self.engines[source].snapshots(effect.namespace, [effect.key], now_ms)[0]
         assert isinstance(snapshot, Snapshot)
         answer, _ = self.engines[target].handle(BeginReplica(snapshot.block), now_ms)
         if isinstance(answer, ReplicaGrant):
@@ -85,7 +85,7 @@ class Shard:
     def versions(self) -> set[tuple[int, int, bool]]:
         found = set()
         for engine in self.engines:
-            snapshot = engine.snapshot(SPACE, key_of("a"), 0)
+            snapshot = engine.snapshots(SPACE, [key_of("a")], 0)[0]
             assert isinstance(snapshot, Snapshot)
             found.add((snapshot.block.group, snapshot.block.clock, snapshot.block.overwrite))
             engine.handle(EndRead(snapshot.grant_id), 0)
@@ -212,7 +212,7 @@ def test_overwrite_replaces_an_earlier_copy_in_a_slot_with_a_discarded_tombstone
     watermark = RestoreTombstones(SPACE, (), [(item("a").slot, 30 << COUNTER_BITS)])
     shard.engines[1].handle(watermark, 30)
     shard.deliver(0, 1, 40)
-    snapshot = shard.engines[1].snapshot(SPACE, key_of("a"), 40)
+    snapshot = shard.engines[1].snapshots(SPACE, [key_of("a")], 40)[0]
     assert isinstance(snapshot, Snapshot)
     assert snapshot.block.overwrite
 

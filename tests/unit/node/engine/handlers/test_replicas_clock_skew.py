@@ -52,12 +52,12 @@ def deliver(
     answers: list[object] = []
     for effect in effects:
         if isinstance(effect, ReplicateTombstone):
-            event = ApplyTombstone(SPACE, effect.key, effect.slot, effect.clock)
+            event = ApplyTombstone(SPACE, effect.keys, effect.slot, effect.clock)
             target.handle(event, now_ms)
             answers.append(None)
             continue
         assert isinstance(effect, Replicate)
-        snapshot = source.snapshot(SPACE, effect.key, now_ms)
+        snapshot = source.snapshots(SPACE, [effect.key], now_ms)[0]
         assert isinstance(snapshot, Snapshot)
         answer: object = target.handle(BeginReplica(snapshot.block), now_ms)[0]
         if isinstance(answer, ReplicaGrant):

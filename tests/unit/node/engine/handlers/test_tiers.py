@@ -113,7 +113,7 @@ def test_cold_block_is_present_in_lookups_and_cold_in_reads() -> None:
     assert engine.status().counters["chilled_blocks"] == 1
     assert lookup(engine, "chat", "a").present == 1
     assert read(engine, "a") == Cold(key_of("a"), 0)
-    assert engine.snapshot(SPACE, key_of("a"), 0) is Miss.OFFLOADED
+    assert engine.snapshots(SPACE, [key_of("a")], 0)[0] is Miss.OFFLOADED
 
 
 def test_a_promoted_block_is_hot_and_keeps_its_copy() -> None:
@@ -236,7 +236,7 @@ def test_cold_blocks_are_restored_in_any_order() -> None:
     blocks = []
     for word in ("a", "aa"):
         put(source, "chat", word)
-        snapshot = source.snapshot(SPACE, key_of(word), 0)
+        snapshot = source.snapshots(SPACE, [key_of(word)], 0)[0]
         assert isinstance(snapshot, Snapshot)
         blocks.append(snapshot.block)
     engine = engine_of()
@@ -273,7 +273,7 @@ def test_index_limit_also_bounds_cold_blocks() -> None:
     assert dropped == list(range(1, 9))
     other = engine_of(2)
     put(other, "chat", "q")
-    snapshot = other.snapshot(SPACE, key_of("q"), 0)
+    snapshot = other.snapshots(SPACE, [key_of("q")], 0)[0]
     assert isinstance(snapshot, Snapshot)
     full = engine_of(2, index_bytes_max=index_bytes(1))
     put(full, "chat", "p")
@@ -293,7 +293,7 @@ def test_copy_of_a_block_that_expires_outside_an_event_is_deleted() -> None:
     engine.handle(
         SetCold(SPACE, [NewCopy(key_of("a"), lookup(engine, "chat", "a").blocks[0].group, 7)]), 0
     )
-    assert engine.snapshot(SPACE, key_of("a"), 100) is Miss.EXPIRED
+    assert engine.snapshots(SPACE, [key_of("a")], 100)[0] is Miss.EXPIRED
     assert engine.handle(Tick(), 100)[1] == (DropCold(7),)
 
 

@@ -36,7 +36,7 @@ def _stored() -> dict[str, ReplicaBlock]:
     found = {}
     for word in WORDS:
         put(engine, "chat", word)
-        snapshot = engine.snapshot(SPACE, key_of(word), 0)
+        snapshot = engine.snapshots(SPACE, [key_of(word)], 0)[0]
         assert isinstance(snapshot, Snapshot)
         found[word] = snapshot.block
     return found

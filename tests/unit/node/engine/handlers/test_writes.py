@@ -87,7 +87,7 @@ def test_a_block_is_linked_only_to_the_block_right_before_it() -> None:
 def test_corrupt_block_of_a_deleted_namespace_is_not_dropped_twice() -> None:
     engine = engine_of()
     put(engine, "chat", "a")
-    snapshot = engine.snapshot(SPACE, key_of("a"), 0)
+    snapshot = engine.snapshots(SPACE, [key_of("a")], 0)[0]
     assert isinstance(snapshot, Snapshot)
     engine.handle(ApplyNamespace(record("chat", revision=2, deleted=True)), 0)
     engine.handle(Corrupt(snapshot.grant_id), 0)

@@ -66,7 +66,7 @@ def test_corrupt_block_without_a_cold_copy_is_dropped_alone_and_refetched() -> N
 def test_descendants_are_reachable_again_after_a_replica_restores_the_block() -> None:
     engine, other = stored("a", "aa", "aaa", "aab"), stored("a", "aa")
     discard_arena_bytes(engine, "aa")
-    snapshot = other.snapshot(SPACE, key_of("aa"), 0)
+    snapshot = other.snapshots(SPACE, [key_of("aa")], 0)[0]
     assert isinstance(snapshot, Snapshot)
     grant, _ = engine.handle(BeginReplica(snapshot.block), 0)
     assert isinstance(grant, ReplicaGrant)

@@ -31,8 +31,8 @@ def tombstones(count_max: int, ttl_ms: int) -> tuple[Tombstones, Clock]:
 
 def test_tombstone_keeps_the_latest_delete_timestamp() -> None:
     deleted, _ = tombstones(10, 1_000)
-    deleted.record(SPACE, key_of("a"), 5, 7)
-    deleted.record(SPACE, key_of("a"), 5, 5)
+    deleted.record(SPACE, [key_of("a")], 5, 7)
+    deleted.record(SPACE, [key_of("a")], 5, 5)
     assert deleted.latest(SPACE, key_of("a")) == 7
     assert deleted.latest(OTHER, key_of("a")) == 0
 
@@ -40,7 +40,7 @@ def test_tombstone_keeps_the_latest_delete_timestamp() -> None:
 def test_tombstones_are_bounded_in_number() -> None:
     deleted, _ = tombstones(2, 1_000)
     for word in "abc":
-        deleted.record(SPACE, key_of(word), 5, 1)
+        deleted.record(SPACE, [key_of(word)], 5, 1)
     assert [deleted.latest(SPACE, key_of(word)) for word in "abc"] == [0, 1, 1]
     assert deleted.overflowed == 1
     assert [
@@ -54,9 +54,9 @@ def test_tombstones_are_bounded_in_number() -> None:
 
 def test_a_full_table_costs_only_the_namespace_that_has_filled_it() -> None:
     deleted, _ = tombstones(4, 1_000)
-    deleted.record(OTHER, key_of("a"), 5, 7)
+    deleted.record(OTHER, [key_of("a")], 5, 7)
     for word in "abcdefgh":
-        deleted.record(SPACE, key_of(word), 5, 9)
+        deleted.record(SPACE, [key_of(word)], 5, 9)
     assert deleted.latest(OTHER, key_of("a")) == 7
     assert (deleted.may_cover(SPACE, 5, 1), deleted.may_cover(OTHER, 5, 1)) == (True, False)
 
@@ -71,9 +71,9 @@ def test_a_forgotten_overwrite_still_covers_the_older_version() -> None:
 def test_tombstones_expire_by_age_in_bounded_steps() -> None:
     deleted, clock = tombstones(10, 1_000)
     for word in "abc":
-        deleted.record(SPACE, key_of(word), 5, 1)
+        deleted.record(SPACE, [key_of(word)], 5, 1)
     clock.advance(500)
-    deleted.record(SPACE, key_of("a"), 5, 2)  # a second delete resets its age
+    deleted.record(SPACE, [key_of("a")], 5, 2)  # a second delete resets its age
     clock.advance(1_000)
     assert deleted.expire(1) == 1
     assert deleted.expire(10) == 1
@@ -118,6 +118,6 @@ def test_only_a_sender_that_is_behind_a_dropped_tombstone_is_suspected(is_delete
 
 def offered(engine: Engine, peer: Engine, word: str, lag_ms: int | None = None) -> object:
     """Return an engine's reply to a peer's block."""
-    snapshot = peer.snapshot(NamespaceId("t", "chat"), key_of(word), 3_000)
+    snapshot = peer.snapshots(NamespaceId("t", "chat"), [key_of(word)], 3_000)[0]
     assert isinstance(snapshot, Snapshot)
     return engine.handle(BeginReplica(snapshot.block._replace(sender_lag_ms=lag_ms)), 3_000)[0]

@@ -102,7 +102,7 @@ async def test_block_is_also_forwarded_to_a_substitute_for_a_member_that_is_down
 
 async def test_delete_is_forwarded_to_every_member_of_the_target_shard() -> None:
     node = Node()
-    node.streams.offer(ReplicateTombstone(SPACE, bytes(64), SLOT, 2, 1))
+    node.streams.offer(ReplicateTombstone(SPACE, (bytes(64),), SLOT, 2, 1))
     assert node.recipients() == {"a1", "b1", "c1"}
 
 

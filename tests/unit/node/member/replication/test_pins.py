@@ -106,7 +106,7 @@ class Node:
 
     def copy(self, target, keys):
         for key in keys:
-            snapshot = self.engine.snapshot(SPACE, key, self.now_ms())
+            snapshot = self.engine.snapshots(SPACE, [key], self.now_ms())[0]
             grant = target.handle(BeginReplica(snapshot.block))
             if isinstance(grant, ReplicaGrant):
                 target.handle(CommitReplica(grant.id))
@@ -154,7 +154,7 @@ def test_an_unpin_ends_a_pin_that_waits_for_its_block():
 def test_a_deleted_tail_stays_unpinned_when_it_is_stored_again():
     node, stale, peer = (pinned("abc", tombstones_max=2) for _ in range(3))
     for effect in node.delete("ab"):
-        peer.handle(ApplyTombstone(SPACE, effect.key, effect.slot, effect.clock))
+        peer.handle(ApplyTombstone(SPACE, effect.keys, effect.slot, effect.clock))
     for one in (node, peer):
         assert one.shows("abc") == "P.."
         for other in "xy":  # displaces the tombstones

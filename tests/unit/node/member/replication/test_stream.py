@@ -138,7 +138,7 @@ async def test_a_delete_after_a_pull_does_not_wait_for_a_full_batch(stream, monk
     async def send(entry):
         if isinstance(entry.effect, Replicate):
             writer.pulled_bytes = 10
-            stream.offer(ReplicateTombstone(SPACE, bytes(64), 0, 2, 2))
+            stream.offer(ReplicateTombstone(SPACE, (bytes(64),), 0, 2, 2))
         return True
 
     writer.send.side_effect = send

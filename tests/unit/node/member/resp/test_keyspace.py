@@ -60,7 +60,11 @@ class Cluster:
         self.primary.fails = True
         policy = SimpleNamespace(tier=None, at_writer=0)
         record = SimpleNamespace(deleted=False, created=1, fingerprint=FINGERPRINT, policy=policy)
-        cluster_map = SimpleNamespace(replicas=lambda *_: (self.primary, self.second))
+        cluster_map = SimpleNamespace(
+            replicas=lambda *_: (self.primary, self.second),
+            shard_members=lambda _: (self.primary, self.second),
+            slots=SimpleNamespace(owners=bytes(16_384)),
+        )
         node = SimpleNamespace(
             lifecycle=SimpleNamespace(identity=SimpleNamespace(member=self.primary)),
             driver=SimpleNamespace(clock=Clock(), record=lambda _: record),

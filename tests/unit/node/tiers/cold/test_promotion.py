@@ -154,7 +154,7 @@ async def test_copy_for_a_peer_evicts_nothing(tiered):
     evicted = tiered.count("chilled_blocks")
     for number in range(50):
         await tiered.tiers.promote(SPACE, [key(number)], Purpose.COPY)
-        found = tiered.driver.snapshot(SPACE, key(number))
+        found = tiered.driver.snapshots(SPACE, [key(number)])[0]
         assert isinstance(found, Snapshot)
         assert tiered.driver.view(found.extents[0]) == payload(number, SIZE)
         tiered.driver.apply(EndRead(found.grant_id))

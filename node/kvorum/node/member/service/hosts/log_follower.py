@@ -12,13 +12,13 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.node.control.cluster.slot_map import ALL_SLOTS
 from kvorum.node.engine.clock import COUNTER_BITS
-from kvorum.node.engine.events.base import NamespaceId, host_leases_ms
+from kvorum.node.engine.events.base import RUN_KEYS_MAX, NamespaceId, host_leases_ms
 from kvorum.node.engine.events.blocks import ApplyTombstone, DropOverwritten
 from kvorum.node.engine.events.cluster import DropSuspects
 from kvorum.node.member.context import ServiceContext
@@ -147,14 +147,15 @@ class LogFollower:
 
     async def _apply(self, action: Action, changes: Sequence[HostChange]) -> None:
         """Unlike on a host, timestamps decide, because a later store may already be here."""
-        blocks = [
-            (NamespaceId(*change.name), key, change.slot, change.clock)
-            for change in changes
-            for key in change.split_keys()
-        ]
-        for start in range(0, len(blocks), limits.BATCH_ITEMS_MAX):
-            batch = blocks[start : start + limits.BATCH_ITEMS_MAX]
+        events: list[Any] = []
+        for change in changes:
+            name, keys = NamespaceId(*change.name), tuple(change.split_keys())
             if action is Action.DELETE:
-                await self._node.driver.apply_all([ApplyTombstone(*one) for one in batch])
+                for start in range(0, len(keys), RUN_KEYS_MAX):
+                    run = keys[start : start + RUN_KEYS_MAX]
+                    events.append(ApplyTombstone(name, run, change.slot, change.clock))
             else:
-                await self._drop_overwritten([DropOverwritten(*one) for one in batch])
+                events += [DropOverwritten(name, key, change.slot, change.clock) for key in keys]
+        apply = self._node.driver.apply_all if action is Action.DELETE else self._drop_overwritten
+        for start in range(0, len(events), limits.BATCH_ITEMS_MAX):
+            await apply(events[start : start + limits.BATCH_ITEMS_MAX])
