@@ -42,6 +42,16 @@ class Worker:
         self._endpoints = ",".join(targets["members"])
         self._loop = asyncio.new_event_loop()
         self._opened: dict[tuple[str, str], Interface] = {}
+        self._zone, self._address = self._find_leader()
+
+    def _find_leader(self) -> tuple[str, str]:
+        """Return the zone and address of the shard's leader. Elsewhere, calls are forwarded."""
+        with Client(self._endpoints, namespace="status", fingerprint=FINGERPRINT) as client:
+            client.connect(CALL_S)
+            for node in client.status():
+                if any(one.group == "shard-0" and one.role == "leader" for one in node.groups):
+                    return node.info.zone, node.info.address
+        raise RuntimeError("the shard has no leader")
 
     def measure(self, tier: str, name: str, size: Size, seconds: float) -> tuple[Times, Times]:
         """Return the times of an interface, and those of its floor if that has the same client."""
@@ -67,7 +77,7 @@ class Worker:
 
     def _arguments(self, tier: str, policy: NamespacePolicy, namespace: str) -> dict[str, Any]:
         settings = ClientSettings(host=self._targets["host"] if tier == "hosts" else "")
-        common = {"fingerprint": FINGERPRINT, "zone": "a", "settings": settings}
+        common = {"fingerprint": FINGERPRINT, "zone": self._zone, "settings": settings}
         return {"namespace": namespace, "policy": policy, **common}
 
     def _open(self, tier: str, name: str) -> Interface:
@@ -82,7 +92,7 @@ class Worker:
         match name:
             case "gRPC":
                 kind = StrongGrpc if tier == "strong" else PlainGrpc
-                return kind(self._targets["members"][0], namespace, FINGERPRINT.digest(), settle)
+                return kind(self._address, namespace, FINGERPRINT.digest(), settle)
             case "Client" if has_erasure:
                 return interfaces.ErasingClient(client, settle, PromptStore(self._endpoints))
             case "Client":

@@ -90,7 +90,7 @@ class KeyBlocks:
         blocks: Sequence[bytes],
         now_ms: int | None = None,
         *,
-        promote: bool = True,
+        promote: bool,
     ) -> AsyncIterator[list[Entry | Miss]]:
         """Yield what each block holds. The values are readable within the context."""
         found = (

@@ -58,7 +58,8 @@ LOCK_WAIT_S_MAX: Final = 20.0
 It is less than `FORWARD_S_MAX`, after which the sender would turn to a member without these locks.
 """
 
-_BATCH_OPERATIONS_MIN: Final = OPERATIONS_MAX // 32
+_BATCHES_MAX: Final = 32
+_BATCH_OPERATIONS_MIN: Final = OPERATIONS_MAX // _BATCHES_MAX
 _LISTINGS: Final = frozenset({Action.LIST, Action.COUNT})
 _ROW_BITS: Final = 32
 _HANDOVER_S: Final = 3.0
@@ -109,6 +110,7 @@ class KeyStore:
         # Separate, so that writes that wait for arena memory do not hold up reads.
         self._reads = MemoryBudget(OPERATIONS_MAX)
         self._writes = MemoryBudget(OPERATIONS_MAX)
+        self._promotions = asyncio.Semaphore(_BATCHES_MAX)
         self._cursor_tag = secrets.randbits(CURSOR_BITS - _ROW_BITS)
 
     def lease(self) -> LocalLease:
@@ -293,35 +295,64 @@ class KeyStore:
     ) -> dict[int, Result]:
         """Return results by position. An operation without one has had no effect, and is repeated.
 
-        That happens to those on a key whose change was not stored.
+        Keys that are on disk go one by one, because the arena may not hold them all at once.
         """
-        record, blocks, now_ms = run.record, self._blocks, run.frozen_ms or self.unix_ms()
-        keys = {operation.key for operation in operations.values() if needs_entry(operation)}
+        keys = list({operation.key for operation in operations.values() if needs_entry(operation)})
+        blocks, now_ms = list(map(block_key, keys)), run.frozen_ms or self.unix_ms()
+        is_alone = len(keys) == 1
+        async with self._blocks.open(run.record, blocks, now_ms, promote=is_alone) as found:
+            cold: dict[bytes, dict[int, Operation]] = {}
+            if not is_alone:
+                cold = {key: {} for key, x in zip(keys, found, strict=True) if x is Miss.OFFLOADED}
+            others: dict[int, Operation] = {}
+            for at, operation in operations.items():
+                cold.get(operation.key, others)[at] = operation
+            entries = {one.key: one for one in found if isinstance(one, Entry)}
+            check_size = partial(self._blocks.check_size, run.record)
+            draft = Draft(entries, run.inline_bytes, self.unix_ms, now_ms, check_size)
+            results = await self._apply(run.record, draft, others, slots)
+
+        async def attempt_alone(own: Mapping[int, Operation]) -> None:
+            try:
+                async with self._promotions:
+                    results.update(await self._attempt(run, own, slots))
+            except KvorumError as error:
+                results.update(dict.fromkeys(own, Result(error=error)))
+
+        if cold:
+            await asyncio.gather(*map(attempt_alone, cold.values()))
+        return results
+
+    async def _apply(
+        self,
+        record: NamespaceRecord,
+        draft: Draft,
+        operations: Mapping[int, Operation],
+        slots: Collection[int],
+    ) -> dict[int, Result]:
+        """Apply operations and store their changes. Only results that still hold are returned."""
         results: dict[int, Result] = {}
         last_changes: dict[bytes, int] = {}  # positions by key
-        async with blocks.open(record, list(map(block_key, keys)), now_ms) as found:
-            entries = {one.key: one for one in found if isinstance(one, Entry)}
-            check_size = partial(blocks.check_size, record)
-            draft = Draft(entries, run.inline_bytes, self.unix_ms, now_ms, check_size)
-            for at, operation in operations.items():
-                count = draft.change_count
-                try:
-                    results[at] = await draft.apply(operation)
-                except KvorumError as error:
-                    results[at] = Result(error=error)
-                if draft.change_count > count:
-                    last_changes[operation.key] = at
-            blocks.touch(record, draft.used.values())
-            for snapshot in draft.corrupt:
-                blocks.discard(snapshot)
-            # After a stall, a write's condition may be outdated. Or it was repeated on another
-            # member, and then its sender has cancelled this call, which ends while it waits.
-            is_current = partial(self._eligibility.is_current, slots, record.policy.replicas)
-            outcomes = await blocks.save(record, draft.changes, is_current)
-        saved = {key for key, error in outcomes.items() if error is None}
-        for at, operation in operations.items() if len(saved) < len(last_changes) else ():
-            if operation.key in saved or operation.key not in last_changes:
+        for at, operation in operations.items():
+            count = draft.change_count
+            try:
+                results[at] = await draft.apply(operation)
+            except KvorumError as error:
+                results[at] = Result(error=error)
+            if draft.change_count > count:
+                last_changes[operation.key] = at
+        self._blocks.touch(record, draft.used.values())
+        for snapshot in draft.corrupt:
+            self._blocks.discard(snapshot)
+        # After a stall, a write's condition may be outdated. Or it was repeated on another member,
+        # and then its sender has cancelled this call, which ends while it waits.
+        is_current = partial(self._eligibility.is_current, slots, record.policy.replicas)
+        outcomes = await self._blocks.save(record, draft.changes, is_current)
+        unsaved = last_changes.keys() - {key for key, error in outcomes.items() if error is None}
+        for at, operation in operations.items():
+            if operation.key not in unsaved:
                 continue
+            # Only a key's last change was refused. Its other operations are repeated without it.
             failure = outcomes.get(operation.key)
             is_unknown = isinstance(failure, OutcomeUnknownError)
             if is_unknown or (failure is not None and at == last_changes[operation.key]):
@@ -342,12 +373,23 @@ class KeyStore:
         start = row if tag == self._cursor_tag else 0
         page = await self._driver.apply(ListBlocks(record.id, slots, start))
         wants_keys = operation.action is Action.LIST
+
+        async def read(blocks: Sequence[bytes], *, promote: bool) -> list[bytes | Miss]:
+            async with self._blocks.open(record, blocks, run.frozen_ms, promote=promote) as entries:
+                return [one if isinstance(one, Miss) else one.key for one in entries]
+
+        async def read_cold(block: bytes) -> bytes | Miss:
+            async with self._promotions:
+                return (await read([block], promote=True))[0]
+
         blocks = [block.key for block in page.blocks]
-        async with (
-            self._reads.hold(max(len(blocks), _BATCH_OPERATIONS_MIN)),
-            self._blocks.open(record, blocks, run.frozen_ms, promote=wants_keys) as found,
-        ):
-            keys = [one.key for one in found if isinstance(one, Entry)]
+        async with self._reads.hold(max(len(blocks), _BATCH_OPERATIONS_MIN)):
+            found = await read(blocks, promote=False)
+        if wants_keys:
+            cold = [x for x, key in zip(blocks, found, strict=True) if key is Miss.OFFLOADED]
+            found = [one for one in found if one is not Miss.OFFLOADED]
+            found += await asyncio.gather(*map(read_cold, cold))
+        keys = [one for one in found if isinstance(one, bytes)]
         return Result(
             ok=True,
             size=len(keys) + found.count(Miss.OFFLOADED),
