@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -16,6 +17,10 @@ from kvorum.cli.groups import Group
 from kvorum.cli.output import common_options, print_result
 from kvorum.cli.parameters import HOST
 from kvorum.tools.install.inventory import machine_name
+
+_UNINSTALL_ADVICE: Final = (
+    'if the machine still runs, run `sudo "$(command -v kvorum)" uninstall` there'
+)
 
 
 @click.group("machines", cls=Group)
@@ -41,7 +46,10 @@ def replace(
     """
     bundles = open_bundles(directory)
     moved = bundles.replace_machine(old, machine_name(new or ""), lifetime_s)
-    print_added(directory, bundles, {node.name for node in moved}, as_json)
+    names = [node.name for node in moved]
+    if not as_json:
+        click.echo(f"The new machine runs {' and '.join(names)}. Keep the old one switched off.")
+    print_added(directory, bundles, set(names), as_json)
 
 
 @command.command("remove")
@@ -54,5 +62,5 @@ def remove(*, directory: Path, machine: str, as_json: bool) -> None:
     Its last certificates stay valid until they expire. A founding member can only be replaced.
     """
     names = [node.name for node in open_bundles(directory).remove_machine(machine)]
-    text = f"removed {' and '.join(names)}; if the machine still runs, run `kvorum uninstall` there"
+    text = f"removed {' and '.join(names)}; {_UNINSTALL_ADVICE}"
     print_result(as_json, {"removed": names}, text)

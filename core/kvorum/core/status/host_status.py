@@ -37,6 +37,7 @@ _FAILED_SHARE_MAX: Final = 0.1
 
 _STATES: Final = ("not serving", "drive fault", "copies failing", "down", "leaving", "up")
 """The most urgent first. A host that is down may just have been removed."""
+_UNKNOWN_ERASURE: Final = "unknown: deletes may not reach it while it does not serve"
 
 
 def slow_holder_counters(names: Sequence[str]) -> dict[str, int]:
@@ -89,7 +90,7 @@ def host_status(problem: str, counters: Mapping[str, int]) -> dict[str, Any]:
         "slow_holders": [] if problem else slow_holders(counters),
         **{name: counters.get(name, 0) for name in (*SIZES, *COUNTS, "single_pins")},
         "disk": disk_status(counters),
-        "unerased": erasure_status(counters) if is_current else "unknown: it does not serve",
+        "unerased": erasure_status(counters) if is_current else _UNKNOWN_ERASURE,
     }
 
 

@@ -1,14 +1,17 @@
 """`kvorum install` and `uninstall` change no file of others, on a machine in `tmp_path`."""
 
+import contextlib
 import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from kvorum.cli.main import run
 from kvorum.core.config.bundle import Bundle
+from kvorum.core.errors import DeadlineError
 from kvorum.tools.errors import FileError
 from kvorum.tools.install import checks, installation, layout, systemd
 from kvorum.tools.install.checks import check_program
@@ -82,6 +85,29 @@ def test_install_refuses_the_file_of_another_cluster_with_the_same_ca(capsys):
 def test_a_single_host_does_not_take_another_nodes_settings(capsys):
     write("etc/host.toml", 'name = "gpu-7"')
     assert_refused("install --single", capsys, "host.toml")
+
+
+def test_a_running_member_restarts_only_once_it_is_safe_to_stop(monkeypatch, capsys):
+    monkeypatch.setattr(systemd, "unit_state", lambda _: "running")
+    monkeypatch.setattr(installation, "_is_ready", lambda _: True)
+    steps = dry_run(INSTALL, capsys)[1]["steps"]
+    wait = steps.index("wait until kvorum-a-0 is safe to stop")
+    assert wait < steps.index("restart kvorum@node.service")
+
+
+@pytest.mark.parametrize("is_back", [True, False])
+def test_the_wait_for_a_safe_stop_ends_with_the_probe_or_fails(is_back, monkeypatch):
+    answers = ["another member is down", "" if is_back else "another member is down"]
+    times_s = iter([0.0, 0.0, 1e9])
+    clock = SimpleNamespace(monotonic=lambda: next(times_s), sleep=lambda _: None)
+    monkeypatch.setattr(installation, "time", clock)
+    monkeypatch.setattr(installation, "_failed_checks", lambda *_: answers.pop(0))
+    monkeypatch.setattr(systemd, "unit_state", lambda _: "running")
+    machine = SimpleNamespace(configs={"node": SimpleNamespace(name="kvorum-a-0")})
+    refusal = pytest.raises(DeadlineError, match="not safe to stop: another member is down")
+    with contextlib.nullcontext() if is_back else refusal:
+        installation.Installation._require_safe_to_stop(machine)
+    assert not answers
 
 
 def test_uninstall_removes_only_what_was_installed(capsys):

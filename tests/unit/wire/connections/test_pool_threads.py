@@ -72,6 +72,21 @@ async def test_work_that_is_cancelled_twice_still_waits_for_its_thread(
         await working
 
 
+async def test_the_error_of_an_aborted_transfer_is_not_logged(threads, conn, hang):
+    """It would be a traceback in the engine's log for each hedged read that loses."""
+    logged, cancel_handle = [], CancelHandle()
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+    working = asyncio.create_task(
+        threads.run_transfer(lambda: cancel_handle.use(conn, hang), cancel_handle)
+    )
+    assert await asyncio.to_thread(hang.begun.wait, TIMEOUT_S)
+    working.cancel()
+    await asyncio.sleep(0)
+    hang.ended.set()
+    await asyncio.wait((working,))
+    assert logged == []
+
+
 def test_transfer_aborted_before_its_start_never_runs(conn: Connection) -> None:
     cancel_handle = CancelHandle()
     assert not cancel_handle.abort()

@@ -239,7 +239,7 @@ class MachineSettings:
         if size_bytes > (room_bytes := drives.capacity_bytes(directories, known)):
             self.warnings.append(
                 f"the drives have room for only {format_size(room_bytes)} of the KV's "
-                f"{format_size(size_bytes)}, so the node will keep less"
+                f"{format_size(size_bytes)}, so the node will keep less; --disk sets that size"
             )
 
     def _default_arena_bytes(self, total_bytes: int, available_bytes: int, has_hosts: bool) -> int:
@@ -298,7 +298,8 @@ class MachineSettings:
         if (peak_bytes := sum(map(memory_budget.bound_bytes, configs))) > total_bytes:
             self.warnings.append(
                 f"under a peak load the nodes can use {format_size(peak_bytes)} of memory, but "
-                f"the machine has {format_size(total_bytes)}"
+                f"the machine has {format_size(total_bytes)}: besides --memory, each node has its "
+                "index and its transfer buffers, as docs/reference/memory.md lists"
             )
 
 

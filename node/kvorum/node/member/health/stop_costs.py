@@ -8,7 +8,7 @@ from typing import Final
 from kvorum.node.engine.events.base import NamespaceRecord
 from kvorum.node.engine.status import EngineStatus
 
-_HINT: Final = "a cold tier (cold_dir) avoids this"
+_HINT: Final = "drives on this member (cold_dir) would avoid this"
 
 
 def stop_costs(
@@ -52,7 +52,7 @@ def _block_costs(
             f"much from full arenas; {_HINT}"
         )
     if shared:
-        yield f"{_size(shared)} will come back from other zones; {_HINT}"
+        yield f"{_size(shared)} will come back from other zones after a restart; {_HINT}"
 
 
 def _is_single_copy(record: NamespaceRecord) -> bool:
