@@ -200,17 +200,8 @@ class CommandLine(Interface):
 
     def fetch(self, prompt: Prompt) -> Call:
         """`kvorum get`."""
-        return self._command("get", prompt.name, "--overwrite", "-o", self._output)
-
-    def pin(self, prompt: Prompt) -> Call:
-        """`kvorum pin`."""
-        self._client.store(prompt)()
-        self._input.write_text(json.dumps(prompt.tokens.tolist()))
-        return self._command("pin", self._namespace, "--token-ids-file", self._input)
-
-    def unpin(self, prompt: Prompt) -> None:
-        """Delete what `pin` has stored, which ends its pin."""
-        self._client.delete(prompt)()
+        self._output.unlink(missing_ok=True)
+        return self._command("get", prompt.name, "-o", self._output)
 
     def put_named(self, prompt: Prompt) -> Call:
         """`kvorum named put`."""
@@ -226,10 +217,20 @@ class CommandLine(Interface):
         self._client.remove_named(prompt)
 
 
-class ErasingCommandLine(CommandLine):
-    """Adds `kvorum erase`."""
+class FullCommandLine(CommandLine):
+    """Adds `kvorum pin` and `erase`, which a baseline may lack."""
 
     _client: ErasingClient
+
+    def pin(self, prompt: Prompt) -> Call:
+        """`kvorum pin`."""
+        self._client.store(prompt)()
+        self._input.write_text(json.dumps(prompt.tokens.tolist()))
+        return self._command("pin", self._namespace, "--token-ids-file", self._input)
+
+    def unpin(self, prompt: Prompt) -> None:
+        """Delete what `pin` has stored, which ends its pin."""
+        self._client.delete(prompt)()
 
     def erase(self, prompt: Prompt) -> Call:
         """Erase a user who has one prompt."""

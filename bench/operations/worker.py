@@ -7,6 +7,7 @@ import importlib.util
 import json
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -30,8 +31,6 @@ POLICIES: Final = {
     "strong": NamespacePolicy(tier="strong"),
 }
 INTERFACES: Final = ("gRPC", "Client", "AsyncClient", "Redis port", "command")
-_EVERYWHERE: Final = NamespacePolicy(locality="spread", replicas=3)
-"""For plain gRPC, so that its client needs only one member."""
 
 
 class Worker:
@@ -58,7 +57,9 @@ class Worker:
         if name == "Redis port" and tier != "eventual":
             return {}, {}
         interface = self._interface(tier, name)
-        times = measure(interface, size, seconds)
+        # The commands for files have a namespace of their own, on the eventual tier.
+        skipped = ("store", "lookup", "fetch") if name == "command" and tier != "eventual" else ()
+        times = measure(interface, size, seconds, skipped)
         peer: Interface
         if isinstance(interface, interfaces.Resp):
             peer = interfaces.Resp(self._targets["redis"]["port"], lambda: None)
@@ -82,8 +83,8 @@ class Worker:
 
     def _open(self, tier: str, name: str) -> Interface:
         policy, namespace = POLICIES[tier], tier
-        if name == "gRPC" and tier == "eventual":
-            policy, namespace = _EVERYWHERE, "everywhere"
+        if name == "gRPC" and tier != "strong":  # so that its client needs only one member
+            policy, namespace = replace(policy, replicas=3), f"{tier}-everywhere"
         arguments = self._arguments(tier, policy, namespace)
         client = Client(self._endpoints, **arguments)
         client.connect(CALL_S)
@@ -103,7 +104,7 @@ class Worker:
                 return interfaces.PythonClient(other, settle, self._loop.run_until_complete)
             case "Redis port":
                 return interfaces.Resp(self._targets["resp_port"], settle)
-        line = interfaces.ErasingCommandLine if has_erasure else interfaces.CommandLine
+        line = interfaces.FullCommandLine if has_erasure else interfaces.CommandLine
         scratch = Path(self._targets["scratch"])
         return line(self._endpoints, namespace, self._interface(tier, "Client"), scratch)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -65,9 +65,6 @@ class Interface:
     def unpin(self, prompt: Prompt) -> None:
         """Undo `pin`."""
 
-    def remove(self, prompt: Prompt) -> None:
-        """Free the prompt's blocks, where `delete` is not offered."""
-
     def remove_named(self, prompt: Prompt) -> None:
         """Free the prompt's named value."""
 
@@ -83,7 +80,9 @@ def new_prompts(size: Size, count_max: int) -> list[Prompt]:
     return [Prompt(os.urandom(8).hex(), row.astype(np.uint32), payload, blocks) for row in tokens]
 
 
-def measure(interface: Interface, size: Size, seconds: float) -> Times:
+def measure(
+    interface: Interface, size: Size, seconds: float, skipped: Collection[str] = ()
+) -> Times:
     """Return the seconds per call of each operation that the interface offers."""
     prompts = new_prompts(size, interface.calls_max)
     results: Times = {}
@@ -91,7 +90,7 @@ def measure(interface: Interface, size: Size, seconds: float) -> Times:
     def run(operation: str, prompts: list[Prompt], limit_s: float = seconds) -> list[Prompt]:
         """Time one call per prompt for up to `limit_s`, and return the prompts that had one."""
         prepare = getattr(interface, operation.replace(" ", "_"), None)
-        if prepare is None:
+        if prepare is None or operation in skipped:
             return []
         samples: list[float] = []
         ends_s = time.monotonic() + limit_s
@@ -106,15 +105,13 @@ def measure(interface: Interface, size: Size, seconds: float) -> Times:
             results[operation] = statistics.median(samples)
         return prompts[: len(samples)]
 
-    stored = run("store", prompts)
+    stored = run("store", prompts) or prompts
     repeats = stored * (interface.calls_max // len(stored))
     run("lookup", repeats)
     run("fetch", repeats)
     for prompt in run("pin", stored, seconds / 2):
         interface.unpin(prompt)
-    if not run("delete", stored, CALL_S):
-        for prompt in stored:
-            interface.remove(prompt)
+    run("delete", stored, CALL_S)
     run("erase", new_prompts(size, 1))
     named = run("put named", prompts)
     run("get named", named)
