@@ -64,7 +64,10 @@ class MemberProcess:
 
     def __init__(self, task: dict[str, object], installation: Installation = CURRENT) -> None:
         self._process = subprocess.Popen(
-            [*installation.interpreter(), "-m", "bench.consensus_member", json.dumps(task)],
+            [
+                *installation.script(Path(__file__).with_name("consensus_member.py")),
+                json.dumps(task),
+            ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

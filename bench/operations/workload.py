@@ -96,7 +96,7 @@ def measure(
         ends_s = time.monotonic() + limit_s
         for prompt in prompts:
             samples.append(_time(prepare(prompt)))
-            if time.monotonic() > ends_s:
+            if time.monotonic() > ends_s and len(samples) > 1:
                 break
         settling_s = _time(interface.settle)
         if operation == "delete":  # the other members' share is most of its cost
@@ -109,9 +109,14 @@ def measure(
     repeats = stored * (interface.calls_max // len(stored))
     run("lookup", repeats)
     run("fetch", repeats)
-    for prompt in run("pin", stored, seconds / 2):
+    # A pin puts a block on disk, which would make its delete another operation.
+    to_pin = stored[: max(len(stored) // 4, 1)]
+    run("delete", stored[len(to_pin) :], CALL_S)
+    for prompt in run("pin", to_pin, seconds / 2):
         interface.unpin(prompt)
-    run("delete", stored, CALL_S)
+    if delete := getattr(interface, "delete", None):
+        for prompt in to_pin:
+            delete(prompt)()
     run("erase", new_prompts(size, 1))
     named = run("put named", prompts)
     run("get named", named)

@@ -60,11 +60,10 @@ BuildRequest: TypeAlias = "Callable[[NodeStubs, dict[str, Any]], tuple[Any, Any]
 """Builds (method, request) from a node's stubs and the common request fields."""
 
 
-@dataclass(frozen=True, slots=True)
-class BlockId:
+class BlockId(NamedTuple):
     """A block's position in the chain, key and slot."""
 
-    index: int
+    index: int  # type: ignore[assignment]  # hides `tuple.index`
     key: bytes
     slot: int
 
@@ -76,10 +75,10 @@ def block_ids(
     if isinstance(tokens, KnownKeys) and tokens.slots:
         return list(map(BlockId, range(len(tokens.keys)), tokens.keys, tokens.slots))
     chain = meta.chain(tokens, extras)
-    return [BlockId(at, key, chain.slot(at)) for at, key in enumerate(chain.keys)]
+    return list(map(BlockId, range(len(chain.keys)), chain.keys, chain.slots()))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReplicaResponses(Generic[T]):
     """The replicas' responses for one block, nearest first, the first error, and who failed."""
 
@@ -259,7 +258,7 @@ class BlockOps:
 
         Blocks that are not copied in time keep their holders.
         """
-        results: dict[tuple[int, Member], int | KvorumError] = {}
+        results: dict[tuple[int, str], int | KvorumError] = {}
         by_node: defaultdict[Member, list[int]] = defaultdict(list)
         near = {member.name for member in meta.map.members if member.zone == meta.zone}
         for position, block in enumerate(hit.blocks):
@@ -282,9 +281,9 @@ class BlockOps:
                     call = partial(self._call_node, meta, member, names, build, _MISSES, deadline)
                     group.create_task(_collect(call, member, batch, results))
         blocks = list(hit.blocks)
-        for (position, member), miss in results.items():
+        for (position, name), miss in results.items():
             if miss == common_pb2.MISS_REASON_UNSPECIFIED:
-                nodes = tuple(dict.fromkeys((member.name, *blocks[position].nodes)))
+                nodes = tuple(dict.fromkeys((name, *blocks[position].nodes)))
                 blocks[position] = blocks[position]._replace(nodes=nodes)
         return replace(hit, blocks=tuple(blocks))
 
@@ -442,7 +441,7 @@ class BlockOps:
             replicas += [members for _ in segment]
             for member in members:
                 by_node[member] += range(start, len(replicas))
-        results: dict[tuple[int, Member], T | KvorumError] = {}
+        results: dict[tuple[int, str], T | KvorumError] = {}
         pending: dict[asyncio.Task[None], _Request] = {}
         for member, positions in by_node.items():
             turns = asyncio.Semaphore(_BATCHES_MAX)
@@ -464,16 +463,16 @@ class BlockOps:
             self._unawaited.add(task)
             task.add_done_callback(self._unawaited.discard)
             for position in unanswered:
-                results.setdefault((position, member), hung_error(member))
+                results.setdefault((position, member.name), hung_error(member))
         return [
-            _replica_responses(members, [results[position, member] for member in members])
+            _replica_responses(members, [results[position, member.name] for member in members])
             for position, members in enumerate(replicas)
         ]
 
     async def _wait_unless_hung(
         self,
         pending: dict[asyncio.Task[None], _Request],
-        results: Mapping[tuple[int, Member], T | KvorumError],
+        results: Mapping[tuple[int, str], T | KvorumError],
         is_conclusive: Callable[[T], bool],
     ) -> None:
         """Remove requests as they end, until the rest are redundant and their nodes are hung."""
@@ -636,13 +635,15 @@ async def _collect(
     call: Callable[[], Any],
     member: Member,
     batch: Sequence[int],
-    results: dict[tuple[int, Member], T | KvorumError],
+    results: dict[tuple[int, str], T | KvorumError],
 ) -> None:
     try:
         items: Sequence[T | KvorumError] = await call()
     except KvorumError as error:
         items = [error] * len(batch)
-    results.update({(position, member): item for position, item in zip(batch, items, strict=True)})
+    results.update(
+        {(position, member.name): item for position, item in zip(batch, items, strict=True)}
+    )
 
 
 def _replica_responses(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from typing import Final, Generic, TypeVar
 
 from kvorum.core import limits
@@ -63,6 +63,28 @@ class FairRecord(Generic[P, K, V]):
             return None
         largest = self._find_largest()
         return largest, *self.pop_oldest(largest)
+
+    def get_all(self, partition: P, keys: Iterable[K]) -> list[V | None]:
+        """`get` several entries."""
+        return list(map(self._partitions.get(partition, {}).get, keys))
+
+    def put_all(self, partition: P, new: Mapping[K, V]) -> list[tuple[P, K, V]]:
+        """`put` several entries, much faster than one by one; return those that they displace."""
+        if not new:
+            return []
+        entries = self._partitions.setdefault(partition, OrderedDict())
+        self._count -= len(entries)
+        for key in filter(entries.__contains__, new):
+            del entries[key]
+        entries.update(new)
+        self._count += len(entries)
+        if partition != self._largest:
+            self._others_max = max(self._others_max, len(entries))
+        displaced = []
+        while self._count > self._entries_max:
+            largest = self._find_largest()
+            displaced.append((largest, *self.pop_oldest(largest)))
+        return displaced
 
     def pop(self, partition: P, key: K) -> V | None:
         """Remove an entry if it exists, and return its value."""

@@ -217,7 +217,7 @@ class TombstoneLog:
         return self._restored.pop(namespace_digest(record), [])
 
     def append(self, record: NamespaceRecord, *changes: Tombstone) -> None:
-        """Append changes; if that fails, `sync` persists watermarks instead."""
+        """Append changes of one slot and timestamp. If that fails, `sync` persists a watermark."""
         space, self._now_ms = namespace_digest(record), changes[-1].noted_ms
         try:
             if self._count >= self._records_max:
@@ -226,12 +226,10 @@ class TombstoneLog:
         except OSError as error:
             if not self._unpersisted:
                 _LOG.warning("cannot append to the log of %s: %s", self._name, error)
-            for one in changes:
-                self._unpersisted.add(space, one.slot, one.clock)
+            self._unpersisted.add(space, changes[0].slot, changes[0].clock)
             return
         self._count += len(changes)
-        for one in changes:
-            self._index(self._number, space, one)
+        self._index(self._number, space, *changes)
 
     def forget(self, watermarks: LogWatermarks) -> None:
         """Append watermarks for changes whose keys are unknown."""
@@ -308,15 +306,18 @@ class TombstoneLog:
             self._log.close()
             self._log = None
 
-    def _index(self, number: int, space: bytes, one: Tombstone) -> None:
-        """Note that a file has a change."""
-        self._latest[number].add(space, one.slot, one.clock)
-        share, name = (space, one.slot >= limits.SLOTS), (one.key, one.slot)
-        if (known := self._retained.get(share, name)) and known[1].clock > one.clock:
-            return
-        if displaced := self._retained.put(share, name, (number, one)):
-            (space, _), _, (number, one) = displaced
-            self._unretained[number].add(space, one.slot, one.clock)
+    def _index(self, number: int, space: bytes, *changes: Tombstone) -> None:
+        """Note that a file has changes of one slot and timestamp."""
+        _, slot, clock, _ = changes[0]
+        self._latest[number].add(space, slot, clock)
+        share, new = (space, slot >= limits.SLOTS), {(x.key, slot): (number, x) for x in changes}
+        for name, known in zip(list(new), self._retained.get_all(share, new), strict=True):
+            if known is not None and known[1].clock > clock:
+                del new[name]
+        displaced = self._retained.put_all(share, new)
+        watermarks = {(file, x, one.slot, one.clock) for (x, _), _, (file, one) in displaced}
+        for file, old_space, old_slot, old_clock in watermarks:
+            self._unretained[file].add(old_space, old_slot, old_clock)
 
     def _rotate(self) -> None:
         """Start a new file. It stands for all but the previous one."""

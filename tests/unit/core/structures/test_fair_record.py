@@ -2,6 +2,9 @@
 
 import random
 
+from hypothesis import given
+from hypothesis import strategies as st
+
 from kvorum.core.structures import fair_record
 from kvorum.core.structures.fair_record import FairRecord, FairShares, HighWaterMarks
 
@@ -49,3 +52,19 @@ def test_a_partition_below_its_share_has_room_in_a_full_record():
         return count
 
     assert [fill(name) for name in "abcde"] == [10, 5, 4, 1, 0]
+
+
+@given(st.lists(st.tuples(st.integers(0, 2), st.lists(st.integers(0, 9), unique=True))))
+def test_put_all_keeps_the_limit_and_takes_from_the_largest(batches):
+    record = FairRecord(8)
+    for value, (partition, keys) in enumerate(batches):
+        wanted = {(x, key): old for x, key, old in record.items()}
+        wanted |= {(partition, key): value for key in keys}
+        displaced = record.put_all(partition, dict.fromkeys(keys, value))
+        kept = list(record.items())
+        assert {(x, key): old for x, key, old in (*kept, *displaced)} == wanted
+        assert len(record) == len(kept) == min(len(wanted), 8)
+        sizes = {x: len(entries) for x, entries in record.partitions.items()}
+        for loser, _, old in displaced:
+            assert sizes.get(loser, 0) + 1 >= max(sizes.values())
+            assert old <= min(record.partitions.get(loser, {0: old}).values())

@@ -159,9 +159,9 @@ class PinTable:
 
     def delete(self, namespace: Namespace, blocks: Iterable[tuple[bytes, int]], hlc: int) -> None:
         """Unpin the (key, slot) pairs that were deleted at `hlc`. Call it before dropping them."""
-        if namespace.number not in self._marks and not self._waiting:
-            return
-        for key, slot in blocks:
+        marked = (self._marks.get(namespace.number) or _Marks()).by_key
+        waiting = self._waiting.partitions.get(namespace.number, ())
+        for key, slot in [one for one in blocks if one[0] in marked or one[0] in waiting]:
             if 0 < self._pinned_at(namespace, key) <= hlc:
                 self.unpin(namespace, key, slot, hlc)
 

@@ -161,16 +161,15 @@ class Tombstones:
     ) -> list[bytes]:
         """Add or renew tombstones; return the keys that had none as late as this."""
         self._oldest_ms = min(self._oldest_ms, noted_ms)
-        new = []
-        for key in keys:
-            entry = hlc, noted_ms, slot
-            known = self._known.get(namespace.number, key)
+        entries, new = dict.fromkeys(keys, (hlc, noted_ms, slot)), []
+        for key, known in zip(keys, self._known.get_all(namespace.number, keys), strict=True):
             if known is not None and known[0] >= hlc:
-                entry = known[0], noted_ms, slot
+                entries[key] = known[0], noted_ms, slot
             else:
                 new.append(key)
-            if displaced := self._known.put(namespace.number, key, entry):
-                number, _, (old_hlc, _, old_slot) = displaced
-                self.watermarks.add(number, old_slot, old_hlc)
-                self.overflowed += 1
+        displaced = self._known.put_all(namespace.number, entries)
+        self.overflowed += len(displaced)
+        # Those of one delete have the same watermark.
+        for watermark in {(number, old[2], old[0]) for number, _, old in displaced}:
+            self.watermarks.add(*watermark)
         return new
