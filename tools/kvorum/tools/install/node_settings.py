@@ -299,7 +299,7 @@ class MachineSettings:
             self.warnings.append(
                 f"under a peak load the nodes can use {format_size(peak_bytes)} of memory, but "
                 f"the machine has {format_size(total_bytes)}: besides --memory, each node has its "
-                "index and its transfer buffers, as docs/reference/memory.md lists"
+                "index and its transfer buffers"
             )
 
 
