@@ -469,10 +469,7 @@ def independent_prefix(
     for entry in entries:
         if run and (entry.tombstone != run[0].tombstone or entry.sequence <= run[-1].sequence):
             break
-        if run and (_is_pulled(entry), entry.invalidation) != (
-            _is_pulled(run[0]),
-            run[0].invalidation,
-        ):
+        if run and _is_pulled(entry) != _is_pulled(run[0]):
             break
         if not entry.tombstone and entry.block.key in keys:
             break

@@ -15,7 +15,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.node.member.resp.operations import BATCH_OPERATIONS_MAX, WRITES, Batch, Result
 from kvorum.node.runtime.storage.group_commit import GroupCommit
 
-_OPERATION_BYTES: Final = 8 << 10
+_OPERATION_BYTES: Final = 4 << 10
 """So many bytes of values count as one operation, which keeps a merged batch within 1 MiB."""
 _CONCURRENCY: Final = 4_096
 
@@ -41,7 +41,9 @@ class BatchMerger:
             return await self._execute(batch)
         # Reads stay apart from writes, which may have to wait for memory.
         has_writes = not WRITES.isdisjoint([one.action for one in operations])
-        kind = batch.namespace, batch.created, batch.last_resort, has_writes
+        # Each gets at least its own `inline_bytes`, and less than twice that.
+        size_class = batch.inline_bytes.bit_length()
+        kind = batch.namespace, batch.created, batch.last_resort, has_writes, size_class
         if kind not in self._open:
             self._open[kind] = GroupCommit(
                 partial(self._execute_merged, kind),
@@ -54,7 +56,7 @@ class BatchMerger:
     async def _execute_merged(self, kind: Hashable, batches: list[Batch]) -> list[Attempt]:
         self._open.pop(kind, None)
         operations = [one for batch in batches for one in batch.operations]
-        inline_bytes = min(batch.inline_bytes for batch in batches)
+        inline_bytes = max(batch.inline_bytes for batch in batches)
         merged = batches[0]._replace(operations=operations, inline_bytes=inline_bytes)
         results, error = await self._execute(merged)
         remaining = iter(results)

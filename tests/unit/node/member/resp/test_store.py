@@ -172,3 +172,15 @@ async def test_concurrent_batches_share_a_round_trip_and_get_their_own_results()
     results = ["".join(map(shown, results)) for results, _ in attempts]
     assert results == ["ab", "c", "d", "x", "e" * 100, "f" * 100]
     assert sorted(executed) == [b"abd" + b"e" * 100, b"c", b"f" * 100, b"x"]
+
+
+async def test_a_merged_read_gets_values_as_large_as_it_has_asked_for():
+    """Otherwise the repeat of a large read could lack its value again and again."""
+
+    async def execute(batch):
+        return [Result(size=batch.inline_bytes)] * len(batch.operations), None
+
+    limits = [0, 100, 4_096, 5_000, 60_000]
+    batches = [batch_of("get a")._replace(inline_bytes=limit) for limit in limits]
+    attempts = await asyncio.gather(*map(BatchMerger(execute).execute, batches))
+    assert [results[0].size for results, _ in attempts] == [0, 100, 5_000, 5_000, 60_000]
