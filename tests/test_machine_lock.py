@@ -16,6 +16,7 @@ HOLD = "print(flush=True); input()"
 NOT_BENCHMARKS = {
     "cases",
     "consensus_member",
+    "plain_grpc",
     "plot",
     "plot_prompts",
     "publish",

@@ -101,7 +101,7 @@ def table(rows: Sequence[Mapping[str, Any]], names: Sequence[str]) -> str:
     """Return the rows in Markdown, with a column for each interface."""
     texts = defaultdict[tuple[str, str, Size], dict[str, str]](dict)
     for row in rows:
-        text = f"{row['us'] / 1000:.3g} ms, {row['over_floor']:.3g}x"
+        text = f"{_rounded(row['us'] / 1000)} ms, {_rounded(row['over_floor'])}x"
         if "speedup" in row:
             text += f" ({row['speedup']:.2f})"
         texts[row["tier"], row["operation"], row["size"]][row["interface"]] = text
@@ -113,6 +113,10 @@ def table(rows: Sequence[Mapping[str, Any]], names: Sequence[str]) -> str:
         label = f"{size.blocks} x {size.block_bytes:,}"
         lines.append([tier, operation, label, *(cells.get(name, "") for name in names)])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def _rounded(number: float) -> str:
+    return f"{number:,.0f}" if number >= 100 else f"{number:.3g}"
 
 
 def _size(text: str) -> Size:

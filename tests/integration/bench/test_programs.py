@@ -39,6 +39,10 @@ RESULTS = {
         rf"wrote 1\d\d\.\d MiB in {POSITIVE} blocks into an arena of 64.0 MiB, 0 refused",
         "resident memory: .*: OK",
     ],
+    "operations --rounds 1 --seconds 0.01 --size 3x5000 --tier eventual": [
+        rf"\| eventual \| {operation} \| 3 x 5,000 \|( {POSITIVE} ms, {POSITIVE}x \|){{5}}"
+        for operation in ("store", "lookup", "fetch")
+    ],
 }
 """For each command, patterns of lines which show that it did its work."""
 
