@@ -1,5 +1,6 @@
 """Pins on members without drives, while members restart and hosts come and go."""
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -68,6 +69,28 @@ def test_a_member_writes_only_pins_and_moves_them_to_its_first_drive(tmp_path):
         assert all(stat.pinned for stat in client.stat(kept.tokens))
         assert is_absent(client, ended)
         assert not directory.exists()
+
+
+def test_pins_outlast_restarts_under_other_paths_of_their_directory(tmp_path):
+    """The default `state_dir` is a relative path."""
+    prompt = prompt_of(20, 9)
+    with (
+        new_fleet(tmp_path, hosts=0, zones=1) as fleet,
+        fleet.client(namespace="spread", fingerprint=MODEL) as client,
+    ):
+        store(client, prompt)
+        assert client.pin(prompt.tokens) == 20
+        (directory,) = tmp_path.rglob("pinned_blocks")
+        (tmp_path / "link").symlink_to(directory)
+        relative = [f"--state-dir={os.path.relpath(directory.parent)}"]
+        linked = [f"--cold-dir={tmp_path}/link", "--cold-max=256MiB"]
+        for flags in (relative, linked):
+            fleet.cluster.kill("kvorum-a-0")
+            process = fleet.cluster.process("kvorum-a-0")
+            process._command += flags
+            process.start()
+            eventually(partial(is_restored, client, prompt))
+            assert any(directory.glob("*.seg"))
 
 
 def test_a_pin_that_does_not_fit_on_the_disk_is_refused_and_displaces_none(tmp_path):

@@ -57,7 +57,7 @@ async def open_drives(
         drive.holds_state = drive.system is not None and drive.system.device == state_device
     current = [one for one in drives if one not in foreign and (listed is None or one.id in listed)]
     pinned = state_dir / pin_directory.NAME
-    ends_pin_directory = exists(pinned) and all(drive.directory != pinned for drive in drives)
+    ends_pin_directory = exists(pinned) and not any(_is_in(drive, pinned) for drive in drives)
     if ends_pin_directory and pin_directory.has_blocks(pinned, listed):
         # No drive is current, because the list has only that directory.
         min(drives, key=lambda drive: drive.health.has_failed).inherits = pinned
@@ -73,6 +73,15 @@ async def open_drives(
     _record(drives, record, known)
     if ends_pin_directory:
         await asyncio.to_thread(shutil.rmtree, pinned)
+
+
+def _is_in(drive: Drive, directory: Path) -> bool:
+    """Return whether removing `directory` would remove the drive, whatever path names it."""
+    if drive.system is None:
+        return drive.directory.absolute().is_relative_to(directory)
+    system = file_system(directory)
+    is_below = Path(drive.system.inner_path).is_relative_to(system.inner_path)
+    return is_below and drive.system.device == system.device
 
 
 def _record(drives: Sequence[Drive], record: DriveList, known: KnownDrives) -> None:
