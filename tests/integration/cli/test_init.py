@@ -121,7 +121,7 @@ def test_the_ca_is_replaced_under_load(tmp_path, monkeypatch, capsys, caplog) ->
         # the client must both reconnect with certificates that they did not start with.
         nodes[1].kill()
         nodes[2].kill()
-        NodeProcess(setup["members"][2], stack).wait_for("ready n")
+        NodeProcess(setup["members"][2], stack).wait_for("node ready")
         eventually(lambda: round_trip(strong, 10_000), poll_s=0.1)
         nodes[0].kill()
         numbers = itertools.count(10_000)

@@ -53,7 +53,8 @@ _CONTROL_SHARD: Final = 0
 _ROLLBACK_S: Final = 5.0
 """Time after which an older map from the control group is no longer taken for lag."""
 _CLOSED_BY_PEER: Final = re.compile(
-    r"socket closed|connection reset|broken pipe|end of tcp stream", re.IGNORECASE
+    r"ended the handshake|socket closed|connection reset|broken pipe|end of tcp stream",
+    re.IGNORECASE,
 )
 _PLAIN_TEXT_HINT: Final = (
     "the cluster may require TLS: set KVORUM_BUNDLE, on a GPU host to /etc/kvorum/engine/bundle, "
@@ -61,7 +62,7 @@ _PLAIN_TEXT_HINT: Final = (
 )
 _REJECTED_HINT: Final = (
     "the node may have rejected the TLS client certificate: check that there is one, that it has "
-    "not expired, and that its CA is in the node's tls_ca"
+    "not expired, and that its CA is in the node's tls_ca; `kvorum doctor` names the cause"
 )
 _LOG: Final = logging.getLogger(__name__)
 
@@ -178,7 +179,7 @@ class MapDiscovery:
             )
         except UnavailableError as error:
             # A TLS server closes the connection without saying why.
-            if not error.hint and _CLOSED_BY_PEER.search(error.message):
+            if _CLOSED_BY_PEER.search(error.message):
                 has_tls = self._rpc.pool.tls is not None
                 error.hint = _REJECTED_HINT if has_tls else _PLAIN_TEXT_HINT
             raise
