@@ -58,7 +58,7 @@ _CLOSED_BY_PEER: Final = re.compile(
 )
 _PLAIN_TEXT_HINT: Final = (
     "the cluster may require TLS: set KVORUM_BUNDLE, on a GPU host to /etc/kvorum/engine/bundle, "
-    "or pass `tls`, or --tls-ca, --tls-cert and --tls-key"
+    "or pass `tls`, or --tls-ca, --tls-cert and --tls-key; `kvorum doctor` names the cause"
 )
 _REJECTED_HINT: Final = (
     "the node may have rejected the TLS client certificate: check that there is one, that it has "
