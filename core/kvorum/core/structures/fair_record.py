@@ -66,7 +66,8 @@ class FairRecord(Generic[P, K, V]):
 
     def get_all(self, partition: P, keys: Iterable[K]) -> list[V | None]:
         """`get` several entries."""
-        return list(map(self._partitions.get(partition, {}).get, keys))
+        entries: Mapping[K, V] = self._partitions.get(partition, {})
+        return list(map(entries.get, keys))
 
     def put_all(self, partition: P, new: Mapping[K, V]) -> list[tuple[P, K, V]]:
         """`put` several entries, much faster than one by one; return those that they displace."""
