@@ -1,9 +1,13 @@
 """A cold tier that keeps only pins, as on a member without drives."""
 
+from pathlib import Path
+
 import pytest
 
 from kvorum.core.errors import OverloadedError
 from kvorum.node.engine.events.blocks import Pin
+from kvorum.node.tiers.cold import pin_directory
+from kvorum.node.tiers.cold.segments.recovery import has_segments
 from kvorum.node.tiers.settings import TieringSettings
 from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.settling import eventually_async
@@ -77,3 +81,19 @@ async def test_a_leased_block_stays_in_the_arena_although_it_still_has_a_copy(ti
     for number in range(1, 250):
         tiered.put(number)
     assert tiered.ask(0) == payload(0, SIZE)
+
+
+async def test_a_start_keeps_the_pin_directory_of_a_relative_state_dir(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    directory = Path(pin_directory.NAME)
+    first = await open_tiered(directory, state_dir=Path())
+    await first.fill([0])
+    await first.tiers.close()
+
+    second = await open_tiered(directory, state_dir=Path())
+    try:
+        assert has_segments(directory)
+        await eventually_async(lambda: second.is_present(0))
+        assert await second.get(0) == payload(0, SIZE)
+    finally:
+        await second.tiers.close()
