@@ -9,6 +9,7 @@ No verdict is cached by address, because a port passes to another user as soon a
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import errno
 import functools
@@ -66,6 +67,9 @@ _STATUS: Final = struct.Struct("=4xH10xi")  # nlmsghdr, and the errno if it has 
 _SOCKET: Final = struct.Struct("=17xB62xII")  # state, uid and inode in inet_diag_msg
 _RESPONSE_BYTES_MAX: Final = 1_024
 _CREDENTIALS: Final = struct.Struct("iII")  # struct ucred
+
+_idle_netlinks: Final[list[socket.socket]] = []
+"""Opening one takes four times as long as a query. Each has one user at a time, in one process."""
 
 
 class Users:
@@ -387,10 +391,27 @@ def _exchange(
     family = socket.AF_INET if len(local_ip) == 4 else socket.AF_INET6
     head = _REQUEST.size, _SOCK_DIAG_BY_FAMILY, flags, family, socket.IPPROTO_TCP
     ends = local_port.to_bytes(2), remote_port.to_bytes(2), local_ip, remote_ip
-    # A socket for each query is safe in threads and after a fork.
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
+    try:
+        netlink = _idle_netlinks.pop()
+    except IndexError:
+        netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+    try:
         netlink.send(_REQUEST.pack(*head, *ends, _LOOPBACK_INTERFACE, _NO_COOKIE))
-        return netlink.recv(_RESPONSE_BYTES_MAX, socket.MSG_DONTWAIT)  # `send` has produced it
+        response = netlink.recv(_RESPONSE_BYTES_MAX, socket.MSG_DONTWAIT)  # `send` has produced it
+    except BaseException:
+        netlink.close()  # or the next query could get this one's response
+        raise
+    _idle_netlinks.append(netlink)
+    return response
+
+
+def _close_netlinks() -> None:
+    while _idle_netlinks:
+        _idle_netlinks.pop().close()
+
+
+os.register_at_fork(after_in_child=_close_netlinks)
+atexit.register(_close_netlinks)
 
 
 @functools.cache

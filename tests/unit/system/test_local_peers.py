@@ -130,6 +130,33 @@ def test_localhost_is_the_address_that_the_owner_has():
         assert find_listener("localhost", port).ip == "::1"
 
 
+def test_an_interrupted_query_leaves_no_response_for_the_next(monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with listening() as first, listening() as second:
+        assert find_listener(*first.getsockname())
+        with monkeypatch.context() as patch:
+            patch.setattr(socket.socket, "recv", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                find_listener(*first.getsockname())
+        assert find_listener(*second.getsockname()).inode == os.fstat(second.fileno()).st_ino
+
+
+def test_a_forked_child_shares_no_netlink_socket():
+    """Its parent could read the response to its query."""
+    program = """
+import os
+from kvorum.system import local_peers
+local_peers.find_listener("127.0.0.1", 1)
+assert local_peers._idle_netlinks or not local_peers._has_netlink()
+if not os.fork():
+    os._exit(len(local_peers._idle_netlinks))
+assert os.wait()[1] == 0
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
 def test_users_are_listed_by_name_id_or_group():
     account = pwd.getpwuid(DAEMON)
     for word in (account.pw_name, f"@{account.pw_gid}", f"@{grp.getgrgid(account.pw_gid).gr_name}"):
