@@ -219,6 +219,7 @@ class RemoteDriver(asyncio.Protocol):
         self._wake_watcher = asyncio.Event()
         self._transport: asyncio.Transport | None = None
         self._inbox = FrameReader()
+        self._posted: list[bytes] = []
         self._calls: dict[int, _Call] = {}
         self._last = 0
         self._pinged = 0
@@ -268,10 +269,23 @@ class RemoteDriver(asyncio.Protocol):
         return replies
 
     def post(self, event: Event[Any]) -> None:
-        """Send an event without waiting; a rejection is logged as a bug."""
-        if self._transport is not None:
-            number = NUMBERS[type(event)]
-            self._transport.write(frame(number, 0, request_codec(number).encode(event)))
+        """Send an event without waiting; a rejection is logged as a bug.
+
+        Each write wakes the data process, so the events of one loop iteration share one.
+        """
+        if self._transport is None:
+            return
+        if not self._posted:
+            asyncio.get_running_loop().call_soon(self._write)
+        number = NUMBERS[type(event)]
+        self._posted.append(frame(number, 0, request_codec(number).encode(event)))
+
+    def _write(self, request: bytes = b"") -> None:
+        """Write the posted events, and then a request."""
+        data = b"".join([*self._posted, request])
+        self._posted.clear()
+        if data and self._transport is not None:
+            self._transport.write(data)
 
     def view(self, extent: Extent) -> memoryview:
         """Return the bytes of an extent, without a copy."""
@@ -365,6 +379,7 @@ class RemoteDriver(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection; the data process exits after handling what was sent."""
         if self._transport is not None:
+            self._write()
             self._transport.close()
 
     # asyncio.Protocol
@@ -460,15 +475,14 @@ class RemoteDriver(asyncio.Protocol):
             )
 
     def _send(self, request: Event[Any]) -> _Call:
-        transport = self._transport
-        if transport is None:
+        if self._transport is None:
             raise UnavailableError(ENDED)
         number = NUMBERS[type(request)]
         message = frame(number, self._last + 1, request_codec(number).encode(request))
         self._last += 1
         future = asyncio.get_running_loop().create_future()
         call = self._calls[self._last] = _Call(request, number, future, self._tick)
-        transport.write(message)
+        self._write(message)
         return call
 
     async def _reply(self, call: _Call) -> Any:  # noqa: ANN401  # the request's reply type

@@ -1,6 +1,6 @@
 """Handles batched writes: one event and one grant for many parts.
 
-New single-part blocks take a *direct* path that skips the staging area; the batch holds their runs
+Single-part blocks take a *direct* path that skips the staging area; the batch holds their runs
 itself. All other items go through `WriteHandler`.
 """
 
@@ -72,6 +72,7 @@ class BatchWriteHandler:
 
     def __init__(self, state: State, writes: WriteHandler) -> None:
         self._namespaces = state.namespaces
+        self._rows = state.rows
         self._parts = state.parts
         self._retention = state.retention
         self._reservations = state.reservations
@@ -130,8 +131,13 @@ class BatchWriteHandler:
         if namespace.rows.keys().isdisjoint(keys):
             held = self._hold(namespace, keys[-1], parents)
             answers: list[Any] = self._reservations.stage_many(namespace, frames, checksums, codecs)
-        elif namespace.has_ttl or event.condition is Condition.OVERWRITE:
+        elif namespace.has_ttl:
             return self._begin_general(event)
+        elif event.condition is Condition.OVERWRITE:
+            if not self._are_in_place(namespace, columns):
+                return self._begin_general(event)  # produces the errors
+            held = self._hold(namespace, keys[-1], parents + keys)
+            answers = self._reservations.stage_many(namespace, frames, checksums, codecs)
         else:
             held = self._hold(namespace, keys[-1], parents + keys)
             answers = self._stage_absent(namespace, columns)
@@ -210,6 +216,14 @@ class BatchWriteHandler:
             else:
                 answers.append(answer)
         return WriteBatch(self._grant(_Batch(event, singles, {}, held=held)), answers)
+
+    def _are_in_place(self, namespace: Namespace, columns: _Columns) -> bool:
+        """Return whether the blocks that are present have the index and parent of their items."""
+        table, rows = self._rows, map(namespace.rows.get, columns.keys)
+        return all(
+            row is None or (table.index[row] == index and table.parent[row] == parent)
+            for row, index, parent in zip(rows, columns.indexes, columns.parents, strict=True)
+        )
 
     def _stage_absent(
         self, namespace: Namespace, columns: _Columns

@@ -46,7 +46,7 @@ PEER_TIMEOUT_S: Final = 10.0
 _PULL_WINDOWS: Final = 4
 """By default, this gives each of eight stripes a block of 16 MiB."""
 _LINGER_S: Final = 0.05
-"""After a pull, how long new blocks may wait for a full batch: much of the work is per batch."""
+"""How long new blocks may wait for a full batch: much of the work is per batch."""
 
 BACKOFF_S_MIN: Final = 0.1
 BACKOFF_S_MAX: Final = 2.0
@@ -262,6 +262,10 @@ class ReplicationStream:
                 await asyncio.sleep(0)  # `_receive` frees the window
                 if not self.queue.has_batch:
                     await wait_for_event(self._batch_ready, _LINGER_S)
+            elif entries and self._in_flight and not self.queue.has_batch:
+                # Small blocks too cost most per message, so collect them until the peer responds.
+                self._responded.clear()
+                await wait_for_event(self._responded, _LINGER_S)
             if not entries:
                 await self._wait_idle(call)
 

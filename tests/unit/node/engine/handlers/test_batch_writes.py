@@ -231,3 +231,13 @@ def test_a_prompt_that_replaces_another_is_contiguous():
         engine.handle(CommitWriteBatch(grant_id, range(12)), 0)
         assert [span.offset for span in spans] == list(range(0, 12 * PAGE, PAGE))
     check_invariants(engine)
+
+
+def test_an_overwrite_cannot_move_a_block_to_another_parent():
+    engine = engine_of(8)
+    store(engine, items_of(["ab"], 1, is_reversed=False), Condition.IF_ABSENT, 2)
+    first, second = items_of(["ab"], 2, is_reversed=False)
+    items = [first, second._replace(parent=key_of("c"))]
+    batch, _ = engine.handle(BeginWriteBatch(SPACE, DIGEST, "w", Condition.OVERWRITE, items), 0)
+    assert isinstance(batch.answers[0], WriteSpan)
+    assert batch.answers[1].field == "items.index"

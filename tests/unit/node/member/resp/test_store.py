@@ -174,6 +174,27 @@ async def test_concurrent_batches_share_a_round_trip_and_get_their_own_results()
     assert sorted(executed) == [b"abd" + b"e" * 100, b"c", b"f" * 100, b"x"]
 
 
+async def test_batches_collect_behind_one_in_progress_but_do_not_wait_for_its_end():
+    executed, unblocked = [], asyncio.Event()
+
+    async def execute(batch):
+        executed.append(b"".join(one.key for one in batch.operations))
+        if len(executed) == 1:
+            await unblocked.wait()
+        return [Result(ok=True)] * len(batch.operations), None
+
+    merger, calls = BatchMerger(execute), []
+    for key in "abc":
+        calls.append(asyncio.create_task(merger.execute(batch_of(f"get {key}"))))
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+    await asyncio.gather(*calls[1:])
+    assert executed == [b"a", b"bc"]
+    unblocked.set()
+    await calls[0]
+    assert not merger._latest
+
+
 async def test_a_merged_read_gets_values_as_large_as_it_has_asked_for():
     """Otherwise the repeat of a large read could lack its value again and again."""
 
