@@ -10,8 +10,10 @@
 "use strict";
 
 const fs = require("node:fs");
+const net = require("node:net");
 const path = require("node:path");
 const { Readable } = require("node:stream");
+const tls = require("node:tls");
 const grpc = require("@grpc/grpc-js");
 const loader = require("@grpc/proto-loader");
 
@@ -27,12 +29,21 @@ const api = grpc.loadPackageDefinition(
 
 const fileOf = (variable) => (process.env[variable] ? fs.readFileSync(process.env[variable]) : null);
 const [ca, key, cert] = ["CA", "KEY", "CERT"].map((name) => fileOf(`KVORUM_TLS_${name}`));
-const tls = ca ? grpc.credentials.createSsl(ca, key, cert) : grpc.credentials.createInsecure();
 const metadata = new grpc.Metadata();
 const token = fileOf("KVORUM_TOKEN_FILE");
 if (token) metadata.set("authorization", `Bearer ${token.toString().trim()}`);
 
-const connect = (Service, address) => new Service(address, tls, { "grpc.enable_http_proxy": 0 });
+function connect(Service, address) {
+  const settings = { "grpc.enable_http_proxy": 0 };
+  if (!ca) return new Service(address, grpc.credentials.createInsecure(), settings);
+  const host = new URL(`grpc://${address}`).hostname.replace(/[[\]]/g, "");
+  // Node.js refuses an IP address as the TLS server name. So send another, but verify the address.
+  if (net.isIP(host)) settings["grpc.ssl_target_name_override"] = "kvorum";
+  const checkServerIdentity = (_, peer) => tls.checkServerIdentity(host, peer);
+  const credentials = grpc.credentials.createSsl(ca, key, cert, { checkServerIdentity });
+  return new Service(address, credentials, settings);
+}
+
 const options = () => ({ deadline: Date.now() + 30_000 });
 const call = (stub, method, request) =>
   new Promise((resolve, reject) => {

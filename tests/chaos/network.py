@@ -10,6 +10,7 @@ one direction, and connections stay open.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
@@ -91,7 +92,9 @@ class Network:
         return f"{self._prefix}-{zone}"
 
     def _build(self) -> None:
-        _remove(_stale())
+        for name in _stale():
+            with contextlib.suppress(RuntimeError):  # another run has just removed it
+                _ip("netns", "delete", name)
         _ip("netns", "add", self._router)
         forward = "echo 1 > /proc/sys/net/ipv4/ip_forward"
         _ip("netns", "exec", self._router, "sh", "-c", forward)
@@ -119,7 +122,9 @@ class Network:
         if self._link:
             _ip("link", "delete", self._link)
             self._link = ""
-        _remove([name for name in _listed() if name.startswith(f"{self._prefix}-")])
+        for name in _listed():
+            if name.startswith(f"{self._prefix}-"):
+                _ip("netns", "delete", name)
 
 
 def _listed() -> list[str]:
@@ -134,11 +139,6 @@ def _stale() -> list[str]:
         for name, owner in owners.items()
         if owner is not None and not Path("/proc", owner[1]).exists()
     ]
-
-
-def _remove(names: Sequence[str]) -> None:
-    for name in names:
-        _ip("netns", "delete", name)
 
 
 def _ip(*words: str) -> str:

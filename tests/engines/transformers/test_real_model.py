@@ -45,10 +45,10 @@ def test_real_model_logits_are_bit_identical_with_cached_kv(
     live = prefill(model, tokens[:SHARED])
     shape = kv_cache.CacheShape.probe(model)
     kv = kv_cache.copy_out(kv_cache.layers_of(live), shape, 0, SHARED)
-    assert client.store(tokens[:SHARED], kv).stored == 4
     wanted, seen = Capture(), Capture()
     answer = continue_generation(model, tokens, live, wanted, 8)
     with generator_of(model, client, tokenizer) as generator:
+        assert client.store(tokens[:SHARED], kv, extras=generator.key_extras()).stored == 4
         result = generator.generate(tokens, max_new_tokens=8, logits_processor=[seen])
         assert result.cached_tokens == SHARED
         assert seen.equals(wanted)

@@ -72,6 +72,6 @@ def test_hit_ratio_recovers_after_a_zone_outage() -> None:
 def test_a_real_member_finds_the_blocks_of_simulated_hosts():
     larger, smaller = member_loads(30, shards=(2, 1), seconds=3.0)
     assert (larger.members, smaller.members) == (6, 3)
-    assert (larger.directory_mib, smaller.directory_mib) == (150, 300)
+    assert (larger.directory_mib, smaller.directory_mib) == (165, 330)
     assert larger.found == smaller.found == 1.0
     assert smaller.cores > 0

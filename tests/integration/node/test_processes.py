@@ -122,7 +122,8 @@ async def test_calls_fail_with_a_typed_error_while_the_data_process_hangs() -> N
         await caller.create()
         one = part(b"data")
         await caller.put([one])
-        [child] = [p for p in psutil.Process().children() if "kvorum.node.data" in p.cmdline()]
+        alive = [p for p in psutil.Process().children() if p.status() != psutil.STATUS_ZOMBIE]
+        [child] = [p for p in alive if "kvorum.node.data" in p.cmdline()]
         child.suspend()
         try:
             with pytest.raises(Exception, match="deadline") as caught:

@@ -89,7 +89,7 @@ def test_repairs_keep_the_cache_and_recovery_keeps_strong_data(shell):
             assert kept == len(prompts), title
         assert shell.address(7420) in {node.address for node in client.topology().nodes}
         quotas, doctor, status, explanation = map(shell.section, OTHERS)
-        assert "beta: 2" in quotas
+        assert "beta may hold at most 2.0 GiB" in quotas
         assert "ok   selftest" in doctor
         assert "latency" in status
         assert "INVALIDATED" in explanation
