@@ -63,10 +63,7 @@ def open_channel(
 
     `any_owner` is for a server that is no node: on loopback, any user may then run it.
     """
-    is_checked = tls is None and not any_owner and _needs_owner_check(address)
-    if isinstance(tls, TlsFiles) or _is_name(address) or is_checked:
-        return cast("grpc.aio.Channel", ReopeningChannel(address, tls, options))
-    return _fixed_channel(address, tls, options)
+    return cast("grpc.aio.Channel", ReopeningChannel(address, tls, options, any_owner=any_owner))
 
 
 def _fixed_channel(address: str, tls: TlsMaterial | None, options: Options) -> grpc.aio.Channel:
@@ -140,9 +137,11 @@ def is_relayed(address: str) -> bool:
 class _Generation:
     """A gRPC channel with one address, and one version of the certificates or one listener."""
 
-    def __init__(self, address: str, material: TlsMaterial | None, options: Options) -> None:
+    def __init__(
+        self, address: str, material: TlsMaterial | None, options: Options, *, any_owner: bool
+    ) -> None:
         self.material = material
-        self.is_local = material is None and _needs_owner_check(address)
+        self.is_local = material is None and not any_owner and _needs_owner_check(address)
         self._host, self._port = _split(address)
         self._listener = self._find_listener()
         if self.is_local:
@@ -195,13 +194,19 @@ class ReopeningChannel:
     """
 
     def __init__(
-        self, address: str, files: TlsFiles | TlsMaterial | None, options: Options
+        self,
+        address: str,
+        files: TlsFiles | TlsMaterial | None,
+        options: Options,
+        *,
+        any_owner: bool = False,
     ) -> None:
         self._address = address
+        self._any_owner = any_owner
         self._files = files if isinstance(files, TlsFiles) else None
         self._options = options
         material = files.current() if isinstance(files, TlsFiles) else files
-        self._generation = _Generation(address, material, options)
+        self._generation = _Generation(address, material, options, any_owner=any_owner)
         self._spare: _Generation | None = None
         self._replaced: list[_Generation] = []
         self._closed = False
@@ -217,7 +222,7 @@ class ReopeningChannel:
 
     def _open(self) -> _Generation:
         material = self._files.loaded if self._files else self._generation.material
-        return _Generation(self._address, material, self._options)
+        return _Generation(self._address, material, self._options, any_owner=self._any_owner)
 
     def _retire(self, old: _Generation) -> None:
         self._replaced = [old, *(one for one in self._replaced if not one.is_closed)]
@@ -282,6 +287,9 @@ class ReopeningChannel:
 
     def _method(self, kind: str, *args: object, **kwargs: object) -> Callable[..., grpc.aio.Call]:
         bound: tuple[_Generation, Any] | None = None
+        # Generated stubs ask gRPC to register their methods. On a channel that is closed by then,
+        # grpcio 1.86 does that in freed memory.
+        kwargs.pop("_registered_method", None)
 
         def start(*call_args: object, **call_kwargs: object) -> grpc.aio.Call:
             nonlocal bound

@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
+import os
 import socket
 import struct
+import subprocess
+import sys
 from functools import partial
 
 import grpc
@@ -97,6 +100,35 @@ async def test_a_replaced_channel_is_closed_when_its_last_call_ends() -> None:
     async with channel:
         await stub.Check(health_pb2.HealthCheckRequest())
     await node.stop(None)
+
+
+CALLS_AFTER_CLOSE = """
+import asyncio, grpc
+from kvorum.system.channels import open_channel
+from kvorum.v1 import cache_pb2, cache_pb2_grpc
+
+async def main():
+    for any_owner in (False, True):
+        channel = open_channel("127.0.0.1:0", None, (), any_owner=any_owner)
+        earlier = cache_pb2_grpc.CacheServiceStub(channel)
+        await channel.close()
+        await asyncio.sleep(0.05)  # gRPC frees it in the background
+        for stub in (earlier, cache_pb2_grpc.CacheServiceStub(channel)):
+            try:
+                await stub.Lookup(cache_pb2.LookupRequest())
+            except grpc.aio.UsageError:
+                print("closed")
+
+asyncio.run(main())
+"""
+
+
+def test_a_first_call_on_a_closed_channel_uses_no_freed_memory():
+    # glibc then overwrites all that is freed, so a use of it crashes.
+    poisoning = {"MALLOC_PERTURB_": "165", "GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
+    command = [sys.executable, "-c", CALLS_AFTER_CLOSE]
+    output = subprocess.check_output(command, env=os.environ | poisoning, text=True)
+    assert output.split() == ["closed"] * 4
 
 
 @needs_root
