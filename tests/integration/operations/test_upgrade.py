@@ -181,7 +181,7 @@ def deployed(tmp_path):
 
 
 def restart(shell, member, variables=""):
-    """The steps of the guide. Without `variables`, the member then runs this version."""
+    """The steps of the guide. Without a PYTHONPATH in `variables`, it runs this version."""
     shell.run(f"kvorum health {member} --safe-to-stop --wait 10m; stop {member}")
     start(shell, member, variables)
     shell.run(f"kvorum health {member} --ready --wait 10m")
@@ -366,7 +366,8 @@ def test_rolling_rollback_loses_nothing_and_keeps_the_old_client(tmp_path):
 def test_old_clients_follow_a_migration_after_the_upgrade(tmp_path):
     with deployed(tmp_path) as deployment:
         for member in MEMBERS:
-            restart(deployment.shell, member)
+            # By default, unread blocks on a drive move after the switch, and miss until then.
+            restart(deployment.shell, member, "KVORUM_NODE_REPAIR_MAX=0")
         deployment.shell.section("Add shards")
         deployment.hosts.check_remote_hit(10)
         end_traffic(deployment, restarts=3)
