@@ -37,6 +37,7 @@ def main(path: Path) -> None:
     }
     systems = {key: name for key, name in _SYSTEMS.items() if key in {one[3] for one in rates}}
     colors = ["C0" if system == "kvorum" else "0.7" for system in systems]
+    right = 1.25 * max(_GPU_GB_S, *rates.values())  # with room for the labels
     with open_figure(path, (11, 4.2)) as figure:
         grid = figure.subplots(2, len(_PANELS), sharex=True, sharey=True)
         for panels, transport in zip(grid, ("tcp", "tls"), strict=True):
@@ -46,7 +47,7 @@ def main(path: Path) -> None:
                 labels = [f"{value:.2f}" if value else "not measured" for value in values]
                 axes.bar_label(bars, labels, padding=3, bbox={"color": "white", "pad": 0})
                 axes.axvline(_GPU_GB_S, color="C3", linestyle="--", zorder=0)
-                axes.set(title=f"{transport.upper()}: {title}", xlim=(0, 5))
+                axes.set(title=f"{transport.upper()}: {title}", xlim=(0, right))
         grid[0, 0].invert_yaxis()
         figure.supxlabel(
             "GB/s for 256 MiB of Llama 3 8B, over loopback on two cores. "
