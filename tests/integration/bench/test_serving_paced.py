@@ -159,5 +159,5 @@ def test_every_system_restores_correct_pages():
     assert [row["system"] for row in rows] == list(FLEETS)
     assert {(row["failed"], row["wrong"], row.get("error")) for row in rows} == {(0, 0, None)}
     assert all(row["checked_pages"] and 0 < row["delivered"] <= 1 for row in rows)
-    assert [row["network_bytes"] > 0 for row in rows] == [False] * 4 + [True] * 5
+    assert [row["network_bytes"] > 0 for row in rows] == [False] * 4 + [True] * 6
     assert rows[-1]["plan_hit_ratio"] == pytest.approx(0.78, abs=0.05)  # all of it fits
