@@ -152,6 +152,10 @@ class NodeConfig:
             temporary directory, or one in `state_dir` if there is none.
         share_arena_across_tenants: allow shared memory and `one_sided_transport` even if there are
             several tenants. This is faster, but each such client can read every tenant's blocks.
+        writable_arena: whether the local clients of a host node's only tenant may make their
+            mapping of the arena writable, as many GPU drivers require for DMA. Turn it off to keep
+            the arena read-only; such a GPU then loads hits through a buffer. With
+            `share_arena_across_tenants`, it is always read-only.
         one_sided_transport: name of a transport plug-in, such as "nixl", through which clients read
             the arena directly and without TLS, and host nodes each other's; empty for none. See
             docs/guides/transports.md.
@@ -250,6 +254,7 @@ class NodeConfig:
     bulk_port: int = setting(0, INTEGER, 0, 65_535)
     unix_dir: str = ""
     share_arena_across_tenants: bool = setting(False, BOOLEAN)
+    writable_arena: bool = setting(True, BOOLEAN)
     one_sided_transport: str = setting("", TEXT, 0, limits.OFFLOAD_CHARS_MAX)
     staging_max: int = setting(64 * _MIB, SIZE, 0, 1 << 40)
     io_threads: int = setting(16, INTEGER, 0, 64)

@@ -44,6 +44,12 @@ def add_seals(fd: int, seals: int) -> None:
     fcntl.fcntl(fd, _F_ADD_SEALS, seals)
 
 
+def seal(fd: int, *, writable: bool) -> None:
+    """Fix a memory file's size and seals. Unless `writable`, only existing mappings can write."""
+    seals = SEAL_SHRINK | SEAL_GROW | SEAL_SEAL
+    add_seals(fd, seals if writable else seals | SEAL_FUTURE_WRITE)
+
+
 def get_seals(fd: int) -> int:
     """Return the `SEAL_*` flags of a memory file."""
     return fcntl.fcntl(fd, _F_GET_SEALS)

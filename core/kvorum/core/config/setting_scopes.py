@@ -54,6 +54,7 @@ SCOPES: Final[Mapping[str, Mapping[str, Scope]]] = {
             scrub_max one_sided_transport allow_users""",
         ),
         (Scope(("host", "edge")), "host_token_file"),
+        (Scope(("host",)), "writable_arena"),
         (
             Scope(_NOT_EDGES),
             """pinned_max compact_raw cold_max cold_daily_max discard_drives concurrent_puts_max

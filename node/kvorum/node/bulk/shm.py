@@ -46,17 +46,20 @@ def shared_file(name: str, size: int, *, writable: bool) -> tuple[int, memoryvie
     try:
         os.ftruncate(fd, size)
         mapping = map_aligned(fd, size, writable=True)
-        seals = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_SEAL
-        memfd.add_seals(fd, seals if writable else seals | memfd.SEAL_FUTURE_WRITE)
+        memfd.seal(fd, writable=writable)
     except OSError as error:
         os.close(fd)
         raise _no_memory(name, size, error) from error
     return fd, mapping
 
 
-def read_only(fd: int) -> int:
-    """Return a new read-only descriptor of the same file."""
-    return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
+def for_client(fd: int) -> int:
+    """Return a new descriptor of a memory file, which is read-only if the file's seals say so.
+
+    Only the seals protect the file: a client can reopen any descriptor for writing.
+    """
+    mode = os.O_RDONLY if memfd.get_seals(fd) & memfd.SEAL_FUTURE_WRITE else os.O_RDWR
+    return os.open(f"/proc/self/fd/{fd}", mode | os.O_CLOEXEC)
 
 
 def _no_memory(name: str, size: int, error: OSError) -> InvalidArgumentError:
@@ -108,7 +111,7 @@ class LeaseBoard:
 
     def descriptor(self) -> int:
         """Return a new read-only descriptor, which the caller closes."""
-        return read_only(self._fd)
+        return for_client(self._fd)
 
     def close(self) -> None:
         """Invalidate all block locations and close the file."""

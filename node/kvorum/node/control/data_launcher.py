@@ -157,6 +157,7 @@ def data_settings(
         tls_ca=config.tls_ca,
         tenants=tenants,
         share_arena_across_tenants=config.share_arena_across_tenants,
+        writable_arena=config.writable_arena,
         one_sided_transport=config.one_sided_transport,
         served_users=config.served_users,
         poll_s=config.poll_s,

@@ -665,8 +665,8 @@ class DataProcess:
         return with_offload_counts(status, self._driver.offloader)
 
     def _bulk_server(self, arena: Arena) -> BulkServer:
-        # Both processes have mapped the arena, so forbid further writable mappings.
-        is_sealed = arena.seal()
+        # Both processes have mapped the arena, and no client has yet.
+        is_sealed = arena.seal(writable=self._settings.clients_may_write)
         if not is_sealed:
             _LOG.warning("kernel cannot seal the arena; shared memory is disabled")
         bulk = bulk_settings(self._settings, unix=is_sealed)

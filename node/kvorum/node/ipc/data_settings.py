@@ -32,6 +32,7 @@ class DataSettings:
         tls_ca: path of the CA that must have signed client certificates.
         tenants: names of the cluster's tenants.
         share_arena_across_tenants: whether clients may read an arena of several tenants directly.
+        writable_arena: the setting; see `clients_may_write`.
         poll_s: seconds that the bulk plane busy-polls after a request.
         io_threads: most threads for large transfers.
         state_dir: directory of the node's persistent state.
@@ -75,6 +76,7 @@ class DataSettings:
     tls_ca: str
     tenants: tuple[str, ...]
     share_arena_across_tenants: bool
+    writable_arena: bool = False
     poll_s: float
     io_threads: int = 0
     state_dir: str
@@ -99,6 +101,16 @@ class DataSettings:
     def copies_only_pins(self) -> bool:
         """Whether this is a member without drives, which writes pinned blocks to `state_dir`."""
         return not (self.cold_dirs or self.is_edge or self.is_host)
+
+    @property
+    def clients_may_write(self) -> bool:
+        """Whether the clients that get the arena can make their mappings writable.
+
+        Write access cannot be revoked, so this does not depend on the current tenants. Without
+        `share_arena_across_tenants`, clients only ever get a file that has one tenant's blocks.
+        Members keep the seal: their arenas also have named values and Redis keys.
+        """
+        return self.writable_arena and self.is_host and not self.share_arena_across_tenants
 
 
 @dataclass(frozen=True, slots=True)

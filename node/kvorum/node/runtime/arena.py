@@ -6,8 +6,11 @@ so it runs on several threads while the node already serves. Where the kernel ca
 huge, which takes less time and makes `sendfile` and copies faster.
 
 It is a memfd. The node's two processes map it for writing and local clients map it for reading;
-`seal` enforces the latter. Both processes also have a *spare* file, which takes no memory unless it
-replaces the first; see `kvorum.node.data.arena_replacement`.
+`seal` enforces the latter, except on a host node with `writable_arena`. There the bytes may change
+at any time, so no code may derive a checksum from them that it does not compare with a known one.
+
+Both processes also have a *spare* file, which takes no memory unless it replaces the first; see
+`kvorum.node.data.arena_replacement`.
 """
 
 from __future__ import annotations
@@ -132,16 +135,18 @@ class Arena:
                 failures = 0 if collapse(pages) else failures + 1
             _populate(pages)
 
-    def seal(self) -> bool:
-        """Forbid new writable mappings and resizing; return whether the kernel supports this.
+    def seal(self, *, writable: bool = False) -> bool:
+        """Forbid resizing, further seals and, unless `writable`, new writable mappings.
 
-        Existing mappings stay writable. Call it once every writer has mapped the arena.
+        Existing mappings stay writable. Call it once, after every writer has mapped the arena.
+
+        Returns:
+            Whether the kernel supports this.
         """
         if self._file is None:
             return False
-        seals = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_FUTURE_WRITE
         try:
-            memfd.add_seals(self._file, seals)
+            memfd.seal(self._file, writable=writable)
         except OSError:
             return False
         return True

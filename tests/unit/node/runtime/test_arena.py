@@ -142,7 +142,6 @@ def test_sealed_arena_allows_new_mappings_only_for_reading() -> None:
     other.view(0, 4)[:] = b"abcd"
     assert bytes(arena.view(0, 4)) == b"abcd"
     assert arena.seal()
-    assert other.seal(), "sealing again changes nothing"
     with pytest.raises(PermissionError):
         mmap.mmap(arena.file, 2 * PAGE)
     with pytest.raises(PermissionError):

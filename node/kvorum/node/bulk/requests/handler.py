@@ -32,7 +32,7 @@ from kvorum.node.bulk.requests.strong_put import (
 from kvorum.node.bulk.requests.view import ViewLeases, view
 from kvorum.node.bulk.role import reply
 from kvorum.node.bulk.sessions import Session
-from kvorum.node.bulk.shm import read_only
+from kvorum.node.bulk.shm import for_client
 from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.engine.events.load import AddTally
 from kvorum.placement.tenancy import EVENTUAL
@@ -212,7 +212,7 @@ class RequestHandler:
             node=role.name,
             zone=role.zone,
         )
-        files = () if board is None else (read_only(context.arena.file), board.descriptor())
+        files = () if board is None else (for_client(context.arena.file), board.descriptor())
         flags = NODE_FEATURES
         if self._calls is not None:
             flags |= CALLS
