@@ -108,7 +108,7 @@ def _compute_nothing(*_: object) -> None:
 
 def stored_blocks(engine: direct_engine.Engine) -> int:
     """Return the blocks that the engine's worker has stored so far."""
-    client = engine.ranks[0].worker._client.result()  # noqa: SLF001  # no accessor
+    client = engine.ranks[0].worker._context.client.result()  # noqa: SLF001  # no accessor
     return sum(client.stats.stored_blocks.values())
 
 

@@ -6,6 +6,7 @@ All ranks run in this process. A GPU copies its pages by DMA, so those copies ar
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import secrets
 import time
@@ -22,13 +23,17 @@ from bench.host.shapes import Shape
 from kvorum.client import ClientSettings, Fingerprint, Hit, KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.engines.vllm import pages
 from kvorum.client.engines.vllm.direct import messages, worker
 from kvorum.client.engines.vllm.messages import Session
 from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.tier.mover import Assignment, Move, MoveKind, Mover
 from kvorum.client.engines.vllm.tier.rows import Names, Row, RowGroup, RowStore
+from kvorum.client.engines.vllm.transfer import crc_tables
+from kvorum.client.engines.vllm.transfer.cpu import CpuPages
+from kvorum.client.engines.vllm.transfer.layout import PageLayout
+from kvorum.client.engines.vllm.transfer.pages import Gathered, PageTable
 from kvorum.client.lowlevel import access
+from kvorum.client.ops.in_place import Checksums
 from kvorum.core import limits
 from kvorum.tools.plan.rates import Route
 
@@ -67,13 +72,22 @@ class _Settings(ConnectorSettings):
 
 
 def patch_device_copies() -> None:
-    """Leave out the copies between the pages and host memory, from now on."""
+    """Leave out the copies between the pages and host memory, from now on. All KV is then zeros."""
+    checksum_of_zeros = functools.cache(crc_tables.checksum_of_zeros)
 
-    def skip(*_: object, **__: object) -> None:
-        """Unlike a `Mock`, this keeps no arguments and takes no time."""
+    def checksums(pages: CpuPages, table: PageTable) -> Checksums:
+        checksum = checksum_of_zeros(table.shape[1] * pages.layout.page_bytes)
+        return np.full(len(table), checksum, np.uint32)
 
-    for method in ("_gather", "scatter"):
-        mock.patch.object(pages.StagingBuffer, method, skip).start()
+    def load(
+        pages: CpuPages, _memory: object, _offsets: object, table: PageTable, _: object
+    ) -> Checksums:
+        return checksums(pages, table)
+
+    def gather(pages: CpuPages, table: PageTable, *_: object) -> Gathered:
+        return Gathered(checksums(pages, table), None)
+
+    mock.patch.multiple(CpuPages, load=load, gather=gather, loads_whole_hits=True).start()
 
 
 def start(
@@ -116,7 +130,7 @@ class _DirectEngine:
         self._workers = []
         for rank in range(ranks):
             page = torch.zeros((1, _PAGE_TOKENS * shape.rank_token_bytes), dtype=torch.uint8)
-            kv, position = pages.PagedKv([page], 1), Position(0, rank)
+            kv, position = CpuPages(PageLayout([page], 1)), Position(0, rank)
             self._workers.append(
                 worker.Worker(settings, kv, session, _PAGE_TOKENS, position, formats={})
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import mmap
@@ -66,6 +67,25 @@ def remap(mapping: memoryview, file: int) -> None:
     protection = mmap.PROT_READ | mmap.PROT_WRITE
     for address, offset, size in _steps(mapping):
         _map(address, size, protection, mmap.MAP_SHARED | _MAP_FIXED, file, offset)
+
+
+@contextlib.contextmanager
+def write_access(address: int, size: int) -> Iterator[None]:
+    """Make whole pages of a read-only mapping writable until the exit.
+
+    Raises:
+        OSError: the file is sealed, or was opened read-only.
+    """
+    _protect(address, size, mmap.PROT_READ | mmap.PROT_WRITE)
+    try:
+        yield
+    finally:
+        _protect(address, size, mmap.PROT_READ)
+
+
+def _protect(address: int, size: int, protection: int) -> None:
+    if _LIBC.mprotect(ctypes.c_void_p(address), ctypes.c_size_t(size), protection):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _steps(mapping: memoryview) -> Iterator[tuple[int, int, int]]:

@@ -11,7 +11,7 @@ from vllm import LLM, SamplingParams
 from vllm.config import KVTransferConfig
 
 from kvorum.client.engines.vllm.direct import scheduler
-from kvorum.client.engines.vllm.direct.worker import Worker
+from kvorum.client.engines.vllm.direct.saves import Saver
 from kvorum.client.engines.vllm.tier.rows import RowStore
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.server import kvorum_config
@@ -49,7 +49,7 @@ def main():
 
 
 if __name__ in ("__main__", "__mp_main__"):  # also in the engine's spawned processes
-    Worker._store, RowStore.put = delayed(Worker._store), delayed(RowStore.put)
+    Saver._store, RowStore.put = delayed(Saver._store), delayed(RowStore.put)
     scheduler._SAVE_BASE_S = 600
 if __name__ == "__main__":
     main()

@@ -26,10 +26,11 @@ from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import Client, KeyExtras
+from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm import releases
 from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.ops.in_place import InPlaceReads
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.router import Router, events_config
@@ -188,7 +189,7 @@ def check(model, endpoint, kinds):
     restored = [serve(prompt), serve(prompt)]
     updated = [serve_updated(prompt), serve_updated(prompt)]
     with (
-        mock.patch.object(Client, "fetch", engine_parts.fail_load),
+        mock.patch.object(InPlaceReads, "read", engine_parts.fail_load),
         mock.patch.object(KeyedStore, "get", engine_parts.fail_load),
     ):
         failed = serve(prompt)

@@ -9,15 +9,17 @@ from unittest import mock
 
 import numpy as np
 import pytest
+import torch
 from vllm import LLM, SamplingParams
 from vllm.config import KVTransferConfig
 from vllm.distributed import cleanup_dist_env_and_memory
-from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown
+from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown, get_kv_transfer_group
 from vllm.platforms.cpu import CpuPlatform
 
 from kvorum.client import Client
 from kvorum.client.engines.shared.break_even import BreakEven
 from kvorum.client.engines.shared.settings import process_metrics
+from kvorum.client.ops.in_place import InPlaceReads
 from tests.engines.vllm.models import save_model, tokens
 from tests.engines.vllm.server import plugin_config
 from tests.integration.support.usage import billed, flush
@@ -121,9 +123,21 @@ class Engine:
         requests, cached, _, cost = billed(self.cluster, self.client.namespace)
         return np.array([requests, cached, cost])
 
+    def overwrite_pages(self):
+        """Destroy vLLM's KV, so that a load which writes nothing gives another answer."""
+        if self.route == "direct":
+            self.forget()
+            outermost = get_kv_transfer_group()
+            for connector in getattr(outermost, "sub_connectors", [outermost]):
+                if pages := getattr(connector, "_pages", None):
+                    with torch.inference_mode():
+                        for tensor in pages.layout.tensors:
+                            tensor.zero_()
+
     def assert_restores(self, prompt, cached_tokens, tolerance=2e-3, **options):
         before = self.billed()
         cold = self.generate(prompt, **options)
+        self.overwrite_pages()
         warm = self.generate(prompt, **options)
         assert (cold.cached_tokens, warm.cached_tokens) == (0, cached_tokens)
         warm.assert_equals(cold, tolerance)
@@ -149,7 +163,9 @@ def unloaded():
 
 
 def intercept(monkeypatch, method, before, cls=Client):
-    """Call `before` with the arguments of each call of a method."""
+    """Call `before` with the arguments of each call of a method, or of each read for "load"."""
+    if method == "load":  # every load of the direct route starts there
+        cls, method = InPlaceReads, "read"
     original = getattr(cls, method)
 
     def call(instance, *args, **kwargs):

@@ -14,6 +14,7 @@ import numpy as np
 
 from kvorum.client import Client
 from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.client.engines.vllm.transfer.cpu import CpuPages
 from tests.engines.vllm.engine import start
 from tests.engines.vllm.faults import wrong_layers
 from tests.engines.vllm.models import tokens
@@ -63,7 +64,7 @@ class Member:
 
     def read_wrongly(self):
         """Change the sign of all KV after its checksums have been verified."""
-        fetch, get = Client.fetch, KeyedStore.get
+        fetch, get, load = Client.fetch, KeyedStore.get, CpuPages.load
 
         def negate(result, buffers):
             for buffer in buffers:
@@ -71,6 +72,7 @@ class Member:
             return result
 
         Client.fetch = lambda *x, **named: negate(fetch(*x, **named), named["into"])
+        CpuPages.load = lambda *x: negate(load(*x), x[0]._runs(x[3]))
         KeyedStore.get = lambda *x: negate(get(*x), [run for one in x[1] for run in one.runs])
 
 

@@ -5,7 +5,6 @@ import threading
 import pytest
 import vllm
 
-from kvorum.client import Client
 from kvorum.client.engines.shared.break_even import BreakEven
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.planning import lookups
@@ -182,7 +181,7 @@ def test_requests_do_not_wait_behind_stalled_loads(cluster, tmp_path, monkeypatc
     with start(save_family(tmp_path, kind, seed=54), cluster) as engine:
         prompts, cold = stored_prompts(engine, "stalled", 12)
         engine.scheduler.load_policy.queue._base_s = 1.0  # the default
-        intercept(monkeypatch, "fetch", stall, Client)
+        intercept(monkeypatch, "load", stall)
         intercept(monkeypatch, "get", stall, KeyedStore)
         stored_bytes = metric("kvorum_client_stored_bytes_total")
         with unloaded() as reasons:

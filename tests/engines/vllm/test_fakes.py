@@ -7,18 +7,13 @@ import pickle
 import random
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
-import torch
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.lora.request import LoRARequest
 
-from kvorum.client.buffers.deferred import BufferTooSmallError
 from kvorum.client.engines.vllm import messages
 from kvorum.client.engines.vllm.direct.messages import Results, Transfers
-from kvorum.client.engines.vllm.finite import FiniteCheck
 from kvorum.client.engines.vllm.interfaces import Request
-from kvorum.client.engines.vllm.pages import PagedKv
 from kvorum.client.engines.vllm.provenance.origins import salt_hashes
 from kvorum.client.engines.vllm.releases import skips_loads
 from tests.engines.vllm.contract import Fakes, Originals
@@ -26,7 +21,6 @@ from tests.engines.vllm.models import save_model, tokens
 from tests.integration.vllm import fakes
 from tests.integration.vllm.fake_scheduler import StepOutput
 from tests.integration.vllm.fakes import PAGE_TOKENS
-from tests.integration.vllm.numpy_kv import NumpyCheck, NumpyKv
 
 pytestmark = pytest.mark.smoke
 
@@ -265,33 +259,3 @@ def test_vllm_accepts_the_messages_of_a_connector(originals):
     ):
         assert isinstance(pickle.loads(pickle.dumps(message)), kind)  # noqa: S301  # our own
         assert not [name for name in vars(kind) if name[0] != "_" and not hasattr(message, name)]
-
-
-def random_kv():
-    return np.random.default_rng(0).random((3, 20, PAGE_TOKENS, 8), np.float32)
-
-
-def test_numpy_memory_is_copied_as_tensors_are():
-    def observe(open_kv):
-        array, area = random_kv(), SimpleNamespace(array=np.zeros(1 << 16, np.uint8))
-        kv, pages = open_kv(array), [7, 2, 9, 4, 11, 3, 5, 8]
-        buffer = kv.staging_buffer(2, 4)
-        source = buffer.defer(pages, None)
-        source.gather_to_stage([1, 0], area, 4_096)
-        blocks = [bytes(block) for block in source]
-        buffer.scatter([12, 13, 14, 1, 6], 2, None)
-        buffer.scatter([15, 16, 17], 3, None, area)
-        with pytest.raises(BufferTooSmallError):
-            buffer.gather([*pages, *pages], None)
-        sizes = kv.page_bytes, list(kv.layer_bytes.values()), len(buffer.blocks)
-        return sizes, blocks, area.array.tobytes(), array.tobytes()
-
-    assert observe(NumpyKv) == observe(lambda array: PagedKv(torch.from_numpy(array), 20))
-
-
-@pytest.mark.parametrize("pages", [[1, 2], [3, 4, 9], [9, 4]])
-def test_numpy_finds_the_same_non_finite_page(pages):
-    array = random_kv()
-    array[0, 4, 5, 0], array[2, 9, 0, 7] = np.nan, -np.inf
-    fake, original = NumpyCheck(array), FiniteCheck(torch.from_numpy(array), 20)
-    assert fake.launch(pages).first_non_finite() == original.launch(pages).first_non_finite()

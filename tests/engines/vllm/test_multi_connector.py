@@ -7,7 +7,6 @@ import pytest
 from vllm.config import KVTransferConfig
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-from kvorum.client import Client
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.core.errors import InvalidArgumentError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
@@ -52,7 +51,7 @@ def test_a_prompt_is_restored_and_a_failed_load_recomputes(
     config, prompt = KVTransferConfig(**multi(*connectors)), tokens(700, f"multi {order}")
     with start(save_family(tmp_path, kind, seed=20), cluster, kv_transfer_config=config) as engine:
         engine.assert_restores(prompt, 640)
-        intercept(monkeypatch, "fetch", lambda *_, **__: 1 / 0, Client)
+        intercept(monkeypatch, "load", lambda *_, **__: 1 / 0)
         intercept(monkeypatch, "get", lambda *_: 1 / 0, KeyedStore)
         engine.generate(prompt).assert_equals(engine.recompute(prompt))
 
@@ -113,7 +112,7 @@ def test_options_select_nixl_as_kvorums_own_transport(tmp_path, monkeypatch, rou
         def is_read_through_nixl():
             engine.generate(prompt).assert_equals(cold)
             worker = getattr(get_kv_transfer_group(), "_worker", None)
-            client = worker._client.result() if worker else engine.client
+            client = worker._context.client.result() if worker else engine.client
             return client.stats.fetched_bytes_by_transport.get("nixl")
 
         eventually(is_read_through_nixl, "the transport has connected", deadline_s=60)

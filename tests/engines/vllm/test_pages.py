@@ -1,11 +1,10 @@
-"""Copies through a staging buffer, on the views that vLLM builds for GPU backends."""
+"""The layout of blocks in the views that vLLM builds for GPU backends. tests/gpu has the kernel."""
 
 import ctypes
 import gc
 import itertools
 import mmap
 import tempfile
-import threading
 import weakref
 
 import numpy as np
@@ -21,13 +20,16 @@ from vllm.v1.kv_cache_interface import (
 )
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-from kvorum.client.engines.vllm import releases
+from kvorum.client.buffers.deferred import BufferTooSmallError
+from kvorum.client.engines.shared.floats import FORMATS
 from kvorum.client.engines.vllm.finite import FiniteCheck
-from kvorum.client.engines.vllm.pages import BufferTooSmallError, PagedKv, StagingBuffer
-from kvorum.client.engines.vllm.pinning import PinnedAreas
+from kvorum.client.engines.vllm.transfer.buffers import HostBuffer
+from kvorum.client.engines.vllm.transfer.cpu import CpuPages
+from kvorum.client.engines.vllm.transfer.layout import PageLayout
+from kvorum.client.engines.vllm.transfer.pages import SKIPPED_PAGE
+from kvorum.client.engines.vllm.transfer.self_test import find_fault
+from kvorum.core.checksum import crc32c
 from kvorum.wire.connections.shared_memory import StagingArea
-from tests.engines.vllm import deferred_cuda
-from tests.integration.support.settling import eventually
 
 pytestmark = pytest.mark.smoke
 
@@ -93,89 +95,79 @@ def by_page(layer):
     return layer.view(torch.uint8).unflatten(0, (PAGES, -1)).clone()
 
 
-def buffer_of(layers, *, on_device):
-    kv = PagedKv(layers, PAGES)
-    kv.uses_device_buffer = on_device
-    return StagingBuffer(kv, 4, 3)
+def pages_of(layers):
+    return CpuPages(PageLayout(layers, PAGES))
 
 
-def new_stage(size):
-    with tempfile.TemporaryFile() as file:
-        file.truncate(size)
-        return StagingArea(file.fileno(), size)
+def stored_blocks(layers, table):
+    return [b"".join(by_page(layer)[row].numpy().tobytes() for layer in layers) for row in table]
 
 
-@pytest.mark.parametrize("on_device", [False, True])
+def gather(pages, table):
+    memory = pages.allocate(table.size * pages.layout.page_bytes)
+    checksums = pages.gather(table, memory, None).checksums
+    return memory.reshape(len(table), -1), checksums.tolist()
+
+
+SAVED = np.int32([[7, 2, 11], [5, 1, 15], [3, 9, 8]])
+
+
 @pytest.mark.parametrize("model", MODELS)
-def test_every_layout_is_stored_as_layers_of_pages_and_restored(monkeypatch, model, on_device):
-    monkeypatch.setattr(PinnedAreas, "pin", lambda *_: True)
+def test_every_layout_is_stored_as_layers_of_pages_and_restored(model):
     torch.manual_seed(0)
-    saved, checked = [7, 2, 11, 5, 1, 15, 3, 9, 8], 0
+    checked = 0
     for layout, kernel_tokens in itertools.product(KVCacheLayout, (32, 16)):
         try:
-            source = random_layers(MODELS[model], layout, kernel_tokens)
+            source, target = (random_layers(MODELS[model], layout, kernel_tokens) for _ in range(2))
         except ValueError:  # vLLM does not split the pages of this layout
             continue
-        saver = buffer_of(source, on_device=on_device)
-        saver.gather(saved, None)
-        stored = b"".join(by_page(layer)[saved[3:6]].numpy().tobytes() for layer in source)
-        assert bytes(saver.blocks[1]) == stored
-        stage, gap = new_stage(3 * len(stored)), bytes(len(stored))
-        saver.gather_to_stage(saved[3:6], stage, len(stored), None)
-        assert stage.array.tobytes() == gap + stored + gap
-        for skipped, count in ((0, 9), (1, 7), (1, 1), (0, 2), (2, 4)):
-            target, pages = (
-                random_layers(MODELS[model], layout, kernel_tokens),
-                [*range(14, 14 - count, -1)],
-            )
-            expected = [by_page(layer) for layer in target]
-            for layer, other in zip(expected, source, strict=True):
-                layer[pages] = by_page(other)[saved[skipped : skipped + count]]
-            loader = buffer_of(target, on_device=on_device)
-            loader.memory[:] = saver.memory
-            loader.scatter(pages, skipped, None)
-            assert all(map(torch.equal, map(by_page, target), expected))
+        blocks, checksums = gather(pages_of(source), SAVED)
+        assert list(map(bytes, blocks)) == stored_blocks(source, SAVED)
+        assert checksums == [crc32c(block.data) for block in blocks]
+        table = np.int32([[SKIPPED_PAGE, 14, 13], [12, 11, 10], [9, SKIPPED_PAGE, SKIPPED_PAGE]])
+        expected = [by_page(layer) for layer in target]
+        for layer, other in zip(expected, source, strict=True):
+            layer[table[table >= 0]] = by_page(other)[SAVED[table >= 0]]
+        offsets = np.arange(3) * blocks.shape[1]
+        assert pages_of(target).load(blocks.ravel(), offsets, table, None).tolist() == checksums
+        assert all(map(torch.equal, map(by_page, target), expected))
         checked += 1
     assert checked >= len(KVCacheLayout)
 
 
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_a_staging_area_takes_more_blocks_than_the_buffer(monkeypatch, is_pinned):
-    monkeypatch.setattr(PinnedAreas, "pin", lambda *_: is_pinned)
+    monkeypatch.setattr(CpuPages, "can_use", lambda *_: is_pinned)
     layers = random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC)
-    pages = [*range(15, 0, -1)]
-    blocks = buffer_of(layers, on_device=True).defer(pages, None)
-    stage = new_stage(5 * blocks.block_bytes)
-    blocks.gather_to_stage(range(5), stage, 0)
-    stored = (by_page(layer)[pages[at : at + 3]] for at in range(0, 15, 3) for layer in layers)
-    assert stage.array.tobytes() == b"".join(part.numpy().tobytes() for part in stored)
+    pages, expected = pages_of(layers), stored_blocks(layers, SAVED)
+    blocks = HostBuffer(pages, 2, len(expected[0])).defer(SAVED, None)
+    with tempfile.TemporaryFile() as file:
+        file.truncate(4 * blocks.block_bytes)
+        stage = StagingArea(file.fileno(), 4 * blocks.block_bytes)
+    assert blocks.gather_to_stage(range(3), stage, blocks.block_bytes) == list(
+        map(crc32c, expected)
+    )
+    assert stage.array.tobytes() == b"".join([bytes(blocks.block_bytes), *expected])
     with pytest.raises(BufferTooSmallError):
         blocks.gathered()
 
 
-class Calls(TorchDispatchMode):
-    """Records the name of each call into torch."""
-
-    def __init__(self):
-        super().__init__()
-        self.names = []
-
-    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        self.names.append(function.overloadpacket.__name__)
-        return function(*args, **(kwargs or {}))
+@pytest.mark.parametrize("model", REAL_MODELS)
+def test_the_extensible_cache_passes_the_self_test(model):
+    layers = extensible_layers(REAL_MODELS[model])
+    numbers = {layers[-1].data_ptr(): FORMATS["bfloat16"]}
+    assert find_fault(CpuPages(PageLayout(layers, PAGES, numbers))) == ""
 
 
-def test_a_window_takes_one_transfer_and_one_indexed_copy():
-    buffer = buffer_of(random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC), on_device=True)
-    with Calls() as calls:
-        buffer.gather(range(12), None)
-        buffer.scatter(range(12), 0, None)
-    copies = [name for name in calls.names if "copy" in name or "index" in name]
-    assert copies == ["index", "copy_", "copy_", "index_put_"]
-    assert "lift_fresh" not in calls.names  # `torch.tensor`, which spins on a GPU's stream
+@pytest.mark.parametrize("order", [(0, 1, 3, 4), (4, 3, 2, 1), (0, 2, 4, 1, 3), (2,)])
+def test_unevenly_spaced_layers_are_stored_in_the_order_given(order):
+    spaced = extensible_layers([(MODELS["bfloat16"][0], LAYERS)])
+    layers = [spaced[at] for at in order]
+    blocks, _ = gather(pages_of(layers), SAVED)
+    assert list(map(bytes, blocks)) == stored_blocks(layers, SAVED)
 
 
-def test_no_indexed_copy_slices_the_layers_whose_offsets_exceed_32_bits():
+def test_the_check_for_nan_slices_no_layers_whose_offsets_exceed_32_bits():
     layers, indices = random_layers(MODELS["bfloat16"], KVCacheLayout.LBNHC), []
 
     class Indices(TorchDispatchMode):
@@ -184,129 +176,19 @@ def test_no_indexed_copy_slices_the_layers_whose_offsets_exceed_32_bits():
                 indices.append([index is not None for index in args[1]])
             return function(*args, **(kwargs or {}))
 
-    buffer, check = buffer_of(layers, on_device=True), FiniteCheck(layers, PAGES)
+    check = FiniteCheck(layers, PAGES)
     with Indices():
-        buffer.gather(range(12), None)
-        buffer.scatter(range(12), 0, None)
         check.launch([1, 2])
-    assert indices == [[True, True]] * 3
+    assert indices == [[True, True]]
 
 
-@pytest.mark.parametrize("model", REAL_MODELS)
-def test_the_extensible_cache_takes_one_indexed_copy_per_kind_of_layer(model):
-    kinds, saved, loaded = REAL_MODELS[model], [15, 0, 7], [1, 14, 2]
-    layers = extensible_layers(kinds)
-    expected, buffer = [by_page(layer) for layer in layers], buffer_of(layers, on_device=True)
-    with Calls() as calls:
-        buffer.gather(saved, None)
-        buffer.scatter(loaded, 0, None)
-    assert calls.names.count("index") == calls.names.count("index_put_") == len(kinds)
-    assert len(calls.names) < 60
-    assert bytes(buffer.blocks[0]) == b"".join(layer[saved].numpy().tobytes() for layer in expected)
-    for layer, pages in zip(layers, expected, strict=True):
-        pages[loaded] = pages[saved]
-        assert torch.equal(by_page(layer), pages)
-
-
-@pytest.mark.parametrize("order", [(0, 1, 3, 4), (4, 3, 2, 1), (0, 2, 4, 1, 3), (2,)])
-def test_unevenly_spaced_layers_are_stored_in_the_order_given(order):
-    spaced = extensible_layers([(MODELS["bfloat16"][0], LAYERS)])
-    layers, saved = [spaced[at] for at in order], [15, 0, 7]
-    buffer = buffer_of(layers, on_device=True)
-    buffer.gather(saved, None)
-    stored = b"".join(by_page(layer)[saved].numpy().tobytes() for layer in layers)
-    assert bytes(buffer.blocks[0]) == stored
-
-
-def test_the_memory_of_layers_lives_as_long_as_their_stack():
-    arrays = [np.zeros((PAGES, 8)) for _ in range(LAYERS)]
+@pytest.mark.parametrize("open_layers", [PageLayout, FiniteCheck])
+def test_the_memory_of_layers_lives_as_long_as_what_addresses_it(open_layers):
+    arrays = [np.zeros((PAGES, 8), np.float32) for _ in range(LAYERS)]
     arrays.sort(key=lambda array: array.ctypes.data)
     references = [weakref.ref(array) for array in arrays]
-    kv = PagedKv(map(torch.from_numpy, arrays), PAGES)
+    opened = open_layers(map(torch.from_numpy, arrays), PAGES)
     del arrays
     gc.collect()
-    assert len(kv.stacks) < LAYERS
     assert all(reference() is not None for reference in references)
-
-
-def copy_between_forward_passes(monkeypatch, target="buffer", **options):
-    """Save and load pages that a busy stream still writes; return the GPU and if they are right."""
-    layers = extensible_layers([(MODELS["bfloat16"][0], LAYERS)])
-    computed = [torch.rand_like(layer[1:7]) for layer in layers]
-    gpu, kv = deferred_cuda.Gpu(monkeypatch, **options), PagedKv(layers, PAGES)
-    kv.uses_device_buffer, kv._stream = True, gpu.new_stream()
-    saver, loader = StagingBuffer(kv, 2, 3), StagingBuffer(kv, 2, 3)
-    stage, window = new_stage(6 * kv.page_bytes), new_stage(6 * kv.page_bytes)
-    gpu.runtime.error = 2 if target == "unpinned stage" else 0
-    gpu.buffers = saver, loader
-    with gpu:
-        for layer, values in zip(layers, computed, strict=True):
-            layer[1:7].copy_(values)
-        if target == "buffer":
-            loader.memory[:] = b"".join(saver.gather(range(1, 7), kv.record_event()))
-        else:
-            saver.gather_to_stage(range(1, 7), stage, 0, kv.record_event())
-            window.array[:] = stage.array
-        for layer in layers:
-            layer[8:14].zero_()  # the last step of the request that had these pages
-        loader.scatter(range(8, 14), 0, kv.record_event(), None if target == "buffer" else window)
-    gpu.finish_forward_passes()
-    return gpu, all(map(torch.equal, (layer[8:14] for layer in layers), computed))
-
-
-TARGETS = ("buffer", "stage", "unpinned stage")
-
-
-@pytest.mark.parametrize("target", TARGETS)
-@pytest.mark.parametrize("hip", [None, "7.0"])
-def test_copies_are_ordered_with_forward_passes_and_no_thread_spins(monkeypatch, hip, target):
-    monkeypatch.setattr(torch.version, "hip", hip)
-    gpu, is_right = copy_between_forward_passes(monkeypatch, target)
-    assert is_right
-    assert gpu.waits == ["sleep"] * 4
-    assert len(gpu.runtime.pinned) == (2 if target == "stage" else 0)
-    assert ["_host" in vars(buffer) for buffer in gpu.buffers] == [target != "stage"] * 2
-
-
-def test_threads_that_copy_or_pin_let_the_engine_capture_graphs(monkeypatch):
-    threads = set()
-
-    def relax():
-        threads.add(threading.current_thread().name)
-
-    monkeypatch.setattr(releases, "relax_stream_capture", relax)
-    copy_between_forward_passes(monkeypatch, "stage")
-    assert threads == {threading.current_thread().name, "kvorum-pin_0"}
-
-
-@pytest.mark.parametrize("target", TARGETS)
-@pytest.mark.parametrize("skipped_wait", range(4))
-def test_deferred_streams_expose_each_missing_wait(monkeypatch, skipped_wait, target):
-    _, is_right = copy_between_forward_passes(monkeypatch, target, skipped_wait=skipped_wait)
-    assert not is_right
-
-
-def test_an_area_is_pinned_once_and_stays_mapped_until_it_is_unpinned(monkeypatch):
-    runtime, areas = deferred_cuda.Gpu(monkeypatch).runtime, PinnedAreas(torch.device("cpu"))
-    first, second = new_stage(4_096), new_stage(8_192)
-    assert areas.pin(first)
-    assert areas.pin(first)
-    memory = weakref.ref(first.array)
-    with areas._lock:  # delays the unpinning
-        first.close()
-        assert memory() is not None
-    eventually(lambda: memory() is None, "the closed area is unmapped without another save")
-    assert not runtime.pinned
-    assert areas.pin(second)
-    assert runtime.pinned == {second.array.ctypes.data: 8_192}
-    areas.close()
-    assert not runtime.pinned
-
-
-def test_a_failed_registration_is_not_repeated_and_leaves_no_error_behind(monkeypatch):
-    runtime, areas = deferred_cuda.Gpu(monkeypatch).runtime, PinnedAreas(torch.device("cpu"))
-    runtime.error, stage = 2, new_stage(4_096)
-    assert not areas.pin(stage)
-    assert not areas.pin(stage)
-    areas.close()
-    assert [thread.is_alive() for thread in runtime.failed_threads] == [False]
+    del opened

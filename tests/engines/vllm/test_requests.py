@@ -10,8 +10,8 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 from kvorum.client.engines.vllm.direct import scheduler
 from kvorum.client.engines.vllm.direct.messages import Save
-from kvorum.client.engines.vllm.pages import StagingBuffer
 from kvorum.client.engines.vllm.planning import lookups
+from kvorum.client.engines.vllm.transfer.buffers import HostBuffer
 from kvorum.client.ops.calls import writing_as
 from kvorum.core.errors import OverloadedError
 from kvorum.wire.connections.connection import Connection
@@ -60,8 +60,10 @@ def test_a_prompt_is_restored_in_whole_blocks(engine, length, cached):
 
 def test_a_save_copies_its_pages_only_to_the_staging_area(engine, monkeypatch):
     staged, buffered = [], []
-    intercept(monkeypatch, "gather_to_stage", lambda pages, *_: staged.extend(pages), StagingBuffer)
-    intercept(monkeypatch, "gather", lambda pages, *_: buffered.extend(pages), StagingBuffer)
+    intercept(
+        monkeypatch, "_gather_to_stage", lambda table, *_: staged.extend(table.flat), HostBuffer
+    )
+    intercept(monkeypatch, "_gather_all", lambda table, *_: buffered.extend(table.flat), HostBuffer)
     engine.assert_restores(tokens(700, "staged"), 640)
     assert (len(staged), buffered) == (640 // 32, [])
 
@@ -71,12 +73,13 @@ def test_a_save_continues_in_small_windows_when_it_loses_its_staging_area(engine
         raise OverloadedError("staging memory is full")
 
     engine.generate(tokens(200, "a staged store"))
-    worker, windows = get_kv_transfer_group()._worker, []
-    monkeypatch.setattr(worker, "_is_staged", True)
+    saver, windows = get_kv_transfer_group()._worker._saver, []
+    monkeypatch.setattr(saver, "_is_staged", True)
     monkeypatch.setattr(Connection, "open_stage", refuse)
     intercept(monkeypatch, "store", lambda _, blocks, **__: windows.append(len(blocks)))
     save = Save(-2, np.array(tokens(640, "unstaged"), np.uint32), None, 0, [*range(1, 21)], 60.0)
-    assert worker._store(save, range(5), None, time.monotonic() + 60)
+    buffer = saver._context.new_buffer()
+    assert saver._save_or_audit(save, buffer, None, time.monotonic() + 60).is_stored
     assert windows == [5, 2, 2, 1]
     assert engine.client.lookup(save.tokens, budget_s=30).tokens == 640
 
@@ -151,7 +154,7 @@ def test_a_waiting_request_loads_the_prefix_when_the_first_one_is_aborted(engine
     prompt, entered, gate = tokens(600, "handover"), threading.Event(), threading.Event()
     engine.generate(prompt)
     engine.forget()
-    intercept(monkeypatch, "fetch", lambda *_, **__: (entered.set(), gate.wait(60)))
+    intercept(monkeypatch, "load", lambda *_, **__: (entered.set(), gate.wait(60)))
     first = engine.submit(prompt)
     engine.step_until(entered.is_set)
     engine.submit([*prompt, 9])
@@ -251,7 +254,7 @@ def test_a_stalled_cluster_delays_no_request_and_keeps_the_oldest_saves(engine, 
     engine.assert_restores(tokens(300, "after the stall"), 256)
 
 
-@pytest.mark.parametrize("method", ["lookup", "fetch"])
+@pytest.mark.parametrize("method", ["lookup", "load"])
 def test_others_run_while_a_request_waits_and_it_can_be_aborted(engine, monkeypatch, method):
     prompt, entered, gate = tokens(600, f"abort {method}"), threading.Event(), threading.Event()
     engine.generate(prompt)
@@ -285,7 +288,7 @@ def test_blocks_lost_after_the_lookup_are_recomputed_and_stored_again(engine, mo
                         writer.store(prompt[: lost * 128], kept)
             allocated(request, pages, external_tokens)
 
-        writer = get_kv_transfer_group()._worker._client.result()
+        writer = get_kv_transfer_group()._worker._context.client.result()
         kept = engine.client.fetch(engine.client.lookup(prompt)).blocks[:lost]
         patch.setattr(engine.scheduler, "allocated", lose)
         before = metric("kvorum_client_cached_tokens_total")
@@ -298,7 +301,7 @@ def test_blocks_lost_after_the_lookup_are_recomputed_and_stored_again(engine, mo
     assert engine.generate(prompt).cached_tokens == 896
 
 
-@pytest.mark.parametrize("method", ["lookup", "fetch", "store"])
+@pytest.mark.parametrize("method", ["lookup", "load", "store"])
 def test_an_unexpected_error_fails_no_request(engine, monkeypatch, method):
     prompt = tokens(400, f"error {method}")
     cold = engine.generate(prompt[:300] if method == "store" else prompt)

@@ -6,7 +6,6 @@ from collections import Counter
 import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
-from kvorum.client import Client
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.waiting.prefetch import Prefetcher
 from tests.engines.vllm.engine import intercept, start
@@ -100,7 +99,7 @@ def test_only_loaded_tokens_count_and_vllm_names_their_source(
                 fetches.append(True)
                 cluster.kill("host-0")
 
-        for owner, method in ((Prefetcher, "start"), (Client, "fetch"), (KeyedStore, "get")):
+        for owner, method in ((Prefetcher, "start"), (None, "load"), (KeyedStore, "get")):
             intercept(monkeypatch, method, lose_holder, owner)
         assert check(lost, {})["local_compute"] == PROMPT
         assert fetches

@@ -7,6 +7,7 @@ import pytest
 
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.transport.bulk import put
+from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
 from tests.integration.support.clusters import MIB
 from tests.integration.support.prompts import TIMEOUT_S, load
@@ -25,18 +26,20 @@ class Pages:
     def __init__(self, count, block_bytes):
         self.tokens = draw_tokens(count * OPAQUE.block_tokens, count)
         self.data = [draw_bytes(block_bytes, at) for at in range(count)]
+        self.checksums = [crc32c(block) for block in self.data]
         self.copies, self.threads = [], set()
 
     def gather(self):
         self.copies.append("buffer")
         self.threads.add(threading.current_thread())
-        return [memoryview(block) for block in self.data]
+        return [memoryview(block) for block in self.data], self.checksums
 
     def gather_to_stage(self, positions, stage, offset):
         self.copies.append(list(positions))
         self.threads.add(threading.current_thread())
         data = b"".join(self.data[at] for at in positions)
         stage.array.data[offset : offset + len(data)] = data
+        return [self.checksums[at] for at in positions]
 
     def deferred(self):
         return DeferredBlocks(len(self.data), len(self.data[0]), self.gather, self.gather_to_stage)
@@ -60,19 +63,13 @@ def test_blocks_go_straight_to_the_staging_area(site, count, block_bytes, copies
     assert pages.copies == copies
 
 
-def test_only_the_node_computes_the_checksums(site, monkeypatch):
-    sent, pack_put = [], put.pack_put
-
-    def record(items, *arguments):
-        sent.extend(item.frame_crc32c for item in items)
-        return pack_put(items, *arguments)
-
-    monkeypatch.setattr(put, "pack_put", record)
+@pytest.mark.parametrize("transport", ["auto", "tcp", "grpc"])
+def test_the_node_verifies_its_copy_against_the_checksums_of_the_gather(site, transport):
     pages = Pages(3, MIB)
-    with connected(site) as client:
-        pages.check_store(client)  # whose fetch verifies them
-        assert client.store(pages.tokens, pages.deferred()).already_stored == 3
-    assert sent == [bytes(4)] * 6
+    pages.data[2] = pages.data[0]  # as if it had changed on its way from the pages
+    with connected(site, transport) as client:
+        assert not client.store(pages.tokens, pages.deferred(), deadline_s=5)
+        assert client.lookup(pages.tokens, budget_s=TIMEOUT_S).tokens == 2 * OPAQUE.block_tokens
 
 
 def test_the_ranks_of_an_engine_store_their_parts(site):
@@ -87,7 +84,7 @@ def test_the_ranks_of_an_engine_store_their_parts(site):
 
 def test_positions_start_at_the_first_block(site):
     whole, tail = Pages(5, 1_000), Pages(3, 1_000)
-    tail.data = whole.data[2:]
+    tail.data, tail.checksums = whole.data[2:], whole.checksums[2:]
     with connected(site) as client:
         assert client.store(whole.tokens[: 2 * OPAQUE.block_tokens], whole.data[:2])
         assert client.store(whole.tokens, tail.deferred(), first_block=2)

@@ -17,7 +17,6 @@ from types import SimpleNamespace
 import numpy as np
 
 from kvorum.client import Fingerprint
-from kvorum.client.engines.shared.floats import FORMATS
 from kvorum.client.engines.vllm import routes
 from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.direct.scheduler import Scheduler
@@ -34,7 +33,7 @@ from kvorum.client.engines.vllm.weight_updates import Probes, WeightMonitor
 from tests.integration.support.settling import eventually
 from tests.integration.vllm.fake_scheduler import FakeScheduler, StepOutput
 from tests.integration.vllm.fakes import PAGE_TOKENS, FakeRequest, Status, fake_config
-from tests.integration.vllm.numpy_kv import NumpyCheck, NumpyKv
+from tests.integration.vllm.numpy_kv import NumpyKv
 
 LAYERS, ELEMENTS = 2, 8
 PAGE_BYTES = LAYERS * PAGE_TOKENS * ELEMENTS * 4
@@ -190,8 +189,7 @@ class Rank(Connector):
             session,
             PAGE_TOKENS,
             Position(0, self._shard),
-            formats=dict.fromkeys(self.kv.layer_bytes, FORMATS["float32"]),
-            finite=NumpyCheck(self.kv.array),
+            formats={layer.address: layer.numbers for layer in self.kv.layout.layers},
         )
 
 

@@ -17,19 +17,24 @@ import numpy as np
 import pytest
 
 from kvorum.client import Client, Hit, KeyExtras
+from kvorum.client.buffers.shm import PartLocations
 from kvorum.client.engines.shared.audit import link
-from kvorum.client.engines.vllm.direct import scheduler, shared_windows, worker
+from kvorum.client.engines.vllm.direct import loads, scheduler, shared_windows, worker
 from kvorum.client.engines.vllm.direct.messages import Load, part_of
 from kvorum.client.engines.vllm.planning import lookups, policies
 from kvorum.client.engines.vllm.waiting import idle, prefetch
 from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.ops import in_place
+from kvorum.client.ops.in_place import InPlaceReads
 from kvorum.client.ops.remote_hits import RemoteHits
 from kvorum.client.transport.bulk.get import BulkGet
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.status.supply import Source
 from kvorum.v1 import cache_pb2, host_pb2
+from kvorum.wire.connections.pool import ConnectionPool
 from tests.integration.support.prompts import delete_tail
 from tests.integration.support.settling import eventually
+from tests.integration.support.stray_writes import flip
 from tests.integration.vllm.direct_engine import (
     BLOCK,
     NAN_TOKEN,
@@ -40,7 +45,7 @@ from tests.integration.vllm.direct_engine import (
     tokens,
 )
 from tests.integration.vllm.fakes import PAGE_TOKENS, Status, lora
-from tests.integration.vllm.numpy_kv import NumpyBuffer
+from tests.integration.vllm.numpy_kv import NumpyKv
 
 BLOCK_PAGES = BLOCK // PAGE_TOKENS
 PROMPT = tokens(5 * BLOCK + 20, "prompt")
@@ -72,19 +77,20 @@ def start(shared_cluster, monkeypatch):
 
 
 class Gate:
-    """Holds all calls of a method of `Client` until it is opened."""
+    """Holds all loads, or all calls of a method of `Client`, until it is opened."""
 
     def __init__(self, monkeypatch, name):
         self.is_reached = threading.Event()
         self._is_open = threading.Event()
-        method = getattr(Client, name)
+        owner, name = (InPlaceReads, "read") if name == "load" else (Client, name)
+        method = getattr(owner, name)
 
         def held(*args, **kwargs):
             self.is_reached.set()
             assert self._is_open.wait(60)
             return method(*args, **kwargs)
 
-        monkeypatch.setattr(Client, name, held)
+        monkeypatch.setattr(owner, name, held)
 
     def open(self):
         self._is_open.set()
@@ -104,15 +110,27 @@ def hold(monkeypatch, start):  # noqa: ARG001  # the gates open before the engin
 
 @pytest.fixture
 def fetches(monkeypatch):
-    """The position of each block that is fetched, and whether it went to a shared window."""
-    fetched, fetch = [], worker.Worker._fetch
+    """The position of each block that is loaded, and whether in place or through what memory."""
+    fetched, read, fetch = [], InPlaceReads.read, loads.Loader._fetch
 
-    def record(self, running, hit, buffer, area):
-        fetched.extend((block.index, area is not None) for block in hit.blocks)
-        return fetch(self, running, hit, buffer, area)
+    def record_read(self, hit, *args):
+        count = read(self, hit, *args)
+        fetched.extend((block.index, "in place") for block in hit.blocks[:count])
+        return count
 
-    monkeypatch.setattr(worker.Worker, "_fetch", record)
+    def record_fetch(self, running, hit, buffer, checksums, area):
+        fetched.extend((block.index, "shared" if area else "buffer") for block in hit.blocks)
+        return fetch(self, running, hit, buffer, checksums, area)
+
+    monkeypatch.setattr(InPlaceReads, "read", record_read)
+    monkeypatch.setattr(loads.Loader, "_fetch", record_fetch)
     return fetched
+
+
+@pytest.fixture
+def no_arena(monkeypatch):
+    """Make the ranks unable to read in place, like a GPU that cannot register the arena."""
+    monkeypatch.setattr(NumpyKv, "may_read", lambda *_: False)
 
 
 def stored_blocks(engine, prompt):
@@ -143,10 +161,10 @@ class TestHits:
     def test_a_save_goes_to_the_host_node_where_another_engine_hits(self, start):
         writer, reader = start(step_tokens=200), start()
         assert writer.serve(PROMPT) == 0
-        assert writer.ranks[0].kv.staged_pages == STORED // PAGE_TOKENS
+        assert writer.ranks[0].kv.gathered_pages == STORED // PAGE_TOKENS
         assert {block.nodes for block in reader.side.client.lookup(PROMPT).blocks} == {("host-0",)}
         assert serve_with_sources(reader, PROMPT) == {Source.MEMORY: STORED}
-        assert reader.ranks[0].kv.staged_pages == 0
+        assert reader.ranks[0].kv.gathered_pages == 0
 
     def test_an_engine_on_another_host_hits(self, start):
         writer, reader = start(), start("host-1")
@@ -159,7 +177,7 @@ class TestHits:
         writer.serve(PROMPT)
         branch = PROMPT[: 2 * BLOCK + 50] + tokens(2 * BLOCK, "branch")
         assert reader.serve(branch) == 2 * BLOCK
-        assert reader.ranks[0].kv.staged_pages == 2 * BLOCK_PAGES
+        assert reader.ranks[0].kv.gathered_pages == 2 * BLOCK_PAGES
         assert writer.serve(branch) == 4 * BLOCK
 
     def test_a_load_continues_a_local_hit_that_ends_inside_a_block(self, start, fetches):
@@ -259,21 +277,21 @@ class TestFailedLoads:
     def test_a_load_that_raises_is_recomputed(self, start, monkeypatch):
         start().serve(PROMPT)
         calls = []
-        monkeypatch.setattr(Client, "fetch", lambda *_, **__: calls.append(1) or 1 / 0)
+        monkeypatch.setattr(NumpyKv, "load", lambda *_: calls.append(1) or 1 / 0)
         assert start().serve(PROMPT) == 0
         assert calls
 
     def test_an_incomplete_load_keeps_its_prefix_and_the_rest_is_saved_again(self, start, hold):
         writer, reader = start(), start()
         writer.serve(PROMPT)
-        gate, request = hold("fetch"), reader.add(PROMPT)
+        gate, request = hold("load"), reader.add(PROMPT)
         reader.step_until(gate.is_reached.is_set)
         chain = ChainOps(writer.side.client)
         delete_tail(writer.side.client, chain.keys(PROMPT, KeyExtras()), 3)
         gate.open()
         reader.settle()
         assert reader.starts[request.request_id] == [3 * BLOCK]
-        assert reader.ranks[0].kv.staged_pages == 2 * BLOCK_PAGES
+        assert reader.ranks[0].kv.gathered_pages == 2 * BLOCK_PAGES
 
     def test_a_load_that_is_given_up_in_the_queue_is_recomputed_and_never_starts(
         self, start, hold, fetches, monkeypatch
@@ -281,7 +299,7 @@ class TestFailedLoads:
         writer, reader, other = start(), start(transfer_threads=1), tokens(BLOCK + 1, "other")
         writer.serve(PROMPT)
         writer.serve(other)
-        gate = hold("fetch")
+        gate = hold("load")
         reader.add(other)
         reader.step_until(gate.is_reached.is_set)
         queued = reader.add(PROMPT)
@@ -295,15 +313,102 @@ class TestFailedLoads:
 
     def test_a_load_ends_where_that_of_one_rank_has_failed(self, start, monkeypatch):
         start(ranks=2).serve(PROMPT)
-        reader, fetch = start(ranks=2), worker.Worker._fetch
+        reader, read = start(ranks=2), loads.Loader._read_in_place
 
-        def fail_in_last_window(self, running, hit, buffer, area):
-            if self is reader.ranks[1].worker and hit.blocks[0].index == 4:
-                raise OSError("a failed fetch")
-            return fetch(self, running, hit, buffer, area)
+        def fail_in_last_window(self, running, blocks):
+            if self is reader.ranks[1].worker._loader and blocks.start == 4:
+                raise OSError("a failed read")
+            return read(self, running, blocks)
 
-        monkeypatch.setattr(worker.Worker, "_fetch", fail_in_last_window)
+        monkeypatch.setattr(loads.Loader, "_read_in_place", fail_in_last_window)
         assert reader.serve(PROMPT) == 4 * BLOCK
+
+
+class TestInPlace:
+    @pytest.fixture(params=[False, True], ids=["by windows", "as a whole"])
+    def reader(self, request, start, monkeypatch):
+        """An engine whose node has `PROMPT`. A GPU loads a hit as a whole."""
+        monkeypatch.setattr(NumpyKv, "loads_whole_hits", request.param)
+        start().serve(PROMPT)
+        return start(transfer_threads=1)
+
+    @pytest.fixture
+    def during_load(self, monkeypatch):
+        """Return a function that has a fault follow the first copy into pages."""
+
+        def inject(fault):
+            load, faults = NumpyKv.load, [fault]
+
+            def load_with_fault(*args):
+                checksums = load(*args)
+                while faults:
+                    faults.pop()()
+                return checksums
+
+            monkeypatch.setattr(NumpyKv, "load", load_with_fault)
+
+        return inject
+
+    def test_a_local_hit_takes_one_copy_for_each_span(self, reader, fetches, monkeypatch):
+        load = mock.create_autospec(NumpyKv.load, side_effect=NumpyKv.load)
+        monkeypatch.setattr(NumpyKv, "load", load)
+        assert reader.serve(PROMPT) == STORED
+        assert fetches == [(index, "in place") for index in range(5)]
+        assert load.call_count == (1 if NumpyKv.loads_whole_hits else 3)
+        stats = reader.ranks[0].worker._context.client.result().stats
+        assert stats.fetched_bytes_by_transport == {"shm": 5 * BLOCK_PAGES * PAGE_BYTES}
+
+    def test_blocks_without_locations_are_viewed(self, reader, fetches, monkeypatch):
+        monkeypatch.setattr(PartLocations, "count_in_memory", lambda _: 0)
+        assert reader.serve(PROMPT) == STORED
+        assert fetches == [(index, "in place") for index in range(5)]
+
+    @pytest.mark.parametrize("is_prefetched", [True, False])
+    def test_blocks_of_another_host_are_read_in_the_home(
+        self, start, fetches, monkeypatch, is_prefetched
+    ):
+        if not is_prefetched:
+            monkeypatch.setattr(prefetch.Prefetcher, "start", lambda *_: None)
+        assert stored_elsewhere(start, PROMPT).serve(PROMPT) == STORED
+        assert sorted(fetches) == [(index, "in place") for index in range(5)]
+
+    def test_a_flipped_bit_in_the_arena_ends_the_hit(self, reader):
+        with reader.side.client.view(reader.side.client.lookup(PROMPT)) as view:
+            flip(view.blocks[3])
+        assert reader.serve(PROMPT) == 3 * BLOCK
+
+    def test_blocks_whose_lease_ends_during_their_copy_are_not_used(self, reader, during_load):
+        during_load(lambda: reader.side.client.delete(PROMPT))
+        assert reader.serve(PROMPT) == 0
+
+    def test_the_frozen_leases_of_a_node_that_is_gone_prove_nothing(
+        self, reader, during_load, monkeypatch
+    ):
+        during_load(lambda: monkeypatch.setattr(ConnectionPool, "shares", lambda *_: False))
+        monkeypatch.setattr(loads.Loader, "_fetch", lambda *_: 0)
+        assert reader.serve(PROMPT) == 0
+
+    @pytest.mark.usefixtures("no_arena")
+    @pytest.mark.parametrize("transport", ["shm", "tcp", "grpc"])
+    def test_a_block_that_changes_in_the_buffer_is_not_used(self, start, monkeypatch, transport):
+        start().serve(PROMPT)
+        load, rewritten = NumpyKv.load, mock.Mock()
+        monkeypatch.setattr(loads, "crc32c", rewritten)
+        assert start(transport=transport).serve(PROMPT) == STORED
+
+        def damage_second_block(kv, memory, offsets, *args):
+            memory[offsets[1:]] ^= 1
+            return load(kv, memory, offsets, *args)
+
+        monkeypatch.setattr(NumpyKv, "load", damage_second_block)
+        assert start(transport=transport).serve(PROMPT) == BLOCK
+        assert not rewritten.called
+
+    def test_the_workers_connect_before_the_first_request(self, start, monkeypatch):
+        arenas = []
+        monkeypatch.setattr(NumpyKv, "add_arena", lambda _, node, __: arenas.append(node))
+        start().settle()
+        eventually(lambda: "host-0" in arenas)
 
 
 class TestPages:
@@ -322,7 +427,7 @@ class TestPages:
     def test_a_request_that_is_aborted_during_its_load_releases_its_pages(self, start, hold):
         writer, reader = start(), start()
         writer.serve(PROMPT)
-        gate, request = hold("fetch"), reader.add(PROMPT)
+        gate, request = hold("load"), reader.add(PROMPT)
         reader.step_until(gate.is_reached.is_set)
         reader.abort(request)
         for _ in range(5):
@@ -368,20 +473,27 @@ class TestRanks:
     def test_each_rank_loads_its_own_part(self, start, fetches):
         start(ranks=2).serve(PROMPT)
         assert start(ranks=2).serve(PROMPT) == STORED
-        assert Counter(fetches) == {(index, False): 2 for index in range(5)}
+        assert Counter(fetches) == {(index, "in place"): 2 for index in range(5)}
 
+    def test_ranks_with_equal_kv_each_read_it_in_place(self, start, fetches):
+        start(ranks=2, replicas=2).serve(PROMPT)
+        assert start(ranks=2, replicas=2).serve(PROMPT) == STORED
+        assert Counter(fetches) == {(index, "in place"): 2 for index in range(5)}
+
+    @pytest.mark.usefixtures("no_arena")
     def test_ranks_with_equal_kv_store_and_fetch_it_once(self, start, fetches):
         writer, reader = start(ranks=2, replicas=2), start(ranks=2, replicas=2)
         writer.serve(PROMPT)
-        assert [rank.kv.staged_pages for rank in writer.ranks] == [STORED // PAGE_TOKENS, 0]
+        assert [rank.kv.gathered_pages for rank in writer.ranks] == [STORED // PAGE_TOKENS, 0]
         assert reader.serve(PROMPT) == STORED
-        assert sorted(fetches) == [(index, True) for index in range(5)]
+        assert sorted(fetches) == [(index, "shared") for index in range(5)]
 
     @pytest.mark.parametrize(
         ("other_prompt", "first_block"),
         [(PROMPT[:BLOCK] + tokens(BLOCK + 1, "other"), 0), (PROMPT, 1)],
         ids=["same first block", "same last block"],
     )
+    @pytest.mark.usefixtures("no_arena")
     def test_ranks_that_number_their_windows_differently_share_no_wrong_one(
         self, start, fetches, other_prompt, first_block
     ):
@@ -401,7 +513,7 @@ class TestRanks:
                 :, first * BLOCK :
             ]
             np.testing.assert_array_equal(rank.kv.array[:, pages].reshape(expected.shape), expected)
-        assert fetches[:2] == [(0, True), (1, True)]
+        assert fetches[:2] == [(0, "shared"), (1, "shared")]
 
 
 class TestOutages:
@@ -417,7 +529,7 @@ class TestOutages:
         engine.settle()
         assert engine.starts[request.request_id] == [0]
 
-    @pytest.mark.parametrize("method", ["fetch", "store"])
+    @pytest.mark.parametrize("method", ["load", "store"])
     def test_a_hung_transfer_delays_no_other_request(self, start, hold, method):
         start().serve(PROMPT)
         engine, gate = start(), hold(method)
@@ -611,28 +723,26 @@ class TestCosts:
             host_pb2.LookupRemoteRequest,
         }
 
+    @pytest.mark.usefixtures("no_arena")
     def test_the_buffers_of_loads_exist_before_the_first_hit(self, start, monkeypatch):
         start().serve(PROMPT)
-        allocated, used = [], []
-        scatter = NumpyBuffer.scatter
-
-        def record(buffer, *arguments):
-            used.append(buffer)
-            scatter(buffer, *arguments)
-
-        monkeypatch.setattr(NumpyBuffer, "allocate", lambda buffer: allocated.append(buffer))  # noqa: PLW0108  # a method
-        monkeypatch.setattr(NumpyBuffer, "scatter", record)
+        allocate = mock.create_autospec(NumpyKv.allocate, side_effect=NumpyKv.allocate)
+        monkeypatch.setattr(NumpyKv, "allocate", allocate)
         reader = start(transfer_threads=3)
-        reader.serve(tokens(BLOCK + 1, "a miss"))
-        eventually(lambda: len(allocated) == 3)
+        reader.step()
+        eventually(lambda: allocate.call_count == 3)
         assert reader.serve(PROMPT) == STORED
-        assert used
-        assert set(used) <= set(allocated)
+        assert allocate.call_count == 3
 
+    @pytest.mark.usefixtures("no_arena")
     def test_a_load_follows_a_failed_allocation(self, start, monkeypatch):
         start().serve(PROMPT)
-        monkeypatch.setattr(NumpyBuffer, "allocate", mock.Mock(side_effect=MemoryError))
-        assert start().serve(PROMPT) == STORED
+        reader = start(transfer_threads=3)
+        with monkeypatch.context() as patch:
+            patch.setattr(NumpyKv, "allocate", allocate := mock.Mock(side_effect=MemoryError))
+            reader.step()
+            eventually(lambda: allocate.call_count == 3)
+        assert reader.serve(PROMPT) == STORED
 
     def test_a_hit_that_is_faster_to_compute_is_not_copied(self, start, monkeypatch):
         reader, copy = stored_elsewhere(start, PROMPT), mock.AsyncMock()
@@ -649,7 +759,10 @@ class TestCosts:
         assert serve_with_sources(reader, PROMPT) == {Source.REMOTE: STORED}
 
     @pytest.mark.parametrize("blocks", [5, 40])
-    def test_each_rank_loads_from_the_offsets_of_the_lookup(self, start, reads, blocks):
+    def test_each_rank_loads_from_the_offsets_of_the_lookup(
+        self, start, reads, monkeypatch, blocks
+    ):
+        monkeypatch.setattr(in_place, "request_view", lambda *_: reads.append("view"))
         prompt = tokens(blocks * BLOCK, "stored")
         start(ranks=2, pages=512).serve(prompt)
         reader = start(ranks=2, pages=512)
@@ -682,7 +795,7 @@ class TestCosts:
     def waiting(self, start, hold, monkeypatch):
         """An engine that waits for a held load, and has no time limit that ends such a wait."""
         start().serve(PROMPT)
-        engine, gate, polls = start(), hold("fetch"), []
+        engine, gate, polls = start(), hold("load"), []
         monkeypatch.setattr(idle, "_WAIT_S", 30.0)
         poll = engine.side.idle._poll
 

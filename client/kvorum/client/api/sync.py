@@ -24,7 +24,7 @@ from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops.blocking.fetch import BlockingFetches
 from kvorum.client.ops.blocking.lookup import BlockingLookups
 from kvorum.client.ops.blocking.store import BlockingStores
-from kvorum.client.ops.calls import LookupCall, StoreCall
+from kvorum.client.ops.calls import FetchCall, LookupCall, StoreCall
 from kvorum.client.ops.remote_hits import may_extend
 from kvorum.client.ops.view import view_shared
 from kvorum.client.types.results import (
@@ -251,8 +251,11 @@ class Client:
         layers: tuple[int, int] | None = None,
     ) -> Fetched:
         """Read the blocks of a hit."""
+        return self.run_fetch(self.core.preparation.fetch(hit, into, deadline_s, layers))
+
+    def run_fetch(self, call: FetchCall) -> Fetched:
+        """Internal: run a validated fetch."""
         self._check_usable()
-        call = self.core.preparation.fetch(hit, into, deadline_s, layers)
         try:
             outcome = self._fetches.fetch(call)
         except BaseException:

@@ -1,7 +1,8 @@
 """Blocks that their owner gathers only once the store knows where they go.
 
 An engine's KV is scattered over pages, often on a GPU, so it is copied once in any case. For a node
-on the same host, that copy goes straight to the connection's staging area.
+on the same host, that copy goes straight to the connection's staging area. The owner computes the
+checksums as it reads its pages, so they cover every later copy.
 """
 
 from __future__ import annotations
@@ -27,9 +28,11 @@ class DeferredBlocks(Sequence[memoryview]):
     Args:
         count: the number of blocks.
         block_bytes: the size of each.
-        gather: copies all blocks to the owner's memory, and returns them. If it raises, so does the
-            store, which may have stored some of them.
-        gather_to_stage: copies the blocks at some positions to an offset of a staging area.
+        gather: copies all blocks to the owner's memory, and returns them and the CRC-32C of each.
+        gather_to_stage: copies the blocks at some positions to an offset of a staging area, and
+            returns the CRC-32C of each.
+
+    If either raises, so does the store, which may have stored some of the blocks.
     """
 
     codec: ClassVar[int] = 0
@@ -38,8 +41,8 @@ class DeferredBlocks(Sequence[memoryview]):
         self,
         count: int,
         block_bytes: int,
-        gather: Callable[[], Sequence[memoryview]],
-        gather_to_stage: Callable[[Sequence[int], StagingArea, int], None],
+        gather: Callable[[], tuple[Sequence[memoryview], Sequence[int]]],
+        gather_to_stage: Callable[[Sequence[int], StagingArea, int], Sequence[int]],
     ) -> None:
         self.block_bytes = block_bytes
         self.gather_to_stage = gather_to_stage
@@ -47,6 +50,7 @@ class DeferredBlocks(Sequence[memoryview]):
         self._gather = gather
         self._lock = threading.Lock()
         self._blocks: Sequence[memoryview] | None = None
+        self._checksums: Sequence[int] = ()
 
     def __len__(self) -> int:
         return self._count
@@ -71,8 +75,13 @@ class DeferredBlocks(Sequence[memoryview]):
         """Return the blocks in the owner's memory. Only the first call copies them."""
         with self._lock:
             if self._blocks is None:
-                self._blocks = self._gather()
+                self._blocks, self._checksums = self._gather()
             return self._blocks
+
+    def checksum(self, position: int) -> int:
+        """Return the CRC-32C of one of the `gathered` blocks."""
+        self.gathered()
+        return self._checksums[position]
 
     def frame_sizes(self, _position: int, /) -> tuple[int, ...]:
         """See `Source`."""

@@ -10,10 +10,9 @@ from kvorum.client.buffers.destinations import Destination
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import ChecksumError
-from kvorum.wire.connections.shared_memory import (
-    SharedMemory,
-)
-from kvorum.wire.frames.frame_sizes import repeated
+from kvorum.core.structures.columns import split
+from kvorum.wire.connections.shared_memory import SharedMemory
+from kvorum.wire.frames.frame_sizes import CRC_BYTES, repeated
 from kvorum.wire.frames.session import ViewLease
 from kvorum.wire.frames.shm_locations import PART_PLACE, Locations, parse_part_places, parse_places
 
@@ -52,12 +51,18 @@ class ShmLocations:
         places = self._places
         return [] if places is None else list(map(ViewLease, places.slots, places.generations))
 
-    def copy(self, destination: Destination, sizes: tuple[int, ...] | None) -> int:
+    def copy(
+        self,
+        destination: Destination,
+        sizes: tuple[int, ...] | None,
+        by_position: dict[int, bytes] | None = None,
+    ) -> int:
         """Copy and verify all blocks; return the bytes copied, or 0 to fall back to a request.
 
-        `sizes` are the expected frame sizes of a block; None accepts any.
+        `sizes` are the expected frame sizes of a block; None accepts any. `by_position` gets the
+        checksums of each block.
         """
-        places = self._raw_places(sizes)
+        places = self.raw_places(sizes)
         if places is None:
             return 0
         _, frames, frame_bytes, _, _, offsets, checksums = places
@@ -68,11 +73,15 @@ class ShmLocations:
             return 0
         sums = FrameSums((frame_bytes,) * (frames * count))
         self.shared.read([(offset, size) for offset in offsets], runs, sums)
-        return size * count if sums.packed == checksums and self._leases_valid(places) else 0
+        if sums.packed != checksums or not self._leases_valid(places):
+            return 0
+        if by_position is not None:
+            by_position.update(enumerate(split(checksums, [CRC_BYTES * frames] * count)))
+        return size * count
 
     def view_blocks(self, sizes: tuple[int, ...] | None, *, verify: bool) -> list[Array] | None:
         """Return each block without copying; None to fall back to a request."""
-        places = self._raw_places(sizes)
+        places = self.raw_places(sizes)
         if places is None:
             return None
         _, frames, frame_bytes, _, _, offsets, checksums = places
@@ -85,7 +94,7 @@ class ShmLocations:
                 return None
         return arrays
 
-    def _raw_places(self, sizes: Sequence[int] | None) -> Locations | None:
+    def raw_places(self, sizes: Sequence[int] | None) -> Locations | None:
         """Return the locations if the blocks are raw, of these frame sizes and still leased."""
         places, self.shared.lookups_since_read = self._places, 0
         if places is None:
@@ -118,6 +127,11 @@ class PartLocations(NamedTuple):
     def blocks(self) -> int:
         """The number of blocks."""
         return len(self.packed) // (self.parts * PART_PLACE.size)
+
+    def count_in_memory(self) -> int:
+        """Return the number of leading blocks of which the arena has all parts."""
+        sizes = [size for _, _, _, size, _ in PART_PLACE.iter_unpack(self.packed)]
+        return sizes.index(0) // self.parts if 0 in sizes else self.blocks
 
     def of_blocks(self, first: int, end: int) -> Self:
         """Return those of some consecutive blocks."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from kvorum.client.api.sync import Client
 from kvorum.client.monitoring.metrics import ClientMetrics
@@ -14,6 +14,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.keys import KnownKeys, named_block_key
 from kvorum.core.status.supply import Source
 from kvorum.v1 import usage_pb2
+from kvorum.wire.connections.shared_memory import SharedMemory
 
 
 def metadata(client: Client) -> ClusterMetadata | None:
@@ -34,6 +35,11 @@ def local_nodes(client: Client) -> Collection[str]:
 def locate_parts(client: Client) -> None:
     """Make lookups return offsets in shared memory, for a caller that fetches hits in windows."""
     client.core.operations.locates_parts = True
+
+
+def watch_arenas(client: Client, callback: Callable[[str, SharedMemory], None]) -> None:
+    """See `BulkTransport.watch_arenas`."""
+    client.core.operations.bulk.watch_arenas(callback)
 
 
 def record_usage(client: Client, blocks: Sequence[LocatedBlock], start: int, end: int) -> None:

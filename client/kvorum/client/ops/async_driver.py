@@ -331,7 +331,7 @@ class AsyncDriver:
         if self._target.fingerprint.layout != "opaque":
             layout = part_layout(self._target.fingerprint, call.layers)
             sizes = (layout.frame_bytes,) * layout.layers
-        return GetContext(meta, call.hit, self.part, call.layers, sizes)
+        return GetContext(meta, call.hit, self.part, call.layers, sizes, call.checksums)
 
     async def store(self, call: StoreCall) -> StoreResult:
         """Run or continue a store; never raises."""

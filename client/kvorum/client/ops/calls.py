@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from kvorum.client.buffers.deferred import DeferredBlocks
 from kvorum.client.buffers.destinations import Destination, open_destination
-from kvorum.client.buffers.sources import BufferSource, Source, open_source
+from kvorum.client.buffers.sources import Source, open_source
 from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.config.policy import Consistency, check_consistency
 from kvorum.client.config.settings import DEFAULT_SETTINGS, ClientSettings, Tls
@@ -130,6 +130,7 @@ class FetchCall(_Call):
         partial: what the caller's thread has already received.
         independent: whether blocks after a missing one are useful too.
         after_send: work for the caller's thread while the node processes a request.
+        checksums: if set, gets the writer's packed checksums of each received block, by position.
     """
 
     hit: Hit
@@ -139,6 +140,7 @@ class FetchCall(_Call):
     partial: FetchOutcome | None = None
     independent: bool = False
     after_send: Callable[[], None] | None = None
+    checksums: dict[int, bytes] | None = None
 
 
 @dataclass(slots=True)
@@ -172,7 +174,7 @@ class StoreCall(_Call):
     def gather(self) -> None:
         """Copy deferred blocks now, so that no other thread or connection waits for their owner."""
         if isinstance(self.source, DeferredBlocks):
-            self.source = BufferSource.of(self.source.gathered())
+            self.source.gathered()
 
 
 class ViewCall(NamedTuple):

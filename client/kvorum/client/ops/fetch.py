@@ -98,6 +98,7 @@ class GetContext(NamedTuple):
     part: int
     layers: tuple[int, int] | None
     frame_sizes: tuple[int, ...] | None
+    checksums: dict[int, bytes] | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -117,7 +118,7 @@ class GetContext(NamedTuple):
         sink: BlockSink,
     ) -> GetRequest:
         """Return the bulk request for `blocks`, which go to `positions`."""
-        meta, hit, part, layers, frame_sizes = self
+        meta, hit, part, layers, frame_sizes, checksums = self
         destination, claim, done = sink
         incarnation = 0
         for lease in hit.leases:
@@ -127,7 +128,16 @@ class GetContext(NamedTuple):
         handle = conn.handle(meta.namespace, meta.fingerprint_digest, timeouts)
         largest = max(map(_SIZE_BYTES, blocks)) // meta.parts or 1
         return GetRequest(
-            items, positions, frame_sizes, handle, incarnation, destination, claim, done, largest
+            items,
+            positions,
+            frame_sizes,
+            handle,
+            incarnation,
+            destination,
+            claim,
+            done,
+            largest,
+            checksums,
         )
 
     def grpc_request(self, blocks: Sequence[LocatedBlock], node: str) -> cache_pb2.GetRequest:
@@ -327,6 +337,7 @@ class FetchAttempt:
             self._sink.destination,
             claim=self._sink.claim or (lambda _: True),
             done=with_decoding(self._sink.destination, self._done),
+            checksums=self._context.checksums,
         )
         return self._context.grpc_request(list(blocks.values()), self.member.name), assembler
 

@@ -50,7 +50,7 @@ REMOTE_WAIT_S: Final = 0.25
 """What the default budget gains for the directory, a holder, and a new connection to that."""
 _COPY_BYTES: Final = 256 << 20
 """A larger hit is copied and read in turns, so that it need not fit in the home's arena."""
-_COPY_LEASE_S: Final = 2.0
+COPY_LEASE_S: Final = 2.0
 _FINAL: Final = frozenset(
     {None, MissReason.NODE_DOWN, MissReason.TIMEOUT, MissReason.DENIED, MissReason.FINGERPRINT}
 )
@@ -296,7 +296,7 @@ class HomeCopies:
 
     async def _copy(self, blocks: list[LocatedBlock]) -> bool:
         try:
-            misses = await self._remote.copy(self._meta, blocks, _COPY_LEASE_S, self._call.deadline)
+            misses = await self._remote.copy(self._meta, blocks, COPY_LEASE_S, self._call.deadline)
         except KvorumError as error:
             self.is_late = isinstance(error, DeadlineError)
             return False

@@ -62,7 +62,7 @@ class _Item:
         self.outcome: BlockOutcome | None = None
         self.sizes: Sequence[int] = ()
         self._expected_sums: Sequence[int] = ()
-        self._sums = FrameSums(())
+        self.sums = FrameSums(())
 
     @property
     def begun(self) -> bool:
@@ -91,17 +91,17 @@ class _Item:
             )
         self.sizes, self._expected_sums = sizes, tuple(header.frame_crc32c)
         self.size = sum(sizes)
-        self._sums = FrameSums(sizes)
+        self.sums = FrameSums(sizes)
 
     def check(self, data: memoryview) -> None:
         """Checksum the next bytes; raises `ChecksumError` if they complete a corrupt frame."""
-        self._sums.update(data)
-        self._sums.verify(self._expected_sums)
+        self.sums.update(data)
+        self.sums.verify(self._expected_sums)
         self.received += data.nbytes
 
 
 class GetAssembler:
-    """One response stream. `claim` and `done` are as in the bulk `GetRequest`."""
+    """One response stream. `claim`, `done` and `checksums` are as in the bulk `GetRequest`."""
 
     def __init__(
         self,
@@ -109,6 +109,7 @@ class GetAssembler:
         destination: Destination,
         claim: Callable[[int], bool],
         done: Callable[[int, BlockOutcome], None],
+        checksums: dict[int, bytes] | None = None,
     ) -> None:
         self.payload_bytes = 0
         self.corrupt = 0
@@ -117,6 +118,7 @@ class GetAssembler:
         self._destination = destination
         self._claim = claim
         self._done = done
+        self._checksums = checksums
 
     @property
     def finished(self) -> bool:
@@ -184,6 +186,8 @@ class GetAssembler:
         item.check(data)
         self._destination.write(position, chunk.offset, data)
         if item.received == item.size:
+            if self._checksums is not None:
+                self._checksums[position] = item.sums.packed
             self._end(item, RECEIVED)
 
     def _end(self, item: _Item, outcome: BlockOutcome) -> None:

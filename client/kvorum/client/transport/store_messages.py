@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,7 +17,7 @@ from kvorum.client.buffers.sources import Source, checksums, positions_of
 from kvorum.client.transport.rpc import namespace_ref
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.client.types.metadata import ClusterMetadata
-from kvorum.core.checksum import FrameSums
+from kvorum.core.checksum import FrameSums, packed_checksums
 from kvorum.core.keys import Chain, slot_of
 from kvorum.core.structures.columns import records, split
 from kvorum.core.structures.runs import split_rows
@@ -86,6 +87,10 @@ class PutContext(NamedTuple):
     def _item(self, chain: Chain, source: Source, index: int) -> cache_pb2.PutItem:
         position = index - self.first_block
         sizes = source.frame_sizes(position)
+        if isinstance(source, DeferredBlocks):
+            frame_checksums: Sequence[int] = (source.checksum(position),)
+        else:
+            frame_checksums = checksums(source.runs(position), sizes)
         return cache_pb2.PutItem(
             block=common_pb2.BlockRef(key=chain.keys[index], slot=chain.slot(index)),
             parent=chain.parent(index),
@@ -93,7 +98,7 @@ class PutContext(NamedTuple):
             part=self.part,
             parts=self.meta.fingerprint.parts,
             frame_sizes=sizes,
-            frame_crc32c=checksums(source.runs(position), sizes),
+            frame_crc32c=frame_checksums,
             codec=source.codec,
         )
 
@@ -109,16 +114,22 @@ class PutContext(NamedTuple):
         """Return the blocks as a bulk batch, for a connection with this much staging area."""
         meta, positions = self.meta, positions_of(indices, self.first_block)
         frames = list(map(source.frame_sizes, positions))
-        if isinstance(source, DeferredBlocks) and source.fits_stage(len(indices), stage_bytes):
-            runs, gather = [], partial(source.gather_to_stage, positions)
-        else:
-            runs, gather = list(map(source.runs, positions)), None
+        gather, known = None, b""
+        if isinstance(source, DeferredBlocks):
+            if source.fits_stage(len(indices), stage_bytes):
+                gather = partial(source.gather_to_stage, positions)
+            else:
+                known = _packed(list(map(source.checksum, positions)))
+        runs = [] if gather else list(map(source.runs, positions))
         items = put_items(
             chain, indices, frames, meta.segment_blocks, self.part, meta.parts, source.codec
         )
         condition = OVERWRITE if self.overwrite else IF_ABSENT
         writer = self._writer(indices)
-        return PutBatch(items, runs, writer, condition, handle, sent, not meta.strong, gather)
+        may_use_trailer = not (meta.strong or known)
+        return PutBatch(
+            items, runs, writer, condition, handle, sent, may_use_trailer, gather, known
+        )
 
     def payload(
         self, source: Source, indices: Sequence[int]
@@ -156,7 +167,9 @@ class PutBatch:
 
     Attributes:
         sent: receives the number of bytes sent.
-        gather: instead of `runs`, writes the payload to an offset of the staging area.
+        gather: instead of `runs`, writes the payload to an offset of the staging area, and returns
+            the checksums.
+        known_checksums: those of all frames of `runs`, packed, if the caller has computed them.
         pieces: the buffers of all items, in order.
         frames: the sizes of the frames of all items, in order.
         size: total payload bytes.
@@ -169,7 +182,8 @@ class PutBatch:
     handle: int
     sent: Callable[[int], None] = field(default=lambda _: None)
     may_use_trailer: bool = True
-    gather: Callable[[StagingArea, int], None] | None = None
+    gather: Callable[[StagingArea, int], Sequence[int]] | None = None
+    known_checksums: bytes = b""
     pieces: list[memoryview] = field(init=False)
     frames: list[int] = field(init=False)
     size: int = field(init=False)
@@ -181,31 +195,25 @@ class PutBatch:
 
     def with_checksums(self) -> list[PutItem]:
         """Return the items with their checksums filled in."""
-        sums = FrameSums(self.frames)
-        sums.update(*self.pieces)
-        return self._completed(sums.packed, [0] * len(self.items))
+        packed = self.known_checksums or packed_checksums(self.pieces, self.frames)
+        return self._completed(packed, [0] * len(self.items))
 
-    def copy_to_stage(
-        self, stage: StagingArea, begin: int, *, with_checksums: bool
-    ) -> list[PutItem]:
-        """Copy the payload to `stage`; return the items with offsets and checksums filled in.
-
-        Without `with_checksums`, those of a gathered payload stay zeros.
-        """
+    def copy_to_stage(self, stage: StagingArea, begin: int) -> list[PutItem]:
+        """Copy the payload to `stage`; return the items with offsets and checksums filled in."""
         offsets = list(accumulate(map(_SIZE, self.items), initial=begin))
-        sums, end = FrameSums(self.frames), offsets.pop()
-        target = stage.array.data[begin:end]
-        if self.gather is None:
-            sums.copy(self.pieces, (target,))
-        else:
-            self.gather(stage, begin)
-            if not with_checksums:
-                return self._completed(bytes(CRC_BYTES * len(self.frames)), offsets)
-            sums.update(target)
-        return self._completed(sums.packed, offsets)
+        end = offsets.pop()
+        if self.gather is not None:
+            return self._completed(_packed(self.gather(stage, begin)), offsets)
+        sums = FrameSums(self.frames)
+        sums.copy(self.pieces, (stage.array.data[begin:end],))
+        return self._completed(self.known_checksums or sums.packed, offsets)
 
     def _completed(self, checksums: bytes, offsets: Sequence[int]) -> list[PutItem]:
         *places, frames, _, if_groups, codecs, _, sizes = zip(*self.items, strict=True)
         each = split(checksums, list(map(CRC_BYTES.__mul__, map(len, frames))))
         fields = zip(*places, frames, each, if_groups, codecs, offsets, sizes, strict=True)
         return records(PutItem, fields)
+
+
+def _packed(checksums: Sequence[int]) -> bytes:
+    return struct.pack(f"<{len(checksums)}I", *checksums)

@@ -4,8 +4,8 @@ import torch
 from vllm.distributed import kv_transfer, parallel_state
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from kvorum.client import Client
 from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.client.ops.in_place import InPlaceReads
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.parallel import processes
 from tests.engines.vllm.parallel.marks import MarkingModel
@@ -99,4 +99,4 @@ class Worker:
             self._model.weight.data.neg_()
 
     def fail_loads(self):
-        Client.fetch = KeyedStore.get = engine_parts.fail_load
+        InPlaceReads.read = KeyedStore.get = engine_parts.fail_load

@@ -63,7 +63,14 @@ class SharedMemory:
         slots = _map(board, welcome.board_slots * _SLOT_BYTES)
         self._board = slots.cast("I")
         self._mapped = mapped
+        self._before_detach: list[Callable[[], None]] = []
+        self._is_detached = False
         _ARENAS.add(self)
+
+    def before_detach(self, callback: Callable[[], None]) -> bool:
+        """Have `detach` call a function, which may block; return False if it is too late."""
+        self._before_detach.append(callback)
+        return not self._is_detached
 
     def detach(self) -> None:
         """Release the memory: all leases end, and views read zeros. Other threads may be reading.
@@ -72,6 +79,10 @@ class SharedMemory:
         """
         # The board comes first, so that a reader who got zeros finds its lease invalid.
         detach(self._board)
+        self._is_detached = True
+        callbacks, self._before_detach = self._before_detach, []
+        for callback in callbacks:
+            callback()
         detach(self._mapped)
 
     def detach_unless_viewed(self) -> None:
@@ -148,9 +159,10 @@ class StagingArea:
 def _release_inherited() -> None:
     """A forked child has no working client, so it would never notice that a node has died."""
     for shared in _ARENAS:
+        shared._before_detach.clear()  # noqa: SLF001  # they act on the parent's GPU
         shared.detach_unless_viewed()
     for stage in _STAGING_AREAS:
-        stage.on_close.clear()  # they act on the parent's GPU
+        stage.on_close.clear()
         stage.close()
 
 

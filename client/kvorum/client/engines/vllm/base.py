@@ -130,6 +130,8 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         is_off = not all(page.prefix_caching for page in metadata.values())
         if is_off and vllm.envs.VLLM_BATCH_INVARIANT:
             reason = "vLLM turns prefix caching off for batch invariance"
+        if fault := next((page.fault for page in metadata.values() if page.fault), ""):
+            reason = f"the self-test of its transfers has failed: {fault}"
         is_trusted = self._options.trusted_media_ids
         keys = request_keys(self._vllm_config, reason, trusts_media_ids=is_trusted)
         release = self._options.compatible_release
@@ -284,7 +286,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
     def _worker_settings(self) -> routes.Options:
         return self._process_settings(1 + self._vllm_config.parallel_config.rank)
 
-    def _describe(
+    def _describe(  # keyword-only
         self,
         kv_caches: dict[str, Any],
         page_bytes: int = 0,
@@ -292,6 +294,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
         checked: Iterable[str],
         audited: Iterable[str],
         spans: Mapping[int, list[Span]] | None = None,
+        fault: str = "",
     ) -> None:
         """Set this worker's format, with the layers that the NaN check and the audit read."""
         page = page_format(self._vllm_config, self._kv_cache_config, kv_caches, page_bytes)
@@ -302,7 +305,7 @@ class RouteConnector(KVConnectorBase_V1, SupportsHMA, Generic[SchedulerSide]):  
             if not getattr(modules[name], "kv_sharing_target_layer_name", None)
         }
         coverage = Coverage(len(own), len(own & {*checked}), len(own & {*audited}))
-        self._format = replace(page, coverage=coverage, spans=spans or {})
+        self._format = replace(page, coverage=coverage, spans=spans or {}, fault=fault)
 
     def get_handshake_metadata(self) -> Any:
         """Describe this worker's pages to the scheduler, unless this is in a `MultiConnector`."""

@@ -14,17 +14,21 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
 )
 
+from kvorum.client.engines.shared.floats import format_of
 from kvorum.client.engines.vllm import identity, ranks, releases, routes
 from kvorum.client.engines.vllm.base import RouteConnector
 from kvorum.client.engines.vllm.direct.messages import Results, Transfers
 from kvorum.client.engines.vllm.direct.scheduler import Scheduler
 from kvorum.client.engines.vllm.direct.step_calls import StepCalls
 from kvorum.client.engines.vllm.direct.worker import Worker
-from kvorum.client.engines.vllm.finite import FiniteCheck, float_views
+from kvorum.client.engines.vllm.finite import float_views
 from kvorum.client.engines.vllm.messages import Formats, Session
-from kvorum.client.engines.vllm.pages import PagedKv
 from kvorum.client.engines.vllm.planning.planner import EngineContext
 from kvorum.client.engines.vllm.precision import audited_layers
+from kvorum.client.engines.vllm.transfer.cpu import CpuPages
+from kvorum.client.engines.vllm.transfer.layout import PageLayout
+from kvorum.client.engines.vllm.transfer.pages import Pages
+from kvorum.client.engines.vllm.transfer.self_test import find_fault
 from kvorum.core.errors import InvalidArgumentError
 
 
@@ -122,12 +126,22 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
                 hint='add "kv_load_failure_policy": "recompute" beside "kv_connector": '
                 '"MultiConnector"',
             )
-        self._kv = PagedKv(kv_caches.values(), self._kv_cache_config.num_blocks)
         views = float_views(self._vllm_config, kv_caches)
-        self._finite = FiniteCheck(views.values(), self._kv_cache_config.num_blocks)
+        numbers = {view.data_ptr(): format_of(view.dtype) for view in views.values()}
+        layout = PageLayout(kv_caches.values(), self._kv_cache_config.num_blocks, numbers)
+        self._pages = self._open_pages(layout)
         audited = audited_layers(self._vllm_config, kv_caches)
         self._audited = {kv_caches[name].data_ptr(): kind for name, kind in audited.items()}
-        self._describe(kv_caches, self._kv.page_bytes, checked=views, audited=audited)
+        fault = find_fault(self._pages)
+        self._describe(kv_caches, layout.page_bytes, checked=views, audited=audited, fault=fault)
+
+    def _open_pages(self, layout: PageLayout) -> Pages:
+        device = layout.tensors[0].device
+        if device.type == "cpu":
+            return CpuPages(layout)
+        from kvorum.client.engines.vllm.transfer import gpu  # noqa: PLC0415  # it needs Triton
+
+        return gpu.GpuPages(layout, gpu.spare_bytes(self._vllm_config, device))
 
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Start the loads and saves. vLLM has cleared the new pages by now."""
@@ -150,10 +164,9 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
     def _open_worker(self, session: Session) -> Worker:
         return Worker(
             self._worker_settings(),
-            self._kv,
+            self._pages,
             session,
             self._page_tokens,
             ranks.position(self._vllm_config.parallel_config),
             formats=self._audited,
-            finite=self._finite,
         )

@@ -1,4 +1,4 @@
-"""Finds the pages that have a NaN or an infinity, on the device that holds them.
+"""Which layers are checked for NaN and infinity, and the tier route's check on their device.
 
 Only bytes that are known to be numbers written by the model are read. Any bit pattern can be right
 in a packed page, in padding, and in the unused columns of a convolution's state.
@@ -6,6 +6,7 @@ in a packed page, in padding, and in the unused columns of a convolution's state
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,8 +16,8 @@ import torch
 from vllm.platforms import current_platform
 
 from kvorum.client.engines.shared.floats import FORMATS, FloatFormat
-from kvorum.client.engines.vllm.pages import PagedKv, layer_index
 from kvorum.client.engines.vllm.precision import plain_layers
+from kvorum.client.engines.vllm.transfer.pinning import record_blocking_event
 
 _PIECE_BYTES: Final = {"cuda": 64 << 20, "cpu": 4 << 20}
 """Copied and reduced at a time. A GPU's cost is per call, and a CPU should stay in its cache."""
@@ -40,29 +41,27 @@ class FiniteCheck:
         by_type = defaultdict(list)
         for layer in layers:
             by_type[layer.dtype].append(layer)
-        self._kvs = {dtype: PagedKv(same, pages) for dtype, same in by_type.items()}
-
-    @property
-    def has_layers(self) -> bool:
-        """False if no layer has a format that can be checked."""
-        return bool(self._kvs)
+        self._layers = by_type  # they own the memory of the stacks
+        self._stacks = [
+            (dtype, stack) for dtype, same in by_type.items() for stack in _stacks(same, pages)
+        ]
 
     def launch(self, pages: Sequence[int]) -> Verdict:
         """Queue the check on the current stream, without waiting for the device."""
-        if not (self._kvs and pages):
+        if not (self._stacks and pages):
             return Verdict(torch.ones(len(pages), dtype=torch.bool, device="cpu"), None)
-        first = next(iter(self._kvs.values()))
-        host: dict[str, Any] = {"device": "cpu", "pin_memory": first.device.type == "cuda"}
+        device = self._stacks[0][1].device
+        host: dict[str, Any] = {"device": "cpu", "pin_memory": device.type == "cuda"}
         with torch.inference_mode():
-            index = torch.tensor(pages, **host).to(first.device, non_blocking=True)
+            index = torch.tensor(pages, **host).to(device, non_blocking=True)
             by_stack = [
-                _finite_pages(stack.transpose(0, 1), dtype, index)
-                for dtype, kv in self._kvs.items()
-                for stack in kv.stacks
+                _finite_pages(stack.transpose(0, 1), dtype, index) for dtype, stack in self._stacks
             ]
             flags = torch.empty(len(pages), dtype=torch.bool, **host)
             flags.copy_(torch.stack(by_stack).all(0), non_blocking=True)
-        return Verdict(flags, first.record_event())
+        if device.type == "cpu":
+            return Verdict(flags, None)
+        return Verdict(flags, record_blocking_event(torch.cuda.current_stream(device)))
 
 
 class Verdict:
@@ -80,10 +79,72 @@ class Verdict:
         return None if flags.all() else int(flags.argmin())
 
 
+def _stacks(tensors: Iterable[torch.Tensor], pages: int) -> list[torch.Tensor]:
+    """Return views of [layer, page, ...] as raw words: one, unless the layers differ in shape."""
+    distinct = {tensor.data_ptr(): tensor for tensor in tensors}  # layers may share their KV
+    runs: list[list[torch.Tensor]] = []
+    for tensor in distinct.values():
+        layer = _by_page(tensor, pages)
+        if runs and _continues(runs[-1], layer):
+            runs[-1].append(layer)
+        else:
+            runs.append([layer])
+    return [_stack(run) for run in runs]
+
+
+def _layer_index(layers: int, device: torch.device) -> torch.Tensor:
+    """Return an index of all layers of a stack, to use instead of a slice.
+
+    CUDA's indexed copy has 32-bit offsets on the axes that it slices, so torch would launch a
+    kernel for each 2 GiB of the stack. Those on an indexed axis have 64 bits.
+    """
+    return torch.arange(layers, device=device)
+
+
+def _by_page(tensor: torch.Tensor, pages: int) -> torch.Tensor:
+    # A backend may split a page into several kernel blocks.
+    by_page = tensor.unflatten(0, (pages, -1))
+    # Indexed copies cost per element, not per byte. They do no arithmetic, so any bits survive.
+    for dtype in (torch.complex128, torch.int64):
+        with contextlib.suppress(RuntimeError):  # the rows are not aligned
+            return by_page.view(dtype)
+    return by_page.view(torch.uint8)
+
+
+def _continues(run: Sequence[torch.Tensor], layer: torch.Tensor) -> bool:
+    """Return whether `layer` is like the layers of `run`, and follows them at their spacing."""
+    last, following = (
+        (view.device, view.dtype, view.shape, view.stride()) for view in (run[-1], layer)
+    )
+    step_bytes = layer.data_ptr() - run[-1].data_ptr()
+    if last != following or step_bytes <= 0 or step_bytes % layer.itemsize:
+        return False
+    return len(run) == 1 or step_bytes == run[1].data_ptr() - run[0].data_ptr()
+
+
+def _stack(run: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return one view of evenly spaced layers, which does not keep their memory alive.
+
+    In vLLM's extensible cache each layer has its own storage, and the addresses between layers are
+    not mapped. The view's storage spans those gaps, but none of its elements is in one. So it may
+    be indexed, but the storage must never be copied, saved or shared.
+    """
+    first, last = run[0], run[-1]
+    if len(run) == 1:
+        return first[None]
+    end = last.untyped_storage().data_ptr() + last.untyped_storage().nbytes()
+    # torch's CUDA graphs use this too. Its public equivalents differ by device and vendor.
+    storage = torch._C._construct_storage_from_data_pointer(  # noqa: SLF001
+        first.data_ptr(), first.device, end - first.data_ptr()
+    )
+    step = (run[1].data_ptr() - first.data_ptr()) // first.itemsize
+    return first.new_empty(0).set_(storage, 0, (len(run), *first.shape), (step, *first.stride()))
+
+
 def _finite_pages(by_page: torch.Tensor, dtype: torch.dtype, index: torch.Tensor) -> torch.Tensor:
     count = max(1, min(len(index), _PIECE_BYTES[by_page.device.type] // by_page[0].nbytes))
     scratch = by_page.new_empty((count, *by_page.shape[1:]))
-    layers = layer_index(by_page.shape[1], by_page.device)
+    layers = _layer_index(by_page.shape[1], by_page.device)
     results = []
     for start in range(0, len(index), count):
         some = index[start : start + count]

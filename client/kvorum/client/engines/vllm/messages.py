@@ -45,6 +45,7 @@ class PageFormat:
         coverage: how many of the worker's layers are checked, on either route.
         token_split: how context parallelism divides the tokens among the ranks, if at all.
         cache_dtype: its `--kv-cache-dtype`, which a model may have changed in the workers alone.
+        fault: what the self-test of its transfers has found, if anything.
     """
 
     device: str
@@ -59,6 +60,7 @@ class PageFormat:
     coverage: Coverage = field(default_factory=Coverage)
     token_split: str = ""
     cache_dtype: str = "auto"
+    fault: str = ""
 
     @property
     def description(self) -> str:

@@ -37,6 +37,7 @@ NEEDS: Final = {
     f"{_CONNECTORS}.base:SupportsHMA": "request_finished_all_groups",
     f"{_CONNECTORS}.base:KVConnectorHandshakeMetadata": "",
     f"{_CONNECTORS}.base:KVConnectorWorkerMetadata": "aggregate",
+    "_custom_ops:swap_blocks_batch": "",
     "config:ModelConfig": "is_prefix_caching_supported is_hybrid is_moe model_weights",
     "config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate",
     "config:ParallelConfig": "cp_kv_cache_interleave_size decode_context_parallel_size "
@@ -114,6 +115,11 @@ def parallel_state() -> Any:
 def tracing() -> Any:
     """Return vLLM's module that exports spans."""
     return importlib.import_module("vllm.tracing")
+
+
+def copy_batch(sources: Any, targets: Any, sizes: Any) -> None:
+    """Queue copies on the current stream with one call. All three are int64 tensors on the CPU."""
+    importlib.import_module("vllm._custom_ops").swap_blocks_batch(sources, targets, sizes)
 
 
 def relax_stream_capture() -> None:

@@ -98,7 +98,7 @@ class BlockingFetches:
         if not self._bulk.shares(member, located.shared):
             return None
         sizes = self._driver.get_context(meta, call).frame_sizes
-        size = located.copy(call.destination, sizes)
+        size = located.copy(call.destination, sizes, call.checksums)
         if not size:
             return None
         count, transport = len(call.hit.blocks), Transport.SHM.value

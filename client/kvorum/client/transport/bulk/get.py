@@ -45,7 +45,8 @@ _CHECKSUMS: Final = itemgetter(6)
 VIEW_MS: Final = 5_000
 """Lease requested while blocks are copied out of the arena."""
 _VIEW_BYTES_MAX: Final = 16 << 20
-_ARENA_SHARES: Final = 16
+ARENA_SHARES: Final = 16
+"""A view that is copied takes at most one such share of the arena."""
 _SCRATCH: Final = memoryview(bytearray(256 << 10))
 """Receives discarded payload, from all threads."""
 
@@ -158,6 +159,7 @@ class GetRequest(NamedTuple):
         lease_incarnation: incarnation that granted the hit's lease; 0 without a lease.
         claim: returns whether this request may write to a position; None if it has no rival.
         done: receives each position's outcome.
+        checksums: see `FetchCall`.
     """
 
     items: Sequence[GetItem]
@@ -169,6 +171,7 @@ class GetRequest(NamedTuple):
     claim: Callable[[int], bool] | None
     done: Callable[[int, BlockOutcome], None]
     item_bytes_max: int = 1
+    checksums: dict[int, bytes] | None = None
 
 
 @dataclass(slots=True)
@@ -361,7 +364,7 @@ class BulkGet:
     def _view_in_batches(self, arena: ArenaReader) -> None:
         """Stay below the node's limit on open views: each request releases the previous one."""
         request = self._request
-        batch_bytes = min(_VIEW_BYTES_MAX, arena.capacity // _ARENA_SHARES)
+        batch_bytes = min(_VIEW_BYTES_MAX, arena.capacity // ARENA_SHARES)
         step = max(1, batch_bytes // request.item_bytes_max)
         for begin in range(0, len(request.items), step):
             batch = slice(begin, begin + step)
@@ -490,6 +493,10 @@ class BulkGet:
         """Report the outcome of each kept item of a fully received frame."""
         done, positions, actual = self._request.done, self._request.positions, payload.sums.packed
         self.payload_bytes += payload.size
+        if (checksums := self._request.checksums) is not None:
+            for index, part in zip(payload.indices, payload.parts, strict=True):
+                if index in payload.kept:
+                    checksums[positions[index]] = part.frame_crc32c
         if actual == payload.checksums:
             for index in payload.kept:
                 done(positions[index], RECEIVED)
@@ -549,6 +556,21 @@ class ViewRequest(NamedTuple):
     verify: bool
 
 
+def request_view(  # the fields of the request
+    conn: Connection,
+    shared: SharedMemory,
+    handle: int,
+    items: Sequence[GetItem],
+    lease_ms: int,
+    timeouts: Timeouts,
+) -> Iterator[Parts]:
+    """Send a VIEW, and return its response frames. The caller consumes all, and releases them."""
+    body = pack_read(items, 0, lease_ms)
+    request_id = conn.send(_VIEW, body, timeouts, handle=handle, count=len(items))
+    first_frame = conn.receive(request_id, _VIEW, timeouts)
+    return view_responses(conn, shared, first_frame, len(items), timeouts)
+
+
 def view_blocks(
     conn: Connection, handle: int, request: ViewRequest, timeouts: Timeouts
 ) -> ViewResponse | None:
@@ -558,12 +580,10 @@ def view_blocks(
         return None
     until, shared.lookups_since_read = _now() + request.lease_ms / 1000, 0
     items = get_items(request.blocks, request.part, request.frames)
-    body = pack_read(items, 0, request.lease_ms)
-    request_id = conn.send(_VIEW, body, timeouts, handle=handle, count=len(items))
-    first_frame = conn.receive(request_id, _VIEW, timeouts)
+    frames = request_view(conn, shared, handle, items, request.lease_ms, timeouts)
     response, arrays = ViewResponse(shared, until, [], []), dict[int, Array]()
     try:
-        for parts in view_responses(conn, shared, first_frame, len(items), timeouts):
+        for parts in frames:
             _add_frame(response, arrays, parts, request, items)
     except KvorumError:
         conn.pending_releases += response.leases  # release the leases granted before the error

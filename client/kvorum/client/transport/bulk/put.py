@@ -20,7 +20,7 @@ from kvorum.wire.connections.connection import Connection
 from kvorum.wire.connections.shared_memory import StagingArea
 from kvorum.wire.connections.stream import Timeouts
 from kvorum.wire.frames.frame_sizes import CRC_BYTES
-from kvorum.wire.frames.header import LAST, NODE_CHECKSUMS, TRAILER, Header, Opcode
+from kvorum.wire.frames.header import LAST, TRAILER, Header, Opcode
 from kvorum.wire.frames.writes import PutResult, pack_put, parse_results, store_bytes_of
 
 PENDING_MAX: Final = 8
@@ -231,11 +231,9 @@ def _commit(
     conn: Connection, batch: PutBatch, stage: StagingArea, at: int, timeouts: Timeouts
 ) -> int:
     """Copy a batch to the staging area, send COMMIT and return the request id."""
-    # After a gather, checksums would be one more pass over the very memory that the node reads.
-    flags = NODE_CHECKSUMS if batch.gather is not None else 0
-    items = batch.copy_to_stage(stage, at, with_checksums=not flags)
+    items = batch.copy_to_stage(stage, at)
     body = pack_put(items, batch.writer, batch.condition)
-    frame = conn.frame(_COMMIT, flags, batch.handle, len(items), body, timeouts.deadline)
+    frame = conn.frame(_COMMIT, 0, batch.handle, len(items), body, timeouts.deadline)
     conn.stream.send((frame,), timeouts)
     batch.sent(batch.size)
     return conn.request_id

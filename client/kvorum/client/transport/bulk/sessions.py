@@ -59,6 +59,7 @@ class BulkTransport:
         self.stall_s = settings.stall_s
         self.strong_stall_s = settings.stall_of(strong=True)
         self.on_session: Callable[[Member, Transport], None] = lambda _node, _transport: None
+        self._on_arena: Callable[[str, SharedMemory], None] = lambda _node, _shared: None
         self._rpc = rpc
         self._settings = settings
         self._transport = Transport(settings.transport)
@@ -90,6 +91,12 @@ class BulkTransport:
         """Return a node's arena, if it is mapped."""
         pools = list(self._pools.values())
         return next((pool.memory for pool in pools if pool.node == node), None)
+
+    def watch_arenas(self, callback: Callable[[str, SharedMemory], None]) -> None:
+        """Pass each mapped arena and its node to a function on the event loop, at least once."""
+        self._on_arena = callback
+        if any(pool.is_mapped for pool in list(self._pools.values())):
+            self.call_soon(self._local_changed.set)
 
     def local_nodes(self) -> set[str]:
         """Return the names of the nodes that can be reached without the network."""
@@ -272,6 +279,8 @@ class BulkTransport:
                 hangups.register(stream, select.EPOLLHUP | select.EPOLLONESHOT)
         if pool.has_unconnected_memory():
             self.executor.submit(partial(self._reconnect_or_unmap, pool))
+        elif self.enabled and (shared := pool.memory) is not None:
+            self._on_arena(pool.node, shared)
 
     async def _wait_for_work(self) -> None:
         times = [pool.hello_at for pool in self._pools.values() if not pool.hello_running]

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
     from kvorum.client import Hit, KeyExtras
+    from kvorum.client.engines.vllm.ranks import Position
 
 
 def part_of(hit: Hit, first_block: int, end_block: int) -> Hit:
@@ -98,8 +99,12 @@ class Results:
     saves: list[SaveResult] = field(default_factory=list)
     has_lost_wake_up: bool = False
     """Whether a worker cannot reach the scheduler's `IdleWait`."""
+    buffer_reasons: dict[Position, str] = field(default_factory=dict)
+    """The new `Pages.buffer_reason` of each worker whose reason has changed."""
 
     def aggregate(self, other: Results) -> Results:
         """Combine the results of two workers."""
         has_lost_wake_up = self.has_lost_wake_up or other.has_lost_wake_up
-        return Results(self.loads + other.loads, self.saves + other.saves, has_lost_wake_up)
+        reasons = self.buffer_reasons | other.buffer_reasons
+        loads, saves = self.loads + other.loads, self.saves + other.saves
+        return Results(loads, saves, has_lost_wake_up, reasons)

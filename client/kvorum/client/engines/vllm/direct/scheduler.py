@@ -50,6 +50,7 @@ from kvorum.client.engines.vllm.losses import LostTokens, lost_tokens
 from kvorum.client.engines.vllm.messages import Session
 from kvorum.client.engines.vllm.planning.actions import BlockKeys, Spans, UnitBlocks
 from kvorum.client.engines.vllm.planning.planner import EngineContext, Planner
+from kvorum.client.engines.vllm.ranks import Position
 from kvorum.client.engines.vllm.request_state import (
     Audit,
     Contents,
@@ -221,6 +222,8 @@ class Scheduler(Planner[Hit]):
         super().__init__(options, finder, engine)
         self._shares_pages = shares_pages
         self._session = session._replace(wake_address=self.idle.address)
+        self.has_sent_session = False
+        self._buffer_reasons: dict[Position, str] = {}
         self._pool = pool
         self._page_tokens = page_tokens
         self._page_bytes = page_bytes
@@ -308,6 +311,7 @@ class Scheduler(Planner[Hit]):
             self.idle.stay_awake()
         elif loads or confirmed or dropped or given_up:
             self.idle.stay_awake(0)  # a worker may end them within the step, without a wake-up
+        self.has_sent_session = True
         return Transfers(self._session, loads, confirmed, dropped, given_up)
 
     def send_saves(self, call_workers: Callable[..., list[Any]]) -> None:
@@ -329,6 +333,10 @@ class Scheduler(Planner[Hit]):
         """Account for the transfers that workers have ended."""
         self.idle.stay_awake()
         self.idle.must_poll |= results.has_lost_wake_up
+        if results.buffer_reasons:
+            self._buffer_reasons |= results.buffer_reasons
+            reason = next(filter(None, self._buffer_reasons.values()), "")
+            access.report_buffer_reason(self.client, reason)
         for load in results.loads:
             self._end_load(load)
         for save in results.saves:

@@ -1,5 +1,6 @@
 """Lets the ranks of one host that hold the same KV, as with MLA, share one copy of each window.
 
+That is for the blocks that they cannot read in place, such as those that arrive over the network.
 All ranks get the same loads in the same order, so they number their windows alike. The windows take
 turns in a ring of slots in shared memory. The first rank to reach a window fetches and verifies it
 there, and each rank's GPU then reads that memory.
@@ -48,7 +49,7 @@ class Window(NamedTuple):
 class SharedWindows:
     """One rank's end of the ring. Thread-safe.
 
-    Each rank calls `load` or `skip` once for every window, with numbers that count up from 0.
+    Each rank calls `load` or `skip` for every window, with numbers that count up from 0.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class SharedWindows:
             yield window or Window(None, fetch(None))
 
     def skip(self, number: int) -> None:
-        """Record that this rank does not need a window."""
+        """Record that this rank does not need a window, or no longer does."""
         slot, turn = self._slot(number)
         if slot is not None:
             slot.end(turn)

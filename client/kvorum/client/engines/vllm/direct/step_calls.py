@@ -111,8 +111,12 @@ class StepCalls(ABC):
         return self.request_finished(request, block_ids[0])
 
     def has_pending_push_work(self) -> bool:
-        """Keep an idle engine stepping until its transfers have ended."""
-        return not self._scheduler or self._scheduler.is_saving or self._scheduler.is_loading
+        """Keep an idle engine stepping until its transfers have ended.
+
+        It also takes a first step, so that the workers connect before a request needs them.
+        """
+        side = self._scheduler
+        return not (side and side.has_sent_session) or side.has_transfers()
 
     def has_pending_block_frees(self) -> bool:
         """Make vLLM wait for pages that saves will release, instead of preempting a request."""
@@ -149,7 +153,7 @@ class StepCalls(ABC):
         return self._failed_pages
 
     def _take_results(self) -> Results | None:
-        if not (self._results.loads or self._results.saves):
+        if not (self._results.loads or self._results.saves or self._results.buffer_reasons):
             return None
         results, self._results = self._results, Results()
         return results

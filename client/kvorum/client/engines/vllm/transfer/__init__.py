@@ -1,0 +1,1 @@
+"""Moves KV between vLLM's pages and host memory, on a GPU or a CPU."""
