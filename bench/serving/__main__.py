@@ -1,8 +1,9 @@
 """Serves concurrent conversations on vLLM servers, with Kvorum and its alternatives.
 
 Two servers compute small models, or with --paced, four have simulated GPUs and KV of a real size.
-bench/README.md has the method. It runs itself in the engines' environment of
-`make test-engines`, which it creates if necessary.
+With --gpu, Kvorum and vLLM's offload take turns on one real GPU. bench/README.md has the methods.
+It runs itself in the environment of `make test-engines` or `make test-gpu`, which it creates if
+necessary. --gpu stays in this interpreter if that has vLLM for CUDA.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
+import tempfile
 import traceback
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -22,6 +25,8 @@ from typing import Final
 
 from bench.serving import models, traffic
 from bench.serving.forked import saved_model
+from bench.serving.gpu import session
+from bench.serving.gpu.parts import Scale
 from bench.serving.paced import baseline, lone_hit, measurement, mooncake, workloads
 from bench.serving.paced.fleets import FLEETS
 from bench.serving.report import CPU_FIGURES, FIGURES, Row, describe, progress, summarize
@@ -44,16 +49,33 @@ _IN_NETWORK_NAMESPACE: Final = (
 )
 
 
+def _install(name: str) -> Path:
+    """Return the directory of an engine's environment, which is created if necessary."""
+    stamp = f".venv/engines/{name}.stamp"
+    if not (ROOT / stamp).exists():
+        subprocess.run(["make", stamp], cwd=ROOT, stdout=sys.stderr, check=True)
+    return ROOT / ".venv" / "engines" / name
+
+
+def _enter_gpu_environment() -> None:
+    """Replace this process by one that has vLLM for CUDA, unless it is one."""
+    if session.has_vllm_for_cuda() or os.environ.get(_IS_READY):
+        return
+    if session.describe_gpu() is None:
+        sys.exit("--gpu needs an NVIDIA GPU, and nvidia-smi lists none")
+    python = _install("gpu") / "bin" / "python"
+    command = [str(python), "-m", "bench.serving", *sys.argv[1:]]
+    os.chdir(ROOT)
+    os.execve(python, command, os.environ | {_IS_READY: "1"})
+
+
 def _enter_environment(systems: Sequence[str]) -> None:
     """Replace this process by one in the systems' environment, unless that has happened."""
     if os.environ.get(_IS_READY):
         return
-    engine = "lmcache" if "lmcache" in systems else "vllm"
-    for name in (engine, *{"mooncake"}.intersection(systems)):
-        stamp = f".venv/engines/{name}.stamp"
-        if not (ROOT / stamp).exists():
-            subprocess.run(["make", stamp], cwd=ROOT, stdout=sys.stderr, check=True)
-    python = ROOT / ".venv" / "engines" / engine / "bin" / "python"
+    python = _install("lmcache" if "lmcache" in systems else "vllm") / "bin" / "python"
+    if "mooncake" in systems:
+        _install("mooncake")
     command = [str(python), "-m", "bench.serving", *sys.argv[1:]]
     variables = engine_environment() | {
         _IS_READY: "1",
@@ -191,6 +213,39 @@ def _report_lone_hit(flags: argparse.Namespace) -> str:
     return describe("A lone hit of 128,000 tokens", rows, ("system", "source"), lone_hit.FIGURES)
 
 
+def _run_on_gpu(flags: argparse.Namespace) -> int:
+    """Print the report, and return the exit code."""
+    selected = [part for name, part in session.PARTS.items() if name in (flags.parts or [name])]
+    with tempfile.TemporaryDirectory(prefix="kvorum-logs-") as temporary:
+        logs = flags.logs or Path(temporary)
+        logs.mkdir(parents=True, exist_ok=True)
+        run = session.Session(selected, Scale(), flags.vllm_args or [], logs)
+        run.run()
+    print(run.as_json() if flags.json else run.as_text())
+    return int(run.has_failed)
+
+
+def _add_gpu_flags(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("with --gpu")
+    group.add_argument("--parts", nargs="+", choices=session.PARTS, help="by default all")
+    group.add_argument(
+        "--vllm-args",
+        type=shlex.split,
+        metavar="WORDS",
+        help="more arguments for every server, such as --vllm-args=--enforce-eager",
+    )
+    group.add_argument(
+        "--logs", type=Path, metavar="DIR", help="keep the servers' logs and results.json here"
+    )
+
+
+def _check_gpu_flags(parser: argparse.ArgumentParser, flags: argparse.Namespace) -> None:
+    if not flags.gpu and (flags.parts or flags.vllm_args or flags.logs):
+        parser.error("--parts, --vllm-args and --logs need --gpu")
+    if flags.gpu and (flags.systems or flags.conversations or flags.rounds != 1):
+        parser.error("--gpu excludes --systems, --conversations and --rounds")
+
+
 def _parse_flags() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.serving", description=__doc__)
     mode = parser.add_mutually_exclusive_group()
@@ -201,6 +256,7 @@ def _parse_flags() -> argparse.Namespace:
         action="store_true",
         help="on those hosts, time a hit of 128,000 tokens from memory, a drive and another host",
     )
+    mode.add_argument("--gpu", action="store_true", help="compare with vLLM's offload on a GPU")
     parser.add_argument(
         "--systems",
         nargs="+",
@@ -233,7 +289,9 @@ def _parse_flags() -> argparse.Namespace:
         help="with --paced: also run the host nodes and the connector of another built checkout",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
+    _add_gpu_flags(parser)
     flags = parser.parse_args()
+    _check_gpu_flags(parser, flags)
     # More conversations would not fit in the caches.
     for name, highest in (("conversations", 64), ("rounds", 9), ("tokens_per_s", 1_000_000)):
         value = getattr(flags, name)
@@ -255,8 +313,11 @@ def _parse_flags() -> argparse.Namespace:
 def main() -> None:
     """Run the benchmark, and print its tables."""
     flags = _parse_flags()
-    _enter_environment(flags.systems)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if flags.gpu:
+        _enter_gpu_environment()
+        sys.exit(_run_on_gpu(flags))
+    _enter_environment(flags.systems)
     report = _report_paced if flags.paced else _report_computed
     if flags.lone_hit:
         report = _report_lone_hit

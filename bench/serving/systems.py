@@ -27,6 +27,9 @@ from tests.engines.lmcache.server import redis_l2
 
 CACHE_GIB: Final = 1
 """Of each host cache, LMCache server and Kvorum node. No system has to evict."""
+SHARED_MEMORY: Final = Path("/dev/shm")
+"""Where vLLM's offload keeps its cache."""
+_CPU_COPIES: Final = {"spec_name": "HostMemorySpec", "spec_module_path": "bench.serving.offload"}
 _CHECK_S: Final = 120.0
 
 Group = TypeVar("Group", bound=ProcessGroup)
@@ -194,19 +197,25 @@ SYSTEMS: Final[dict[str, Callable[[int], System]]] = {
 """Each takes the size of the conversations' KV."""
 
 
-def offload_config(stack: contextlib.ExitStack, memory_bytes: int, **options: object) -> object:
+def offload_config(
+    stack: contextlib.ExitStack, memory_bytes: int, *, on_gpu: bool = False, **options: object
+) -> object:
     """Return the `--kv-transfer-config` of one engine with vLLM's `OffloadingConnector`."""
     name = f"bench-{secrets.token_hex(4)}"
-    # vLLM leaves the file when it is terminated.
-    stack.callback(Path(f"/dev/shm/vllm_offload_{name}.mmap").unlink, missing_ok=True)
+
+    @stack.callback
+    def remove_files() -> None:
+        """They remain when vLLM is terminated."""
+        for file in SHARED_MEMORY.glob(f"vllm_offload_{name}*"):
+            file.unlink(missing_ok=True)
+
     return {
         "kv_connector": "OffloadingConnector",
         "kv_role": "kv_both",
         "engine_id": name,
         "kv_connector_extra_config": {
             "cpu_bytes_to_use": memory_bytes,
-            "spec_name": "HostMemorySpec",
-            "spec_module_path": "bench.serving.offload",
+            **({} if on_gpu else _CPU_COPIES),
             **options,
         },
     }

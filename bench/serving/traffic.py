@@ -20,7 +20,7 @@ from kvorum.tools.engine.server import Completion, Server
 ENGINES: Final = 2
 CLIENTS: Final = 16
 TURNS: Final = 4
-_TOKEN_IDS: Final = range(8, VOCABULARY)
+TOKEN_IDS: Final = range(8, VOCABULARY)
 
 
 class Turn(NamedTuple):
@@ -58,11 +58,11 @@ def conversations(
     """
     shapes, words, result = random.Random(0), random.Random(text), []
     for number in range(count):
-        history = words.choices(_TOKEN_IDS, k=shapes.randint(*shape.document_tokens))
+        history = words.choices(TOKEN_IDS, k=shapes.randint(*shape.document_tokens))
         engine, conversation = number % shape.engines, []
         for turn in range(turns):
-            prompt = history + words.choices(_TOKEN_IDS, k=shapes.randint(*shape.question_tokens))
-            answer = [words.choice(_TOKEN_IDS)] * shapes.randint(*shape.answer_tokens)
+            prompt = history + words.choices(TOKEN_IDS, k=shapes.randint(*shape.question_tokens))
+            answer = [words.choice(TOKEN_IDS)] * shapes.randint(*shape.answer_tokens)
             if shape.sticky is None:
                 engine = shapes.randrange(shape.engines)
             elif turn and shapes.random() >= shape.sticky:
@@ -145,6 +145,7 @@ def send(
     router: Router,
     traffic: Sequence[Sequence[Turn]],
     halfway: Callable[[], object] | None = None,
+    clients: int = CLIENTS,
 ) -> Run:
     """Let each client send the next turn of the conversation that has waited longest.
 
@@ -176,9 +177,9 @@ def send(
             if is_halfway and halfway:
                 halfway()
 
-    started_s, threads = time.perf_counter(), ThreadPoolExecutor(CLIENTS)
+    started_s, threads = time.perf_counter(), ThreadPoolExecutor(clients)
     try:
-        for running in [threads.submit(client) for _ in range(CLIENTS)]:
+        for running in [threads.submit(client) for _ in range(clients)]:
             running.result()
     finally:  # after an interrupt, the clients end with the engines
         threads.shutdown(wait=False)

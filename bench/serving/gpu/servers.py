@@ -1,0 +1,211 @@
+"""`kvorum up`, and vLLM servers that share one GPU. `tests/gpu` uses them too."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from kvorum.tools.engine.process import Child, EngineError, ProcessGroup, metric, read_url
+from kvorum.tools.engine.server import Completion, Server, kvorum_config
+from kvorum.tools.local.ports import LOOPBACK, free_ports
+from tests.engines.environments import engine_environment
+
+KVORUM: Final = (sys.executable, "-m", "kvorum.cli.main")
+IN_PLACE: Final = "Kvorum loads hits in place:"
+_LOAD_PATH: Final = re.compile(r"Kvorum loads hits (?:in place|through a buffer):.*")
+_ANNOUNCEMENT: Final = re.compile(r'^\{\s*"ready"', re.MULTILINE)
+_SHORT_PROMPT: Final = (8, 9, 10)
+_POLL_S: Final = 0.05
+
+
+def environment() -> dict[str, str]:
+    """Return the variables of the nodes and engines."""
+    return engine_environment() | {
+        "HF_HUB_OFFLINE": "1",
+        "VLLM_SERVER_DEV_MODE": "1",  # for /reset_prefix_cache
+    }
+
+
+def memory_arguments(kv_cache_bytes: int) -> list[str]:
+    """Return the arguments with which an engine leaves the rest of the GPU to others."""
+    # vLLM then uses the second only to refuse a start with less free memory.
+    return [f"--kv-cache-memory-bytes={kv_cache_bytes}", "--gpu-memory-utilization=0.05"]
+
+
+class _Logged(ProcessGroup):
+    """Writes its log to `kept_log`, which remains even if this process is killed."""
+
+    stop_s = 10.0
+    kept_log: Path
+
+    def _spawn(self, log_path: Path) -> Child:
+        self.kept_log.write_text("")
+        log_path.unlink()
+        log_path.symlink_to(self.kept_log.absolute())
+        return super()._spawn(log_path)
+
+
+class Deployment(_Logged):
+    """`kvorum up --state-dir` on free ports: one member, and one host node without drives."""
+
+    start_s = 120.0
+
+    def __init__(self, memory_bytes: int, log: Path) -> None:
+        self._state = Path(tempfile.mkdtemp(prefix="kvorum-gpu-"))
+        flags = (f"--state-dir={self._state}", f"--memory={memory_bytes}", "--port=0", "--json")
+        super().__init__("kvorum up", [*KVORUM, "up", *flags], environment())
+        self.kept_log = log
+        self.endpoint = ""
+
+    def kill_host_node(self) -> None:
+        """Kill the host node's processes. `kvorum up` starts it again after a second."""
+        (node,) = (one for one in psutil.Process(self.pid).children() if "host" in one.cmdline())
+        for process in (node, *node.children(recursive=True)):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+
+    def close(self, *, wait: bool = True) -> None:
+        """Stop the nodes, and keep only their logs."""
+        super().close(wait=wait)
+        for log in self._state.glob("*.log"):
+            shutil.copyfile(log, self.kept_log.with_suffix(f".{log.name}"))
+        shutil.rmtree(self._state, ignore_errors=True)
+
+    def _is_healthy(self) -> bool:
+        if found := _ANNOUNCEMENT.search(self.log):
+            with contextlib.suppress(json.JSONDecodeError):  # not written completely
+                announcement, _ = json.JSONDecoder().raw_decode(found.string, found.start())
+                (self.endpoint,) = announcement["endpoints"]
+        return bool(self.endpoint)
+
+
+class Engine(_Logged, Server):
+    """A vLLM server with a connector. Every method raises `EngineError` if it fails."""
+
+    start_s = 240.0
+    request_s = 60.0
+    """The server is killed if a request takes longer, so that the later ones fail at once."""
+    wait_s = 15.0
+    """For saves to end."""
+
+    def __init__(self, arguments: Sequence[str], transfer_config: object, log: Path) -> None:
+        super().__init__(
+            [sys.executable], arguments, environment(), kv_transfer_config=transfer_config
+        )
+        self.kept_log = log
+
+    def complete(self, token_ids: Sequence[int], max_tokens: int, **fields: object) -> Completion:
+        """Generate greedily, within `request_s`."""
+        timer = threading.Timer(self.request_s, self._kill)
+        timer.start()
+        try:
+            return super().complete(token_ids, max_tokens, **fields)
+        finally:
+            timer.cancel()
+
+    def save(self, prompt: Sequence[int], kv_bytes: int, **fields: object) -> Completion:
+        """Compute a new prompt, and wait until `kv_bytes` are saved or `wait_s` has passed."""
+        expected = self.saved_bytes() + kv_bytes
+        completion = self.complete(prompt, 1, **fields)
+        self._step_until(lambda: self.saved_bytes() >= expected, self.wait_s)
+        return completion
+
+    def load(self, prompt: Sequence[int], **fields: object) -> Completion:
+        """Send a prompt. The result's `cached_tokens` are only those that the connector loaded."""
+        before = self.loaded_tokens()
+        completion = self.complete(prompt, 1, **fields)
+        self._step()
+        return completion._replace(cached_tokens=self.loaded_tokens() - before)
+
+    def empty_gpu_cache(self) -> None:
+        """Empty vLLM's own prefix cache, but not the connector's."""
+
+        def reset() -> bool:
+            try:
+                return json.loads(read_url(f"{self.url}/reset_prefix_cache", b""))["success"]
+            except OSError as error:
+                raise self._failure(error) from error
+
+        if not self._step_until(reset, self.wait_s):
+            raise EngineError(f"vLLM did not release its pages within {self.wait_s:.0f} s")
+        self._step()  # Kvorum checks the weights before the first request after a reset
+
+    def saved_bytes(self) -> float:
+        """Return the bytes that the connector has saved so far."""
+        return metric(self.get("/metrics"), "vllm:kv_offload_store_bytes_total")
+
+    def loaded_tokens(self) -> int:
+        """Return the prompt tokens that the connector has supplied so far."""
+        return int(metric(self.get("/metrics"), "vllm:prompt_tokens_by_source_total", "external"))
+
+    def _step(self) -> None:
+        """Run a step, without which an idle engine may not notice or report that a copy ended."""
+        self.complete(_SHORT_PROMPT, 1)
+
+    def _step_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        deadline_s = time.monotonic() + timeout_s
+        while not condition():
+            if time.monotonic() > deadline_s:
+                return False
+            time.sleep(_POLL_S)
+            self._step()
+        return True
+
+    def _kill(self) -> None:
+        with self.kept_log.open("a") as log:
+            log.write(f"\nTimeoutError: killed, because a request took {self.request_s:.0f} s\n")
+        if self.pid:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
+
+
+class KvorumEngine(Engine):
+    """A server with Kvorum's connector.
+
+    Its counters are the connector's, because vLLM also counts a hit whose load has failed.
+    """
+
+    registration_s = 45.0
+
+    def __init__(
+        self, arguments: Sequence[str], endpoint: str, log: Path, **options: object
+    ) -> None:
+        self._metrics_ports = free_ports(2)  # of the scheduler and of the rank
+        options |= {"metrics_host": LOOPBACK, "metrics_port": self._metrics_ports[0]}
+        super().__init__(arguments, kvorum_config(endpoints=endpoint, **options), log)
+
+    def load_paths(self) -> list[str]:
+        """Return the log's lines that say how hits are loaded. The last one is current."""
+        return _LOAD_PATH.findall(self.log)
+
+    def wait_for_registration(self) -> None:
+        """Wait until the log says how hits are loaded, or `registration_s` has passed."""
+        self._step_until(self.load_paths, self.registration_s)
+
+    def saved_bytes(self) -> float:
+        """Return the bytes that the host node has received so far."""
+        return self._total("kvorum_client_stored_bytes_total")
+
+    def loaded_tokens(self) -> int:
+        """Return the prompt tokens that were loaded and verified so far."""
+        return int(self._total("kvorum_client_cached_tokens_total"))
+
+    def _total(self, name: str) -> float:
+        total = 0.0
+        for port in self._metrics_ports:
+            with contextlib.suppress(OSError):  # one process for both has only one port
+                total += metric(read_url(f"http://{LOOPBACK}:{port}/metrics"), name)
+        return total
