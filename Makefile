@@ -65,7 +65,7 @@ endef
 # Otherwise each of the tests' many processes compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-k8s k8s-tools helm sim chaos fuzz docs site fix check check-workflows dist dist-manylinux image proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-gpu test-k8s k8s-tools helm sim chaos fuzz docs site fix check check-workflows dist dist-manylinux image proto proto-check lock bench clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -91,6 +91,10 @@ test-engines: $(VENV)/engines.stamp ## Check each engine against a real cluster;
 
 test-vllm-smoke: $(VENV)/engines/vllm.stamp ## Run requests through the connector in a real vLLM, on a tiny model
 	@$(VENV)/engines/vllm/bin/pytest -q -W ignore -m smoke tests/engines/vllm $(ARGS)
+
+test-gpu: PYTHON_FOR_GPU = $(or $(GPU_PYTHON),$(VENV)/engines/gpu/bin/python)
+test-gpu: $(if $(GPU_PYTHON),,$(VENV)/engines/gpu.stamp) ## Test the kernels and real vLLM on an NVIDIA GPU; installs vLLM, unless GPU_PYTHON= has it
+	@$(PYTHON_FOR_GPU) -m tests.machine_lock $(PYTHON_FOR_GPU) -m pytest tests/gpu $(ARGS)
 
 test-k8s: export PATH := $(K8S)/bin:$(PATH)
 test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control plane, as root; ARGS="--steps scale-out"
@@ -236,6 +240,14 @@ $(VENV)/engines/%.stamp: tests/engines/requirements/%.txt pyproject.toml | $(BIN
 
 $(VENV)/engines/lmcache.stamp: tests/engines/requirements/vllm.txt
 
+# The newest supported release of vLLM, with the build of torch for CUDA that it requires.
+$(VENV)/engines/gpu.stamp: NEWEST_VLLM = $(shell sed -n 's/^NEWEST: Final = (\([0-9]*\), \([0-9]*\))$$/\1.\2/p' client/kvorum/client/engines/vllm/releases.py)
+$(VENV)/engines/gpu.stamp: $(VENV)/engines/%.stamp: pyproject.toml | $(BIN)/python
+	@echo "Installing vLLM $(NEWEST_VLLM) for CUDA into $(VENV)/engines/$*: several GB." >&2
+	@$(call CREATE_VENV,$(VENV)/engines/$*,$(ENGINE_PYTHON))
+	@$(VENV)/engines/$*/bin/python $(INSTALL) --quiet 'vllm==$(NEWEST_VLLM).*' psutil pytest pytest-timeout --editable .
+	@touch $@
+
 # A directory for PYTHONPATH, so that one benchmark can run it beside LMCache.
 $(VENV)/engines/mooncake.stamp: tests/engines/requirements/mooncake.txt $(VENV)/engines/vllm.stamp
 	@$(VENV)/engines/vllm/bin/python $(INSTALL) --quiet --no-deps --upgrade --target $(VENV)/engines/mooncake --requirement $<
@@ -244,6 +256,7 @@ $(VENV)/engines/mooncake.stamp: tests/engines/requirements/mooncake.txt $(VENV)/
 
 # The first and the last minor version of Python 3 that each engine runs on. LiteLLM crashes on 3.11.
 PYTHONS_vllm    := 11 14
+PYTHONS_gpu     := $(PYTHONS_vllm)
 PYTHONS_lmcache := $(PYTHONS_vllm)
 PYTHONS_dynamo  := $(PYTHONS_vllm)
 PYTHONS_sglang  := 11 13
