@@ -59,11 +59,11 @@ KINDS = {
         "direct",
     ),
     "windows": Kind(
-        "qwen3",
+        "gemma3_text",
         {
             "head_dim": 128,
             "layer_types": ["sliding_attention", "full_attention"] * 2,
-            "use_sliding_window": True,
+            "query_pre_attn_scalar": 128,
             "sliding_window": 1_024,
         },
         "tier",

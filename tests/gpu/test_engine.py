@@ -82,7 +82,6 @@ def engine(deployment, tmp_path_factory, logs):
     # So small a model computes a prompt about as fast as it loads one.
     server = KvorumEngine(arguments, deployment.endpoint, logs / "engine.log", break_even=False)
     with server:
-        server.wait_for_registration()
         yield server
 
 
@@ -127,20 +126,18 @@ def wait_for_hit(engine):
 
 def wait_until_in_place(engine, earlier_lines=0):
     def new_lines():
-        engine.complete(new_prompt()[:8], 1)  # an idle engine may not look for its node
+        check_hit(engine)  # an idle engine may not look for its node
         return engine.load_paths()[earlier_lines:]
 
     eventually(
         new_lines,
         "the engine logs that it loads in place",
         holds=lambda lines: lines and lines[-1].startswith(IN_PLACE),
-        deadline_s=30,
         poll_s=0.5,
     )
 
 
 def test_hit_in_overwritten_pages_has_the_logprobs_of_the_gpus_own_hit(engine):
-    wait_for_hit(engine)
     wait_until_in_place(engine)
     lines = engine.load_paths()
     for _ in range(3):
@@ -149,7 +146,7 @@ def test_hit_in_overwritten_pages_has_the_logprobs_of_the_gpus_own_hit(engine):
 
 
 def test_requests_are_answered_while_the_node_restarts_and_hits_return_in_place(engine, deployment):
-    wait_for_hit(engine)
+    wait_until_in_place(engine)
     tokens, expected, unrelated = save_and_overwrite(engine)
     earlier_lines = len(engine.load_paths())
 
@@ -157,7 +154,6 @@ def test_requests_are_answered_while_the_node_restarts_and_hits_return_in_place(
 
     answer = engine.complete(tokens, 1, logprobs=LOGPROBS)
     assert distance(answer.top_logprobs, expected) < SAME_KV_SHARE * unrelated
-    wait_for_hit(engine)
     wait_until_in_place(engine, earlier_lines)
     wait_for_hit(engine)
 

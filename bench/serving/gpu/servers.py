@@ -29,6 +29,10 @@ _LOAD_PATH: Final = re.compile(r"Kvorum loads hits (?:in place|through a buffer)
 _ANNOUNCEMENT: Final = re.compile(r'^\{\s*"ready"', re.MULTILINE)
 _SHORT_PROMPT: Final = (8, 9, 10)
 _POLL_S: Final = 0.05
+_RESET_S: Final = 15.0
+_SAVE_S: Final = 2.0
+_SAVE_BYTES_PER_S: Final = 0.5e9
+"""A save gets `_SAVE_S`, and the time of its bytes at this rate."""
 
 
 def environment() -> dict[str, str]:
@@ -93,13 +97,11 @@ class Deployment(_Logged):
 
 
 class Engine(_Logged, Server):
-    """A vLLM server with a connector. Every method raises `EngineError` if it fails."""
+    """A server with vLLM's offload. Every method raises `EngineError` if the server fails."""
 
     start_s = 240.0
     request_s = 60.0
     """The server is killed if a request takes longer, so that the later ones fail at once."""
-    wait_s = 15.0
-    """For saves to end."""
 
     def __init__(self, arguments: Sequence[str], transfer_config: object, log: Path) -> None:
         super().__init__(
@@ -116,11 +118,12 @@ class Engine(_Logged, Server):
         finally:
             timer.cancel()
 
-    def save(self, prompt: Sequence[int], kv_bytes: int, **fields: object) -> Completion:
-        """Compute a new prompt, and wait until `kv_bytes` are saved or `wait_s` has passed."""
-        expected = self.saved_bytes() + kv_bytes
-        completion = self.complete(prompt, 1, **fields)
-        self._step_until(lambda: self.saved_bytes() >= expected, self.wait_s)
+    def save(self, prompt: Sequence[int], kv_bytes: int) -> Completion:
+        """Compute a new prompt, and wait for its save. Only a hit shows that it has succeeded."""
+        has_ended = self._watch_save(kv_bytes)
+        completion = self.complete(prompt, 1)
+        self._step()
+        self._step_until(has_ended, _SAVE_S + kv_bytes / _SAVE_BYTES_PER_S)
         return completion
 
     def load(self, prompt: Sequence[int], **fields: object) -> Completion:
@@ -139,17 +142,18 @@ class Engine(_Logged, Server):
             except OSError as error:
                 raise self._failure(error) from error
 
-        if not self._step_until(reset, self.wait_s):
-            raise EngineError(f"vLLM did not release its pages within {self.wait_s:.0f} s")
+        if not self._step_until(reset, _RESET_S):
+            raise EngineError(f"vLLM did not release its pages within {_RESET_S:.0f} s")
         self._step()  # Kvorum checks the weights before the first request after a reset
-
-    def saved_bytes(self) -> float:
-        """Return the bytes that the connector has saved so far."""
-        return metric(self.get("/metrics"), "vllm:kv_offload_store_bytes_total")
 
     def loaded_tokens(self) -> int:
         """Return the prompt tokens that the connector has supplied so far."""
         return int(metric(self.get("/metrics"), "vllm:prompt_tokens_by_source_total", "external"))
+
+    def _watch_save(self, _kv_bytes: int) -> Callable[[], bool]:
+        """Return a check of whether the next prompt's save has ended."""
+        in_flight = "vllm:kv_offload_cpu_cache_write_usage_perc"
+        return lambda: not metric(self.get("/metrics"), in_flight)
 
     def _step(self) -> None:
         """Run a step, without which an idle engine may not notice or report that a copy ended."""
@@ -195,13 +199,14 @@ class KvorumEngine(Engine):
         """Wait until the log says how hits are loaded, or `registration_s` has passed."""
         self._step_until(self.load_paths, self.registration_s)
 
-    def saved_bytes(self) -> float:
-        """Return the bytes that the host node has received so far."""
-        return self._total("kvorum_client_stored_bytes_total")
-
     def loaded_tokens(self) -> int:
         """Return the prompt tokens that were loaded and verified so far."""
         return int(self._total("kvorum_client_cached_tokens_total"))
+
+    def _watch_save(self, kv_bytes: int) -> Callable[[], bool]:
+        stored = "kvorum_client_stored_bytes_total"
+        expected = self._total(stored) + kv_bytes
+        return lambda: self._total(stored) >= expected
 
     def _total(self, name: str) -> float:
         total = 0.0

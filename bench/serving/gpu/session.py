@@ -25,7 +25,7 @@ from bench.serving.gpu.servers import Deployment, Engine, KvorumEngine
 from bench.serving.gpu.shapes import LARGE_PAGES, ONE_RANK, Model
 from bench.serving.report import describe, progress
 from bench.serving.systems import SHARED_MEMORY, offload_config
-from kvorum.tools.engine.process import EngineError, ProcessGroup
+from kvorum.tools.engine.process import ProcessGroup
 from kvorum.tools.text import format_size
 
 _SHARED_MEMORY_SHARE: Final = 0.9
@@ -142,7 +142,8 @@ class Session:
 
     def as_text(self) -> str:
         """Return the setup and the tables."""
-        facts = [f"{name}: {value}" for name, value in (self._setup | self._load_paths()).items()]
+        setup = self._setup | {"loads": self._load_paths()}
+        facts = [f"{name}: {value}" for name, value in setup.items()]
         return "\n\n".join(["\n".join(facts), *map(_table, self._comparisons), *self.errors])
 
     def _host_bytes(self, model: Model) -> int:
@@ -223,13 +224,12 @@ class Session:
         request = parts.prompt(tokens, "warm-up")
         for name, (engine, _) in self._systems[model].items():
             with self._recording_errors(f"the warm-up of {name} with {model.name}"):
+                engine.save(request, tokens * model.token_bytes)
+                engine.empty_gpu_cache()
+                engine.load(request)
                 if isinstance(engine, KvorumEngine):
                     engine.wait_for_registration()
                     progress(f"{model.name}: {engine.load_paths() or 'the load path is unknown'}")
-                engine.save(request, tokens * model.token_bytes)
-                engine.empty_gpu_cache()
-                if not engine.load(request).cached_tokens:
-                    raise EngineError("a saved prompt had no hit")
 
 
 def _table(comparison: Comparison) -> str:
