@@ -108,7 +108,7 @@ class DataSettings:
 
         Write access cannot be revoked, so this does not depend on the current tenants. Without
         `share_arena_across_tenants`, clients only ever get a file that has one tenant's blocks.
-        Members keep the seal: their arenas also have named values and Redis keys.
+        Members keep the seal: they hold the copies that all hosts rely on, and parse some of them.
         """
         return self.writable_arena and self.is_host and not self.share_arena_across_tenants
 

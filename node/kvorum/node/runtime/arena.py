@@ -47,6 +47,9 @@ class Arena:
         spare: likewise, the spare file.
         lazy_bytes: further bytes, which `prefault` leaves to be allocated on first use.
 
+    Attributes:
+        clients_may_write: whether `seal` has left the file writable.
+
     Raises:
         InvalidArgumentError: the machine has too little memory, or `file` has the wrong size.
     """
@@ -71,6 +74,7 @@ class Arena:
             )
         self._prefault_end = ARENA_HEAD_BYTES + capacity
         self.capacity = capacity + lazy_bytes
+        self.clients_may_write = False
         file = _memory_file(self.capacity) if file is None else file
         self._mapping: memoryview | None = _map(self.capacity, file)
         self._file = file
@@ -149,6 +153,7 @@ class Arena:
             memfd.seal(self._file, writable=writable)
         except OSError:
             return False
+        self.clients_may_write = writable
         return True
 
     def copy_to_spare(
@@ -192,6 +197,7 @@ class Arena:
             os.dup2(self.spare, self.file, inheritable=False)  # `sendfile` keeps the number
             os.close(self.spare)
             self._spare = None
+            self.clients_may_write = False  # they never get this file
 
     def close(self) -> None:
         """Release the memory once the last view is dropped. Later calls of `view` fail."""

@@ -32,6 +32,13 @@ def copy(target: memoryview, source: memoryview) -> None:
         np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
 
 
+def private_copy(data: memoryview) -> memoryview:
+    """Return a copy that cannot change, as bytes in a writable arena can."""
+    private = np.empty(data.nbytes, np.uint8).data
+    copy(private, data)
+    return private
+
+
 def check_part(
     data: memoryview,
     sizes: Sequence[int],

@@ -10,14 +10,14 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.core.checksum import frame_checksums, frame_views, packed_checksums
+from kvorum.core.checksum import FrameSums, frame_checksums, frame_views, packed_checksums
 from kvorum.core.codecs import Codec, FrameShape, decode_frames, encode_frame
 from kvorum.core.errors import ChecksumError, InvalidArgumentError, TooLargeError
 from kvorum.core.fingerprint import DTYPE_BYTES, Fingerprint
 from kvorum.core.layout import BlockLayout
 from kvorum.node.engine.events.base import Extent
 from kvorum.node.engine.events.tiers import RecodedPart
-from kvorum.node.tiers.parts import check_part, copy
+from kvorum.node.tiers.parts import copy, private_copy, verify_sums
 
 if TYPE_CHECKING:
     from kvorum.offload import Offloader
@@ -72,23 +72,26 @@ def elements_of(fingerprint: Fingerprint, element_type: str = "") -> Elements | 
 def encode(
     elements: Elements, raw: memoryview, extent: Extent, offloader: Offloader | None = None
 ) -> EncodedPart:
-    """Compress a part.
+    """Compress a part. The codec reads copies, so that the bytes that it encodes are verified.
 
     Raises:
         ChecksumError: `raw` is corrupt. It must not get a new, valid checksum.
     """
-    check_part(raw, extent.frame_sizes, extent.frame_crc32c, offloader)
-    frames, at = [], 0
+    frames, at, sums = [], 0, FrameSums(extent.frame_sizes)
     for shape in _frame_shapes(elements, raw.nbytes):
-        data = raw[at : at + shape.raw_bytes]
+        data = private_copy(raw[at : at + shape.raw_bytes])
+        sums.update(data)
         if offloader is None:
             frames.append(encode_frame(Codec.LOSSLESS, data, shape))
         else:
             frames.append(offloader.encode_verified(data, shape))
         at += shape.raw_bytes
+    rest = bytes(raw[at:])
+    sums.update(memoryview(rest))
+    verify_sums(sums, extent.frame_crc32c)
     head = _HEAD.pack(_VERSION, _TYPES.index(elements.kv_dtype), elements.tokens, elements.dim)
     sizes = struct.pack(_sizes_format(len(frames)), *map(len, frames))
-    pieces = [head + sizes, *frames, bytes(raw[at:])]
+    pieces = [head + sizes, *frames, rest]
     size = sum(map(len, pieces))
     checksum = packed_checksums([memoryview(piece) for piece in pieces], (size,))
     return EncodedPart(RecodedPart((size,), checksum), pieces)
@@ -132,7 +135,8 @@ def decode(data: memoryview, raw: memoryview, offloader: Offloader | None = None
     written = 0
     for shape, size in zip(shapes, sizes, strict=True):
         target = raw[written : written + shape.raw_bytes]
-        decode_some(Codec.LOSSLESS, [data[read : read + size]], target, shape)
+        # The codec validates a frame before it uses it, so the frame must not change in between.
+        decode_some(Codec.LOSSLESS, [private_copy(data[read : read + size])], target, shape)
         read += size
         written += shape.raw_bytes
     if data.nbytes - read != raw.nbytes - written:
@@ -142,7 +146,7 @@ def decode(data: memoryview, raw: memoryview, offloader: Offloader | None = None
 
 def decode_part(
     fingerprint: Fingerprint,
-    data: bytes,
+    data: memoryview,
     frame_sizes: Sequence[int],
     offloader: Offloader | None = None,
 ) -> tuple[memoryview, tuple[int, ...], tuple[int, ...]] | None:
@@ -156,7 +160,7 @@ def decode_part(
     raw = memoryview(bytearray(sum(sizes)))
     decode_some = decode_frames if offloader is None else offloader.decode_frames
     try:
-        decode_some(Codec.LOSSLESS, frame_views(memoryview(data), frame_sizes), raw, shape)
+        decode_some(Codec.LOSSLESS, frame_views(data, frame_sizes), raw, shape)
     except InvalidArgumentError:
         return None
     return raw, sizes, frame_checksums(raw, sizes)

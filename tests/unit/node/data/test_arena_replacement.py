@@ -66,6 +66,7 @@ class Site:
 @asynccontextmanager
 async def mapped():
     async with running(MEMORY, tenants=(SPACE.tenant,)) as rig:
+        assert rig.fake_node.arena.seal(writable=True)  # as on a host node
         site = Site(rig, await rig.client("unix"))
         try:
             yield site

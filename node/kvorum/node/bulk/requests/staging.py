@@ -2,16 +2,17 @@
 
 The node copies from the buffer into the arena and verifies the copy, so a client that modifies the
 buffer concurrently can only get its own item rejected. With `NODE_CHECKSUMS`, the checksums of the
-copy become the item's.
+copy become the item's, or those of the buffer if clients may write to the arena.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import starmap
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvorum.core.checksum import FrameSums
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
@@ -34,8 +35,6 @@ _FREE_SHARES: Final = 16
 _ARENA_SHARES: Final = 64
 """And one such share of the arena, where a rank's parts wait for those of the other ranks."""
 _COMMIT: Final = int(Opcode.COMMIT)
-_Copies: TypeAlias = tuple[list[memoryview], list[memoryview]]
-"""Sources and their targets."""
 
 
 def enlarged_size(size: int, staged: ByteLimit, arena_bytes: int) -> int:
@@ -165,6 +164,8 @@ def _commit_windows(
 ) -> Job:
     threads = context.copy_threads
     needs_thread = sum(map(len, sources)) > INLINE_BYTES
+    sums_sources = not verify and context.arena.clients_may_write
+    copy_and_sum = _copy_and_sum_sources if sums_sources else FrameSums.copy
     start = 0
     while start < len(write.items):
         # A queued copy would hold arena memory, and so shrink the windows of all other stores.
@@ -179,27 +180,32 @@ def _commit_windows(
             yield write.disk_wait
             continue
         targets = list(starmap(context.arena.view, write.spans.values()))
-        copies = [sources[index] for index in write.spans], targets
+        admitted = [sources[index] for index in write.spans]
         sums = write.new_sums()
-        if sum(map(len, copies[0])) <= INLINE_BYTES:
-            sums.copy(*copies)
+        copy = partial(copy_and_sum, sums, admitted, targets)
+        if sum(map(len, admitted)) <= INLINE_BYTES:
+            copy()
         else:
-            yield from _copy_in_thread(context, staging, write, copies, sums)
+            yield from _copy_in_thread(context, staging, write, copy)
         write.commit(sums.packed, b"" if verify else sums.packed)
         start = end
         if start < len(write.items):
             yield None
 
 
+def _copy_and_sum_sources(
+    sums: FrameSums, sources: Sequence[memoryview], targets: Sequence[memoryview], /
+) -> None:
+    """`FrameSums.copy` may sum the targets, which would give a stray write a valid checksum."""
+    sums.update(*sources)
+    FrameSums(()).copy(sources, targets)  # without frames it only copies, and releases the GIL
+
+
 def _copy_in_thread(
-    context: ServerContext,
-    staging: StagingBuffer,
-    write: BatchWrite,
-    copies: _Copies,
-    sums: FrameSums,
+    context: ServerContext, staging: StagingBuffer, write: BatchWrite, copy: Callable[[], None]
 ) -> Job:
     """Copy in a thread, keeping both buffers alive even if the connection closes."""
-    task = context.copy_threads.run(sums.copy, *copies)
+    task = context.copy_threads.run(copy)
     staging.retain()
     context.track(task)
     task.add_done_callback(lambda _: staging.release())

@@ -170,6 +170,11 @@ class GetStream:
             return
         check_frame_range(index, item, len(span.frame_sizes))
         part = _Part(span, item, self._driver.span(span.offset, span.size))
+        may_decode = self._is_compacted and part.codec == _LOSSLESS
+        if may_decode:
+            # The result gets new checksums, so the verified bytes must not change. The decoding
+            # thread may also outlive the read grant.
+            part.data = memoryview(bytes(part.data))
         try:
             verify(part.data, part.frame_sizes, part.frame_crc32c)
         except ChecksumError:
@@ -177,7 +182,7 @@ class GetStream:
             self._driver.post(CorruptPart(self._namespace, key, item.part, span.group, span.offset))
             await self._send_miss(writer, index, Miss.CHECKSUM)
             return
-        if self._is_compacted and part.codec == _LOSSLESS:
+        if may_decode:
             await self._undo_compaction(part)
         header = cache_pb2.ItemHeader(
             frame_sizes=part.frame_sizes,
@@ -192,10 +197,9 @@ class GetStream:
         record = self._driver.record(self._namespace)
         if record is None or record.policy.codec not in (0, CodecPolicy.RAW.number):
             return
-        data = bytes(part.data)  # the thread may outlive the read grant
         raw = await asyncio.to_thread(
             lambda: importlib.import_module(_CODING).decode_part(
-                record.fingerprint, data, part.frame_sizes, self._driver.offloader
+                record.fingerprint, part.data, part.frame_sizes, self._driver.offloader
             )
         )
         if raw is not None:  # otherwise a client stored these bytes, and gets them back

@@ -66,7 +66,10 @@ def read_records(
         try:
             if number not in files:
                 files[number] = disk.open(number)
-            _read_run(files[number], run, offloader)
+            if len(run) == 1:
+                _read_one(files[number], run[0], offloader)
+            else:
+                _read_run(files[number], run, offloader)
         except (KvorumError, OSError) as error:
             if len(run) == 1:
                 return [error]
@@ -109,6 +112,17 @@ def _runs(wanted: Sequence[ReadRequest]) -> Iterator[list[ReadRequest]]:
 def _scratch_bytes(one: ReadRequest) -> int:
     """Return what a record's header and the last granule of each part take."""
     return padded(one.expected.header_bytes) + GRANULE_BYTES * len(one.targets)
+
+
+def _read_one(fd: int, one: ReadRequest, offloader: Offloader | None) -> None:
+    """Blame a record only if it also fails in private memory: a client may write to the arena."""
+    try:
+        _read_run(fd, [one], offloader)
+    except ChecksumError:
+        private = [_aligned(target.nbytes) for target in one.targets]
+        _read_run(fd, [one._replace(targets=private)], offloader)
+        for target, source in zip(one.targets, private, strict=True):
+            copy(target, source)
 
 
 def _read_run(fd: int, run: Sequence[ReadRequest], offloader: Offloader | None) -> None:
