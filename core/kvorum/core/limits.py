@@ -139,6 +139,8 @@ MODEL_NAME_CHARS_MAX: Final = 256
 """A served name. A longer one is cut at its start."""
 KEY_LAYOUT_CHARS_MAX: Final = 4_096
 """An engine's description of its keys."""
+BUFFER_REASON_CHARS_MAX: Final = 256
+"""Why an engine loads hits through a buffer. A longer reason is cut."""
 USAGE_SPAN_REQUESTS_MAX: Final = 1_048_576
 """Requests per span."""
 AUDIT_NAME_BYTES_MAX: Final = 128

@@ -12,6 +12,10 @@ from kvorum.v1 import usage_pb2
 SERVING: Final = "serving"
 REFUSED: Final = "refused"
 STOPPED: Final = "stopped"
+BUFFER_HINT: Final = (
+    "such hits are correct, but slower; run a host node with the default writable_arena on the "
+    "engine's machine, in a cluster with one tenant, and see the engine's log"
+)
 
 
 def describe_model(status: usage_pb2.ModelStatus) -> dict[str, Any]:
@@ -30,6 +34,7 @@ def describe_model(status: usage_pb2.ModelStatus) -> dict[str, Any]:
         "idle_s": status.idle_s if status.HasField("idle_s") else None,
         "engines": {state: status.engines.get(state, 0) for state in (SERVING, REFUSED, STOPPED)},
         "engine_names": list(status.engine_names),
+        "buffer_reasons": dict(status.buffer_reasons),
         "prefill_gpu_s_per_token": cost_s,
         "last_hour": last_hour,
         "total": total,
@@ -58,6 +63,15 @@ def public_models(models: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
 def limiting_resource(host_total: Mapping[str, int]) -> str:
     """Return what decides how much the hosts keep. Their drives have a copy of their memory."""
     return "disk" if host_total["disk_size_bytes"] > host_total["arena_bytes"] else "memory"
+
+
+def buffer_warnings(models: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield a line for each of `public_models` with engines that load hits through a buffer."""
+    for model in models:
+        if reasons := model["buffer_reasons"]:
+            engine, reason = min(reasons.items())
+            others = f" and {len(reasons) - 1} more load" if len(reasons) > 1 else " loads"
+            yield f"engine {engine}{others} hits of {model['label']} through a buffer: {reason}"
 
 
 def serving_problems(

@@ -28,7 +28,7 @@ from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.doctor import machine, selftest, tls_rate, vllm_check, vllm_hosts
 from kvorum.tools.doctor.host_nodes import check_hosts, shared_memory
 from kvorum.tools.doctor.machine import Finding, finding
-from kvorum.tools.doctor.nodes import check_node, keeps_one_copy, reach
+from kvorum.tools.doctor.nodes import check_engines, check_node, keeps_one_copy, reach
 from kvorum.tools.doctor.vllm_setup import Setup
 from kvorum.tools.errors import CommandError, ExitCode, UsageError
 from kvorum.wire.options import call_metadata
@@ -82,6 +82,7 @@ def command(
     the token, versions, clocks, the zone, the C module and the limits on descriptors and memory.
     It measures the host's TLS rate. If nothing fails, it ends with `kvorum selftest`. Exits with 1
     if a check fails. With host nodes, it says whether this machine shares memory with its own.
+    It warns of running engines that load hits through a buffer.
 
     With --vllm it then starts vLLM twice, in a temporary namespace. It compares the logprobs of
     restored prompts with those of vLLM's own cache, tries a burst and a longest prompt, and
@@ -204,6 +205,7 @@ async def _check_cluster(
         with contextlib.suppress(KvorumError):  # `check_node` has reported it
             hosts = await list_hosts(rpc, discovery, timeout_s)
         found += await check_hosts(rpc, hosts, timeout_s)
+        found += await check_engines(rpc, cluster_map.shard_members(0), timeout_s)
         has_one_copy = await keeps_one_copy(rpc, cluster_map.shard_members(0), timeout_s)
     except KvorumError as error:
         remedy = (

@@ -31,13 +31,23 @@ class ModelInfo:
 
 
 def model_reports(nodes: Iterable[NodeStatus]) -> list[dict[str, Any]]:
-    """Return the models that the most advanced replica of the control group reports."""
+    """Return the models that the most advanced replica of the control group reports.
+
+    Their `buffer_reasons` are those of all replicas, because an engine reports to only one.
+    """
 
     def applied_index(node: NodeStatus) -> int:
         return max((one.applied_index for one in node.groups if one.group == "control"), default=-1)
 
-    informed = max(nodes, key=applied_index, default=None)
-    return [] if informed is None else [dict(model) for model in informed.models]
+    reports: dict[tuple[str, str], dict[str, Any]] = {}
+    for rank, node in enumerate(sorted(nodes, key=applied_index, reverse=True)):
+        for model in node.models:
+            name = model["tenant"], model["namespace"]
+            if rank == 0:
+                reports[name] = dict(model)
+            elif report := reports.get(name):
+                report["buffer_reasons"] = model["buffer_reasons"] | report["buffer_reasons"]
+    return list(reports.values())
 
 
 def model_info(model: Mapping[str, Any]) -> ModelInfo:

@@ -38,6 +38,8 @@ _LOG: Final = logging.getLogger(__name__)
 
 REPORT_INTERVAL_S: Final = 5.0
 """Longest wait before a report. A random part of it spreads the workers' reports."""
+REPEAT_INTERVAL_S: Final = 45.0
+"""Longest pause of an engine with a buffer reason, which members forget after `ACTIVE_S`."""
 CLOSE_S: Final = 3.0
 """Time limit of the last report."""
 HELD_BLOCKS_MAX: Final = 32_768
@@ -89,6 +91,7 @@ class UsageMeter:
         self._spans: Counter[_Span] = Counter()
         self._engine: usage_pb2.EngineReport | None = None
         self._is_engine_due = False
+        self._buffer_reason = ""
         self._account: Counter[str] = Counter()
         self._dropped = 0
         self._hot_keys: frozenset[bytes] = frozenset()
@@ -138,6 +141,14 @@ class UsageMeter:
             self._engine = engine
             self._is_engine_due = True
             self._wake()
+
+    def set_buffer_reason(self, reason: str) -> None:
+        """Send this with every report of the engine from now on, and a change at once."""
+        with self._lock:
+            if reason != self._buffer_reason:
+                self._buffer_reason = reason
+                self._is_engine_due = True
+                self._wake()
 
     def record_account(self, counts: Mapping[str, int]) -> None:
         """Add to the account of the engine that has been described."""
@@ -197,7 +208,7 @@ class UsageMeter:
                 self._recorded.clear()
                 self._is_idle = is_idle = not self._has_usage
             if is_idle:
-                await self._recorded.wait()
+                await self._wait_for_news()
             if not self._hot_version:
                 with contextlib.suppress(KvorumError):
                     await self._refresh_hot_pool()
@@ -206,6 +217,13 @@ class UsageMeter:
             await asyncio.sleep(REPORT_INTERVAL_S * random.uniform(0.5, 1.0))  # noqa: S311  # jitter
             await self._try_report()
             self._log_dropped()
+
+    async def _wait_for_news(self) -> None:
+        try:
+            async with asyncio.timeout(REPEAT_INTERVAL_S if self._buffer_reason else None):
+                await self._recorded.wait()
+        except TimeoutError:
+            self._is_engine_due = True
 
     async def close(self, meta: ClusterMetadata | None) -> None:
         """Send the remaining usage with this metadata, after `run` has ended. Never raises."""
@@ -272,6 +290,7 @@ class UsageMeter:
                 engine=self._engine,
             )
             if self._engine is not None:
+                report.engine.buffer_reason = self._buffer_reason
                 report.engine.counts.update(self._account)
                 self._account.clear()
                 self._is_engine_due = False

@@ -48,10 +48,19 @@ def record_supply(client: Client, tokens: Mapping[Source, int], prompt_tokens: i
 
 def describe_engine(client: Client, engine: int, model: str, key_layout: str) -> None:
     """Report that the engine with this id serves a model, if that has a name, from now on."""
-    name = "".join(char if char.isprintable() else "?" for char in model)
-    models = [name[-limits.MODEL_NAME_CHARS_MAX :]] if name else []
+    models = [_printable(model[-limits.MODEL_NAME_CHARS_MAX :])] if model else []
     report = usage_pb2.EngineReport(id=engine, models=models, key_layout=key_layout)
     client.core.operations.usage.describe_engine(report)
+
+
+def report_buffer_reason(client: Client, reason: str) -> None:
+    """Report why that engine loads hits through a buffer, or with "" that it no longer does."""
+    line = " ".join(reason.split())[: limits.BUFFER_REASON_CHARS_MAX]
+    client.core.operations.usage.set_buffer_reason(_printable(line))
+
+
+def _printable(text: str) -> str:
+    return "".join(char if char.isprintable() else "?" for char in text)
 
 
 def record_account(client: Client, counts: Mapping[str, int]) -> None:

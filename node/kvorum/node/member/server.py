@@ -275,7 +275,7 @@ class Node:
             self._config.spread_max,
         )
         self._edges = EdgeRegistry(self._groups, self._control, self._driver.clock)
-        self._usage = UsageRecorder(self._groups, self._driver.clock)
+        self._usage = UsageRecorder(self._groups, self._driver.clock, self._monitor.buffer_reasons)
         self._audit = AuditRecorder(self._groups, self._driver.clock)
         self._host_log = HostLog(
             self._groups,

@@ -32,6 +32,7 @@ SHORT_LIMITS = {
     "kvorum.node.control.rpc.interceptor": {"_PROTECTED_MAX": 4},
     "kvorum.node.engine.index.namespaces": {"_DELETED_MAX": 4},
     "kvorum.node.ipc.client": {"_DELETED_MAX": 4},
+    "kvorum.node.member.groups.buffer_reasons": {"REASONS_MAX": 2},
     "kvorum.node.member.reporting.monitor": {"SAMPLES_MAX": 1},
 }
 """By module. What grows must have a limit that is named here or below, or it counts as a leak."""

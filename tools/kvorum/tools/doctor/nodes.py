@@ -7,11 +7,13 @@ import contextlib
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from importlib.metadata import version
 from typing import Final
 
 from kvorum.client import Tls
+from kvorum.client.admin.models import model_reports
+from kvorum.client.cluster.status import member_statuses
 from kvorum.client.transport.rpc import RpcClient
 from kvorum.core.errors import (
     KvorumError,
@@ -24,6 +26,7 @@ from kvorum.system.channels import is_relayed
 from kvorum.tools.doctor.machine import Finding, finding
 from kvorum.v1 import bulk_pb2, cluster_pb2, node_health_pb2
 from kvorum.v1.context import request_context
+from kvorum.v1.model_status import BUFFER_HINT, buffer_warnings, public_models
 
 CLOCK_OFFSET_S_MAX: Final = 1.0
 _ALERT_S: Final = 0.3
@@ -103,6 +106,14 @@ async def check_node(
         yield Finding("token", "fail", error.message, _REJECTED)
     except KvorumError as error:
         yield Finding("requests", "fail", f"{name}: {error}", "read the node's log")
+
+
+async def check_engines(
+    rpc: RpcClient, members: Sequence[Member], timeout_s: float
+) -> list[Finding]:
+    """Warn of running engines that load hits through a buffer. `members` are those of shard 0."""
+    models = public_models(model_reports(await member_statuses(rpc, members, b"", timeout_s)))
+    return [Finding("engines", "warn", text, BUFFER_HINT) for text in buffer_warnings(models)]
 
 
 async def keeps_one_copy(rpc: RpcClient, members: Iterable[Member], timeout_s: float) -> bool:

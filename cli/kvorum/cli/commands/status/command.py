@@ -43,7 +43,7 @@ from kvorum.tools.health import (
     worst,
 )
 from kvorum.tools.text import Table, format_count, format_size, format_span, format_uptime
-from kvorum.v1.model_status import limiting_resource, serving_problems
+from kvorum.v1.model_status import BUFFER_HINT, buffer_warnings, limiting_resource, serving_problems
 from kvorum.v1.zone_traffic import cross_zone_bytes, restored_bytes
 
 if TYPE_CHECKING:
@@ -115,6 +115,7 @@ def report(
         "cluster": topology.cluster,
         "health": worst(found).value,
         "problems": [text for _, text in found],
+        "warnings": [{"text": text, "hint": BUFFER_HINT} for text in buffer_warnings(models)],
         "models": models,
         "limiting_resource": limiting_resource(host_total),
         "supplied": supplied,
@@ -335,6 +336,13 @@ def _supply_table(report: dict[str, Any]) -> Table:
     return table
 
 
+def _warning_table(report: dict[str, Any]) -> Table:
+    """List the warnings, and then each of their hints once."""
+    lines = [warning["text"] for warning in report["warnings"]]
+    lines += dict.fromkeys(f"hint: {warning['hint']}" for warning in report["warnings"])
+    return Table("Warnings", ("warning",), [(line,) for line in lines], ("warning",))
+
+
 def _version_table(report: dict[str, Any]) -> Table:
     """List the versions while they differ, as during an upgrade."""
     names: dict[str, list[str]] = {}
@@ -424,6 +432,7 @@ def tables(report: dict[str, Any]) -> list[Table]:
     has_prefetched = report["supplied"] and report["supplied"]["prefetched_tokens"]
     found = (
         problems,
+        _warning_table(report),
         _version_table(report),
         *model_tables(report["models"], report["limiting_resource"]),
         *([_supply_table(report)] if has_prefetched or not has_accounts else []),

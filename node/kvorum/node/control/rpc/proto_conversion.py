@@ -462,6 +462,13 @@ def _check_engine(report: usage_pb2.EngineReport) -> None:
                 limit=f"1 to {limits.MODEL_NAME_CHARS_MAX} printable characters",
             )
     check_count(report.key_layout, limits.KEY_LAYOUT_CHARS_MAX, "engine.key_layout", low=0)
+    reason = report.buffer_reason
+    if len(reason) > limits.BUFFER_REASON_CHARS_MAX or not reason.isprintable():
+        raise InvalidArgumentError(
+            f"invalid reason {shown(reason)}",
+            field="engine.buffer_reason",
+            limit=f"at most {limits.BUFFER_REASON_CHARS_MAX} printable characters",
+        )
     check_count(report.counts, limits.ENGINE_COUNTS_MAX, "engine.counts", low=0)
     for name, count in report.counts.items():
         check_name(name, "engine.counts")

@@ -13,6 +13,7 @@ from kvorum.core.errors import InternalError
 from kvorum.core.pricing import EXACT, PriceList
 from kvorum.core.status.account import COUNTS
 from kvorum.node.control.cluster.group import require_control
+from kvorum.node.member.groups.buffer_reasons import BufferReasons
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.reports import QueuedReport, ReportQueue
 from kvorum.node.runtime.clock import Clock
@@ -25,7 +26,8 @@ _DAY_MS: Final = 86_400_000
 class UsageRecorder:
     """Submits this node's billing commands."""
 
-    def __init__(self, groups: Groups, clock: Clock) -> None:
+    def __init__(self, groups: Groups, clock: Clock, buffer_reasons: BufferReasons) -> None:
+        self._buffer_reasons = buffer_reasons
         self._groups = groups
         self._clock = clock
         self._queue = ReportQueue("usage", self._propose)
@@ -34,6 +36,7 @@ class UsageRecorder:
         """Return once a valid report is committed. After a `KvorumError` it may be sent again."""
         billing = require_control(self._groups.control).machine.billing
         if not billing.is_recorded(tenant, request.reporter, request.sequence):
+            self._buffer_reasons.record(tenant, request, self._clock.unix_ms())
             await self._queue.put(tenant, request)
 
     async def run(self) -> NoReturn:

@@ -13,6 +13,7 @@ from kvorum.consensus.machines.control.namespaces import ON_HOSTS
 from kvorum.core.audit.ledger import ACTIVE_S, EngineState
 from kvorum.node.control.cluster.group import Group
 from kvorum.node.member.groups.audit import decode_ledger, is_running
+from kvorum.node.member.groups.buffer_reasons import BufferReasons
 from kvorum.node.member.groups.refusals import EngineRefusals
 from kvorum.v1.model_status import REFUSED, SERVING, STOPPED
 from kvorum.v1.usage_pb2 import ModelStatus
@@ -25,6 +26,7 @@ _ENGINE_NAMES_MAX: Final = 16
 async def model_statuses(
     control: Group[ControlMachine] | None,
     refusals: EngineRefusals,
+    buffer_reasons: BufferReasons,
     now_ms: int,
     only_tenant: str | None = None,
 ) -> list[ModelStatus]:
@@ -52,6 +54,9 @@ async def model_statuses(
             recent=entry.recent(now_ms),
             is_on_hosts=namespace.policy.at_writer >= ON_HOSTS,
         )
+        for engine in engines:
+            if reason := buffer_reasons.find(tenant, name, engine, now_ms):
+                status.buffer_reasons[audit.engines[engine].name] = reason
         statuses.append(status)
         await asyncio.sleep(0)  # thousands of engines would stall the loop
     statuses.sort(key=lambda one: (not one.engines, not one.HasField("idle_s"), one.idle_s))

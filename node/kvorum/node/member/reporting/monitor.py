@@ -19,6 +19,7 @@ from kvorum.node.engine.events.base import NamespaceId
 from kvorum.node.ipc.messages import GetTimings, Ping
 from kvorum.node.member.cluster.hosts import HostRegistry
 from kvorum.node.member.cluster.latency import WINDOW_S, LatencyWindow
+from kvorum.node.member.groups.buffer_reasons import BufferReasons
 from kvorum.node.member.groups.groups import Groups
 from kvorum.node.member.groups.refusals import EngineRefusals
 from kvorum.node.member.reporting.hosts import HostActivity
@@ -63,6 +64,7 @@ class Monitor:
         delays: how late timed probes through both event loops completed.
         host_samples: the hosts' traffic. Every member has them, so they are not in `activity`.
         refusals: the engines whose token the node refuses.
+        buffer_reasons: why engines load hits through a buffer.
     """
 
     def __init__(  # noqa: PLR0913  # the last two are keyword-only
@@ -80,6 +82,7 @@ class Monitor:
         self.hosts = HostActivity(hosts)
         self.host_samples: deque[cluster_pb2.TrafficSample] = deque(maxlen=SAMPLES_MAX)
         self.refusals = EngineRefusals(groups, driver.clock)
+        self.buffer_reasons = BufferReasons()
         self._driver = driver
         self._is_active = is_active
         self._groups = groups
@@ -206,8 +209,8 @@ class Monitor:
 
     async def models(self, tenant: str | None = None) -> list[usage_pb2.ModelStatus]:
         """Return the models of one tenant or of all, if the node is in the control group."""
-        now_ms = self._driver.clock.unix_ms()
-        return await model_statuses(self._groups.control, self.refusals, now_ms, tenant)
+        control, now_ms = self._groups.control, self._driver.clock.unix_ms()
+        return await model_statuses(control, self.refusals, self.buffer_reasons, now_ms, tenant)
 
     def activity(self) -> cluster_pb2.NodeActivity:
         """Return the recent traffic, and the unfinished migration batches if they are known."""

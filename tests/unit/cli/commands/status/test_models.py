@@ -75,3 +75,20 @@ def test_nothing_is_cut_at_80_columns():
     assert "…" not in text
     assert f"{123_456_789_012 * len(ENTRIES):,}" in text
     assert max(map(len, text.splitlines())) <= 80
+
+
+def test_the_buffer_reasons_of_all_members_are_one_warning():
+    def member(zone, applied_index, **reasons):
+        model = ModelStatus(tenant="t", namespace="n", names=["coder"], buffer_reasons=reasons)
+        groups = (replica(group="control", applied_index=applied_index),)
+        return node(zone, 0, models=(describe_model(model),), groups=groups)
+
+    nodes = [member("a", 1, gpu1="no [driver]"), member("b", 2), member("c", 1, gpu2="other")]
+    found = report(topology(nodes), nodes)
+    assert found["models"][0]["buffer_reasons"] == {"gpu1": "no [driver]", "gpu2": "other"}
+    assert not any("buffer" in problem for problem in found["problems"])
+    console = Console(file=io.StringIO(), width=200)
+    console.print(rich_view(found, 200))
+    for text in (plain(found), console.file.getvalue()):
+        assert "engine gpu1 and 1 more load hits of coder through a buffer: no [driver]" in text
+        assert "hint: " in text

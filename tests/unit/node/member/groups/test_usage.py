@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from kvorum.consensus.machines.control.machine import ControlMachine
 from kvorum.core.errors import OverloadedError
 from kvorum.node.member.groups import reports, usage
+from kvorum.node.member.groups.buffer_reasons import BufferReasons
 from kvorum.v1 import usage_pb2
 from tests.unit.consensus.machines.proposing import Log
 
@@ -18,7 +19,7 @@ class Node(Log):
     def __init__(self):
         super().__init__(ControlMachine())
         self.control = self
-        self.recorder = usage.UsageRecorder(self, CLOCK)
+        self.recorder = usage.UsageRecorder(self, CLOCK, BufferReasons())
 
     async def read_control(self, _deadline_s):
         return self.machine
