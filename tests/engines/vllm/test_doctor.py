@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -171,6 +172,26 @@ def test_fails_if_one_stored_block_has_other_kv(settings, tmp_path, capfd, monke
 
     monkeypatch.setattr(command, "_progress", before_the_restart)
     model = save_family(tmp_path / "model", kind)
+    _, failed = doctor(capfd, *connection_flags(settings), "--", model, *FLAGS)
+    assert list(failed) == ["logprobs"]
+    assert failed["logprobs"].startswith("1 of ")
+
+
+def test_fails_if_a_load_leaves_the_pages_empty(settings, tmp_path, capfd, monkeypatch):
+    """Method: store zeros, which is what the pages of a restarted engine have before a load."""
+
+    def before_the_restart(text):
+        if not text.startswith("restarting"):
+            return
+        (namespace,) = namespaces(settings)
+        own = replace(settings, namespace=namespace.name)
+        tokens = prompt(0, 2, BLOCK_TOKENS)[: 2 * BLOCK_TOKENS]
+        with own.open_client(namespace.fingerprint) as client:
+            zeros = [bytes(one.size_bytes) for one in client.lookup(tokens, budget_s=30).blocks]
+            assert client.store(tokens, zeros, overwrite=True)
+
+    monkeypatch.setattr(command, "_progress", before_the_restart)
+    model = save_family(tmp_path / "model", "llama")
     _, failed = doctor(capfd, *connection_flags(settings), "--", model, *FLAGS)
     assert list(failed) == ["logprobs"]
     assert failed["logprobs"].startswith("1 of ")

@@ -1,10 +1,12 @@
 """The distance between two lists of logprobs, and the rates that are reported."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 
-from kvorum.tools.doctor.vllm_check import Timing, distance, rates
+from kvorum.tools.doctor.vllm_check import Timing, distance, log_finding, rates
+from kvorum.tools.doctor.vllm_engine import Ranks
 
 
 def test_a_swap_at_the_end_of_the_list_is_no_difference():
@@ -36,3 +38,18 @@ def test_large_hits_give_the_rates_that_were_measured(save_rate):
     assert (figures["load_bytes_per_s"], figures["save_bytes_per_s"]) == (64 << 20, save_rate)
     assert "--link-rate" in figures["plan_flags"]
     assert ("--node-rate" in figures["plan_flags"]) == bool(save_rate)
+
+
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [
+        ("Kvorum loads hits in place: node=host-0 registered_bytes=1024 seconds=0.1", "ok"),
+        ("Kvorum loads hits through a buffer: CUDA error 801", "warn"),
+        ("every request bypasses Kvorum: the self-test failed", "fail"),
+        ("request bypasses Kvorum: it has embeddings", "warn"),
+    ],
+)
+def test_the_log_says_how_hits_are_loaded(line, status):
+    log = "".join(f"(Worker_TP{rank} pid=7) INFO [worker.py:1] {line}\n" for rank in range(2))
+    (found,) = map(log_finding, Ranks.log_lines(SimpleNamespace(log=log)))
+    assert (found.status, found.detail) == (status, line)

@@ -34,6 +34,7 @@ from kvorum.tools.engine.process import EngineError
 from kvorum.tools.engine.server import Completion
 from kvorum.tools.plan.flags import flag_of, spelled
 from kvorum.tools.text import format_size
+from kvorum.v1.model_status import BUFFER_HINT
 
 NAMESPACE_PREFIX: Final = "doctor-"
 _TTL: Final = "6h"
@@ -150,6 +151,18 @@ def rates(timing: Timing, save_rate: float | None, gpus: int) -> tuple[Finding, 
     return finding("rates", detail, passes=passes, remedy=remedy, is_fatal=False), figures
 
 
+def log_finding(line: str) -> Finding:
+    """Judge a line that the connector has logged."""
+    remedy = "see Troubleshooting in the vLLM guide"
+    if "every request bypasses Kvorum: " in line:
+        return Finding("connector", "fail", line, remedy)
+    if "Kvorum loads hits through a buffer: " in line:
+        return Finding("loads", "warn", line, BUFFER_HINT)
+    if "Kvorum loads hits in place: " in line:
+        return Finding("loads", "ok", line)
+    return Finding("log", "warn", line, remedy)
+
+
 def run(setup: Setup, progress: Callable[[str], None], call_hosts: CallHosts) -> Result:
     """Run the check. It leaves no process and no namespace, also if it is interrupted."""
     result, namespace = Result(list(setup.findings())), NAMESPACE_PREFIX + secrets.token_hex(4)
@@ -255,12 +268,12 @@ class _Check:
                 self._add(Finding("engine", "fail", error.message, error.hint))
             raise
         finally:
-            self._add_log(engine.warnings())
+            self._add_log(engine.log_lines())
         self._add_log(self._call_hosts("stop"))
 
     def _add_log(self, lines: Sequence[str]) -> None:
         for line in lines:
-            self._add(Finding("log", "warn", line, "see Troubleshooting in the vLLM guide"))
+            self._add(log_finding(line))
 
     def _store(self, engine: Engine) -> None:
         route, block_tokens = engine.fields["route"], int(engine.fields["block_tokens"])

@@ -25,9 +25,9 @@ _SHUTDOWN_S: Final = 60
 _SAVE_S_MAX: Final = 60.0
 _QUIET_S: Final = 0.25
 _STARTED: Final = re.compile(r"Kvorum connector started: .*")
-_WARNING: Final = re.compile(
+_LOG_LINE: Final = re.compile(
     r"(?:Kvorum(?:'s)? (?!connector started|C module|is hashing)"
-    r"|\w+ bypasses Kvorum|store incomplete).*"
+    r"|(?:every )?\w+ bypasses Kvorum|store incomplete).*"
 )
 _UNUSED_METRICS: Final = re.compile(r"^(?:#|\w+_(?:bucket|created)\b).*\n", re.MULTILINE)
 _OVERRIDES: Final[Mapping[str, object]] = {
@@ -72,9 +72,9 @@ class Ranks(Server):
             **_OVERRIDES,
         )
 
-    def warnings(self) -> list[str]:
+    def log_lines(self) -> list[str]:
         """Return the connector's other log lines, the first of each kind."""
-        lines = {re.sub(r"\S*\d\S*", "", line): line for line in _WARNING.findall(self.log)[::-1]}
+        lines = {re.sub(r"\S*\d\S*", "", line): line for line in _LOG_LINE.findall(self.log)[::-1]}
         return list(lines.values())[::-1]
 
     def metrics(self) -> list[str]:

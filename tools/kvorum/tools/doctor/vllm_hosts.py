@@ -86,7 +86,7 @@ class _Handler:
         elif action == "stop" and self._ranks:
             self._ranks.close()
             prefix = f"node rank {self._setup.node_rank}: "
-            return [prefix + self._setup.redact(line) for line in self._ranks.warnings()]
+            return [prefix + self._setup.redact(line) for line in self._ranks.log_lines()]
         return []
 
     def _start(self, *, namespace: str, release: str, is_writer: bool) -> None:
