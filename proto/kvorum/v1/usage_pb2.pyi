@@ -103,12 +103,17 @@ class EngineReport(_message.Message):
     KEY_LAYOUT_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
     HAS_STOPPED_FIELD_NUMBER: _builtins.int
+    BUFFER_REASON_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Its id, as in `AuditReport`."""
     key_layout: _builtins.str
     """How it derives keys, for commands that do the same: at most 4,096 characters."""
     has_stopped: _builtins.bool
     """Whether this is its last report in the namespace."""
+    buffer_reason: _builtins.str
+    """Why it loads hits through a buffer instead of in place: at most 256 printable characters, or
+    empty. A member keeps it in memory for 150 seconds, so the engine repeats it.
+    """
     @_builtins.property
     def models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names under which it serves its model: at most 8, of 1 to 256 printable characters each."""
@@ -125,10 +130,11 @@ class EngineReport(_message.Message):
         key_layout: _builtins.str = ...,
         counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         has_stopped: _builtins.bool = ...,
+        buffer_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "has_stopped", b"has_stopped", "id", b"id", "key_layout", b"key_layout", "models", b"models"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buffer_reason", b"buffer_reason", "counts", b"counts", "has_stopped", b"has_stopped", "id", b"id", "key_layout", b"key_layout", "models", b"models"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -200,6 +206,26 @@ class ModelStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class BufferReasonsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     TENANT_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
@@ -210,6 +236,7 @@ class ModelStatus(_message.Message):
     TOTALS_FIELD_NUMBER: _builtins.int
     RECENT_FIELD_NUMBER: _builtins.int
     IS_ON_HOSTS_FIELD_NUMBER: _builtins.int
+    BUFFER_REASONS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The namespace's tenant."""
     namespace: _builtins.str
@@ -240,6 +267,12 @@ class ModelStatus(_message.Message):
     def recent(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Those of the last hour, or of up to five minutes more."""
 
+    @_builtins.property
+    def buffer_reasons(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The `EngineReport.buffer_reason` of its running engines, by their names. A member has only those
+        that it has received itself: at most 1,024 of all namespaces.
+        """
+
     def __init__(
         self,
         *,
@@ -253,10 +286,11 @@ class ModelStatus(_message.Message):
         totals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         recent: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         is_on_hosts: _builtins.bool = ...,
+        buffer_reasons: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idle_s", b"_idle_s", "idle_s", b"idle_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idle_s", b"_idle_s", "engine_names", b"engine_names", "engines", b"engines", "idle_s", b"idle_s", "is_on_hosts", b"is_on_hosts", "key_layout", b"key_layout", "names", b"names", "namespace", b"namespace", "recent", b"recent", "tenant", b"tenant", "totals", b"totals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idle_s", b"_idle_s", "buffer_reasons", b"buffer_reasons", "engine_names", b"engine_names", "engines", b"engines", "idle_s", b"idle_s", "is_on_hosts", b"is_on_hosts", "key_layout", b"key_layout", "names", b"names", "namespace", b"namespace", "recent", b"recent", "tenant", b"tenant", "totals", b"totals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idle_s: _TypeAlias = _typing.Literal["idle_s"]  # noqa: Y015
     _WhichOneofArgType__idle_s: _TypeAlias = _typing.Literal["_idle_s", b"_idle_s"]  # noqa: Y015
