@@ -65,7 +65,7 @@ endef
 # Otherwise each of the tests' many processes compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-gpu test-k8s k8s-tools helm sim chaos fuzz docs site fix check check-workflows dist dist-manylinux image proto proto-check lock bench clean
+.PHONY: help demo test test-smoke test-all test-release test-engines test-vllm-smoke test-kernels test-gpu test-k8s k8s-tools helm sim chaos fuzz docs site fix check check-workflows dist dist-manylinux image proto proto-check lock bench clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -92,9 +92,12 @@ test-engines: $(VENV)/engines.stamp ## Check each engine against a real cluster;
 test-vllm-smoke: $(VENV)/engines/vllm.stamp ## Run requests through the connector in a real vLLM, on a tiny model
 	@$(VENV)/engines/vllm/bin/pytest -q -W ignore -m smoke tests/engines/vllm $(ARGS)
 
+test-kernels: $(VENV)/engines/vllm.stamp ## Test the GPU's transfers without one: in Triton's interpreter, on a stand-in for CUDA
+	@TRITON_INTERPRET=1 $(VENV)/engines/vllm/bin/pytest -q -W ignore tests/gpu $(ARGS)
+
 test-gpu: PYTHON_FOR_GPU = $(or $(GPU_PYTHON),$(VENV)/engines/gpu/bin/python)
 test-gpu: $(if $(GPU_PYTHON),,$(VENV)/engines/gpu.stamp) ## Test the kernels and real vLLM on an NVIDIA GPU; installs vLLM, unless GPU_PYTHON= has it
-	@$(PYTHON_FOR_GPU) -m tests.machine_lock $(PYTHON_FOR_GPU) -m pytest tests/gpu $(ARGS)
+	@env -u TRITON_INTERPRET $(PYTHON_FOR_GPU) -m tests.machine_lock $(PYTHON_FOR_GPU) -m pytest tests/gpu $(ARGS)
 
 test-k8s: export PATH := $(K8S)/bin:$(PATH)
 test-k8s: $(VENV)/dev.stamp k8s-tools ## Test the Helm chart on a real control plane, as root; ARGS="--steps scale-out"
