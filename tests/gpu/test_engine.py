@@ -80,8 +80,7 @@ def engine(deployment, tmp_path_factory, logs):
     model = KINDS["llama"].save(tmp_path_factory.mktemp("model"))
     arguments = [*KINDS["llama"].arguments(model, GPU_TOKENS * LLAMA_TOKEN_BYTES), *VLLM_ARGUMENTS]
     # So small a model computes a prompt about as fast as it loads one.
-    server = KvorumEngine(arguments, deployment.endpoint, logs / "engine.log", break_even=False)
-    with server:
+    with KvorumEngine(arguments, deployment, logs / "engine.log", break_even=False) as server:
         yield server
 
 

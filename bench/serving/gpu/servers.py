@@ -72,7 +72,7 @@ class Deployment(_Logged):
         flags = (f"--state-dir={self._state}", f"--memory={memory_bytes}", "--port=0", "--json")
         super().__init__("kvorum up", [*KVORUM, "up", *flags], environment())
         self.kept_log = log
-        self.endpoint = ""
+        self.endpoint = self.member_name = ""
 
     def kill_host_node(self) -> None:
         """Kill the host node's processes. `kvorum up` starts it again after a second."""
@@ -92,7 +92,8 @@ class Deployment(_Logged):
         if found := _ANNOUNCEMENT.search(self.log):
             with contextlib.suppress(json.JSONDecodeError):  # not written completely
                 announcement, _ = json.JSONDecoder().raw_decode(found.string, found.start())
-                (self.endpoint,) = announcement["endpoints"]
+                (member,) = announcement["members"]
+                self.endpoint, self.member_name = member["address"], member["name"]
         return bool(self.endpoint)
 
 
@@ -182,18 +183,23 @@ class KvorumEngine(Engine):
     Its counters are the connector's, because vLLM also counts a hit whose load has failed.
     """
 
-    registration_s = 45.0
+    registration_s = 60.0
 
     def __init__(
-        self, arguments: Sequence[str], endpoint: str, log: Path, **options: object
+        self, arguments: Sequence[str], deployment: Deployment, log: Path, **options: object
     ) -> None:
         self._metrics_ports = free_ports(2)  # of the scheduler and of the rank
         options |= {"metrics_host": LOOPBACK, "metrics_port": self._metrics_ports[0]}
-        super().__init__(arguments, kvorum_config(endpoints=endpoint, **options), log)
+        super().__init__(arguments, kvorum_config(endpoints=deployment.endpoint, **options), log)
+        self._member = deployment.member_name, deployment.endpoint
 
     def load_paths(self) -> list[str]:
-        """Return the log's lines that say how hits are loaded. The last one is current."""
-        return _LOAD_PATH.findall(self.log)
+        """Return the log's lines that say how hits are loaded. The last one is current.
+
+        Those about the member are left out: the engine uses it only while the host node is down.
+        """
+        lines = _LOAD_PATH.findall(self.log)
+        return [line for line in lines if not any(name in line for name in self._member)]
 
     def wait_for_registration(self) -> None:
         """Wait until the log says how hits are loaded, or `registration_s` has passed."""

@@ -192,9 +192,7 @@ class Session:
         for model, deployment in reversed(deployments.items()):  # the small arena is ready first
             if self._wait_for_start(f"kvorum up for {model.name}", deployment):
                 log = self._log(model, KVORUM)
-                engine = KvorumEngine(
-                    arguments(model), deployment.endpoint, log, weights_revision="random"
-                )
+                engine = KvorumEngine(arguments(model), deployment, log, weights_revision="random")
                 launch(model, KVORUM, System(engine, [deployment.pid]))
 
         def add(model: Model, name: str, system: System) -> None:
