@@ -33,7 +33,7 @@ from kvorum.client.engines.vllm.transfer.cpu import CpuPages
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
 from kvorum.client.engines.vllm.transfer.pages import Gathered, PageTable
 from kvorum.client.lowlevel import access
-from kvorum.client.ops.in_place import Checksums
+from kvorum.client.lowlevel.in_place import Checksums
 from kvorum.core import limits
 from kvorum.tools.plan.rates import Route
 

@@ -30,7 +30,7 @@ from kvorum.client import KeyExtras
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm import releases
 from kvorum.client.lowlevel.chains import ChainOps
-from kvorum.client.ops.in_place import InPlaceReads
+from kvorum.client.lowlevel.in_place import InPlaceReads
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.models import tokens
 from tests.engines.vllm.router import Router, events_config

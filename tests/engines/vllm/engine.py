@@ -19,7 +19,7 @@ from vllm.platforms.cpu import CpuPlatform
 from kvorum.client import Client
 from kvorum.client.engines.shared.break_even import BreakEven
 from kvorum.client.engines.shared.settings import process_metrics
-from kvorum.client.ops.in_place import InPlaceReads
+from kvorum.client.lowlevel.in_place import InPlaceReads
 from tests.engines.vllm.models import save_model, tokens
 from tests.engines.vllm.server import plugin_config
 from tests.integration.support.usage import billed, flush

@@ -23,9 +23,9 @@ from kvorum.client.engines.vllm.direct import loads, scheduler, shared_windows, 
 from kvorum.client.engines.vllm.direct.messages import Load, part_of
 from kvorum.client.engines.vllm.planning import lookups, policies
 from kvorum.client.engines.vllm.waiting import idle, prefetch
+from kvorum.client.lowlevel import in_place
 from kvorum.client.lowlevel.chains import ChainOps
-from kvorum.client.ops import in_place
-from kvorum.client.ops.in_place import InPlaceReads
+from kvorum.client.lowlevel.in_place import InPlaceReads
 from kvorum.client.ops.remote_hits import RemoteHits
 from kvorum.client.transport.bulk.get import BulkGet
 from kvorum.client.transport.rpc import RpcClient

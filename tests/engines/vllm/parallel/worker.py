@@ -5,7 +5,7 @@ from vllm.distributed import kv_transfer, parallel_state
 from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvorum.client.engines.shared.keyed import KeyedStore
-from kvorum.client.ops.in_place import InPlaceReads
+from kvorum.client.lowlevel.in_place import InPlaceReads
 from tests.engines.vllm import engine_parts
 from tests.engines.vllm.parallel import processes
 from tests.engines.vllm.parallel.marks import MarkingModel

@@ -132,7 +132,8 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
         self._pages = self._open_pages(layout)
         audited = audited_layers(self._vllm_config, kv_caches)
         self._audited = {kv_caches[name].data_ptr(): kind for name, kind in audited.items()}
-        fault = find_fault(self._pages)
+        # Other pages, because sleep mode discards the GPU memory that is allocated in this call.
+        fault = find_fault(self._open_pages(layout))
         self._describe(kv_caches, layout.page_bytes, checked=views, audited=audited, fault=fault)
 
     def _open_pages(self, layout: PageLayout) -> Pages:

@@ -29,7 +29,7 @@ from kvorum.client.engines.vllm.direct.messages import Load, LoadResult, part_of
 from kvorum.client.engines.vllm.direct.shared_windows import SharedWindows
 from kvorum.client.engines.vllm.transfer.buffers import BufferPool, HostBuffer, split_blocks
 from kvorum.client.engines.vllm.transfer.pages import SKIPPED_PAGE, PageTable
-from kvorum.client.ops.in_place import Checksums, InPlaceReads
+from kvorum.client.lowlevel.in_place import Checksums, InPlaceReads
 from kvorum.core.checksum import crc32c
 from kvorum.wire.connections.shared_memory import StagingArea
 from kvorum.wire.frames.frame_sizes import CRC_BYTES
@@ -233,7 +233,8 @@ class Loader:
         blocks = split_blocks(memory, len(hit.blocks), context.block_bytes)
         client = context.client.result()
         call = client.core.preparation.fetch(hit, [*blocks], remaining_s(running.deadline), None)
-        call.checksums = received = {}
+        received: dict[int, bytes] = {}
+        call.checksums = received
         fetched = client.run_fetch(call)
         if fetched.reason is not None:
             _LOG.warning(

@@ -83,6 +83,7 @@ class Worker:
             client=self._save_threads.submit(self._open, fingerprint),
             waker=Waker(session.wake_address),
         )
+        self._save_threads.submit(pages.prepare, block_pages)  # after an error, a transfer retries
         self._loader = Loader(context, _shared_windows(context, session, position, part))
         is_writer = replica == position.copy == 0
         self._saver = Saver(context, self._save_threads, formats, is_writer=is_writer)

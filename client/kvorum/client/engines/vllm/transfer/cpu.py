@@ -12,7 +12,7 @@ import numpy as np
 from kvorum.client.engines.shared.floats import FloatFormat, has_non_finite
 from kvorum.client.engines.vllm.transfer.layout import Layer, PageLayout
 from kvorum.client.engines.vllm.transfer.pages import SKIPPED_PAGE, Gathered, Memory, PageTable
-from kvorum.client.ops.in_place import ArenaReader, Checksums, Offsets
+from kvorum.client.lowlevel.in_place import ArenaReader, Checksums, Offsets
 from kvorum.core.checksum import FrameSums
 from kvorum.wire.connections.shared_memory import SharedMemory, StagingArea
 
@@ -33,6 +33,9 @@ class CpuPages:
             if numbers is not None:
                 end = layers[-1].offset + layers[-1].shape.page_bytes
                 self._checked.append((layers[0].offset, end, numbers))
+
+    def prepare(self, block_pages: int) -> None:
+        """See `Pages`."""
 
     def record_event(self) -> None:
         """See `Pages`."""

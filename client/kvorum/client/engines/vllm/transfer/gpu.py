@@ -28,7 +28,7 @@ from kvorum.client.engines.vllm.transfer.arenas import CHUNK_BYTES, RegisteredAr
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
 from kvorum.client.engines.vllm.transfer.pages import Gathered, Memory, PageTable
 from kvorum.client.engines.vllm.transfer.pinning import PinnedAreas, record_blocking_event
-from kvorum.client.ops.in_place import ArenaReader, Checksums, Offsets
+from kvorum.client.lowlevel.in_place import ArenaReader, Checksums, Offsets
 from kvorum.core.checksum import crc32c
 from kvorum.wire.connections.shared_memory import SharedMemory, StagingArea
 
@@ -73,10 +73,13 @@ class _Direction:
         self.lock = threading.Lock()
         self.lanes = deque(_Lane(device) for _ in range(lanes))
 
-    def take_turns(self, slices: int, slice_bytes: int) -> list[_Lane]:
-        """Return the lane of each slice. The next transfer starts with the lane after the last."""
+    def reserve(self, slice_bytes: int) -> None:
+        """Enlarge the buffers, if they are smaller."""
         for lane in self.lanes:
             lane.reserve(slice_bytes)
+
+    def take_turns(self, slices: int) -> list[_Lane]:
+        """Return the lane of each slice. The next transfer starts with the lane after the last."""
         turns = list(itertools.islice(itertools.cycle(self.lanes), slices))
         self.lanes.rotate(-slices)
         return turns
@@ -103,6 +106,15 @@ class GpuPages:
     def loads_whole_hits(self) -> bool:
         """See `Pages`."""
         return self._arenas.are_complete
+
+    def prepare(self, block_pages: int) -> None:
+        """See `Pages`."""
+        block_bytes = block_pages * self.layout.page_bytes
+        with self._beside_engine():
+            self._plan(block_pages)
+            for direction in (self._loads, self._saves):
+                with direction.lock:
+                    direction.reserve(_slice_blocks(block_bytes) * block_bytes)
 
     def record_event(self) -> Any:
         """See `Pages`."""
@@ -176,7 +188,7 @@ class GpuPages:
             # Its callbacks run after an error too, because work that is queued still uses pages.
             with contextlib.ExitStack() as on_exit, direction.lock:
                 first, *others = direction.lanes
-                if len(table) == 1 or table.size * self.layout.page_bytes <= _SLICE_BYTES:
+                if len(table) <= _slice_blocks(table.shape[1] * self.layout.page_bytes):
                     others = []  # which the transfers of other threads can then use
                 with torch.cuda.stream(first.stream):
                     first.stream.wait_event(after)
@@ -192,7 +204,7 @@ class GpuPages:
                             first.stream.wait_stream(lane.stream)
                         host.copy_(on_device, non_blocking=True)
                         on_exit.callback(record_blocking_event(first.stream).synchronize)
-            return results.copy()
+            return np.array(results)
 
     def _queue_slices(
         self,
@@ -203,9 +215,10 @@ class GpuPages:
         on_device: torch.Tensor,
     ) -> None:
         block_bytes = block_pages * self.layout.page_bytes
-        slice_blocks = max(1, _SLICE_BYTES // block_bytes)
+        slice_blocks = min(len(addresses), _slice_blocks(block_bytes))
         firsts = range(0, len(addresses), slice_blocks)
-        lanes = direction.take_turns(len(firsts), max(_SLICE_BYTES, block_bytes))
+        direction.reserve(slice_blocks * block_bytes)
+        lanes = direction.take_turns(len(firsts))
         buffers = np.array([lane.address for lane in lanes])
         copies = _copies(addresses, block_bytes, slice_blocks, buffers)
         for first, lane, (in_host, in_buffer, sizes) in zip(firsts, lanes, copies, strict=True):
@@ -253,6 +266,10 @@ def spare_bytes(vllm_config: Any, device: torch.device) -> int:
     share = vllm_config.cache_config.gpu_memory_utilization or 1.0
     unused_bytes = (1 - share) * torch.cuda.get_device_properties(device).total_memory
     return int(max(unused_bytes, _NON_TORCH_BYTES_MIN)) // 2
+
+
+def _slice_blocks(block_bytes: int) -> int:
+    return max(1, _SLICE_BYTES // block_bytes)
 
 
 def _copies(

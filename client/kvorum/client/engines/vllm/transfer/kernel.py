@@ -7,6 +7,7 @@ the CRC of its column. At the end each lane's sum is multiplied by a constant fo
 the end of the block, and all are added up; see `crc_tables`.
 """
 
+# mypy: disable-error-code="untyped-decorator"
 # ruff: noqa: N803, N806, PLR0913, PLR0915, PLR0917  # Triton's constants are upper case, and it has no records
 
 from __future__ import annotations

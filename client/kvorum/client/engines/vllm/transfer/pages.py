@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvorum.client.engines.vllm.transfer.layout import PageLayout
-from kvorum.client.ops.in_place import ArenaReader, Checksums, Offsets
+from kvorum.client.lowlevel.in_place import ArenaReader, Checksums, Offsets
 from kvorum.wire.connections.shared_memory import SharedMemory, StagingArea
 
 Memory: TypeAlias = npt.NDArray[np.uint8]
@@ -42,6 +42,9 @@ class Pages(Protocol):
     @property
     def loads_whole_hits(self) -> bool:
         """Whether one thread that reads a hit in place is as fast as several."""
+
+    def prepare(self, block_pages: int, /) -> None:
+        """Do now what would delay the first transfer of blocks of this size."""
 
     def record_event(self) -> Any:
         """Return an event that follows the work that this thread has launched so far."""

@@ -13,29 +13,28 @@ import contextlib
 import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from kvorum.client.api.sync import Client
 from kvorum.client.buffers.shm import PartLocations
 from kvorum.client.config.settings import Transport
+from kvorum.client.lowlevel import access
 from kvorum.client.ops.remote_hits import COPY_LEASE_S, copy_window
 from kvorum.client.transport.bulk import exchange
 from kvorum.client.transport.bulk.get import ARENA_SHARES, VIEW_MS, get_items, request_view
+from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import FetchOutcome, Hit, LocatedBlock
 from kvorum.core.errors import KvorumError
+from kvorum.placement.topology import Member
 from kvorum.wire.connections.connection import Connection
 from kvorum.wire.connections.shared_memory import SharedMemory
 from kvorum.wire.connections.stream import Timeouts
 from kvorum.wire.frames.reads import GetItem, Parts
 from kvorum.wire.frames.session import ViewLease
 from kvorum.wire.frames.shm_locations import Locations
-
-if TYPE_CHECKING:
-    from kvorum.client.api.sync import Client
-    from kvorum.client.types.metadata import ClusterMetadata
-    from kvorum.placement.topology import Member
 
 Offsets: TypeAlias = npt.NDArray[np.int64]
 Checksums: TypeAlias = npt.NDArray[np.uint32]
@@ -136,8 +135,7 @@ class InPlaceReads:
             yield
         finally:
             if leased:
-                with contextlib.suppress(KvorumError):  # the client is closed
-                    self._client.submit(self._driver.release_at_home(leased))
+                access.release_at_home(self._client, leased)
 
     @contextlib.contextmanager
     def _viewed(
