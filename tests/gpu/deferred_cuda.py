@@ -50,6 +50,8 @@ class Gpu:
             "stream": self._use,
             "set_stream": partial(setattr, self._local, "stream"),
             "current_stream": lambda _device: self.current,
+            "mem_get_info": lambda _device: (-self.runtime.used_bytes, 0),
+            "memory_reserved": lambda _device: 0,
             "device": contextlib.nullcontext,
         }.items():
             monkeypatch.setattr(torch.cuda, name, replacement)
@@ -122,13 +124,18 @@ class Runtime:
         pinned: the size of each registered range, by its address.
         error: what every registration returns.
         takes_read_only: whether the device has that attribute.
+        bytes_per_page: the GPU memory that it takes to register 4 KiB.
         failed_threads: those whose next kernel would raise an error.
         mappings: for each range that was unregistered, what was mapped there at that time.
     """
 
     def __init__(self):
         self.pinned, self.error, self.takes_read_only = {}, 0, True
-        self.failed_threads, self.mappings = [], []
+        self.bytes_per_page, self.failed_threads, self.mappings = 8, [], []
+
+    @property
+    def used_bytes(self):
+        return sum(self.pinned.values()) // 4096 * self.bytes_per_page
 
     def cudaHostRegister(self, address, size, flags):  # noqa: N802  # CUDA's name
         assert address not in self.pinned

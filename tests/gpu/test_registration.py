@@ -173,8 +173,21 @@ def test_hits_use_the_buffer_if_nothing_can_be_registered(
     assert f"Kvorum loads hits through a buffer: {reason}" in caplog.text
 
 
-def test_registration_stops_at_the_gpu_memory_that_is_spare(start, fetches):
-    rank = start(spare_bytes=0)
+@simulated_only
+@pytest.mark.parametrize("bytes_per_page", [8, 0])
+def test_a_large_arena_is_registered_as_far_as_its_page_tables_fit(
+    start, cuda, monkeypatch, bytes_per_page
+):
+    for module in (arenas, gpu):
+        monkeypatch.setattr(module, "CHUNK_BYTES", 8 << 20)
+    cuda.runtime.bytes_per_page = bytes_per_page
+    rank = start(spare_bytes=ARENA_BYTES // 512 // 4)
+    assert rank.pages.loads_whole_hits is not bool(bytes_per_page)
+    assert rank.load() == BLOCKS
+
+
+def test_hits_use_the_buffer_if_no_gpu_memory_is_spare(start, fetches):
+    rank = start(spare_bytes=-1 << 40)
     assert "--gpu-memory-utilization" in rank.pages.buffer_reason
     assert (rank.load(), fetches) == (BLOCKS, [1])
 

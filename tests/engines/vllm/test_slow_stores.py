@@ -56,22 +56,3 @@ def test_the_link_is_spent_on_whole_prompts(cluster, tmp_path, monkeypatch, rout
     assert whole + stored.count(0) == PROMPTS
     unsaved = metric("kvorum_client_unsaved_tokens_total") - unsaved
     assert unsaved == PROMPTS * BLOCKS * 128 - sum(stored)
-
-
-def test_a_later_chunk_overtakes_an_earlier_one_only_with_its_own_segments(
-    cluster, tmp_path, monkeypatch
-):
-    """A full node would evict a block that arrives before its predecessor in the segment."""
-    prompt, gate, order = tokens(20 * 128 + 1, "chunks"), threading.Event(), []
-
-    def delay_first(_, blocks, first_block, **__):
-        if first_block == 0:
-            assert gate.wait(60)
-        order.append((first_block, len(blocks)))
-        gate.set()
-
-    model = save_model(tmp_path, seed=41, max_position_embeddings=4096)
-    with start(model, cluster, max_model_len=4096, max_num_batched_tokens=12 * 128) as engine:
-        intercept(monkeypatch, "store", delay_first, Client)
-        engine.assert_restores(prompt, 20 * 128)
-    assert order == [(16, 4), (0, 12), (12, 4)]

@@ -243,6 +243,25 @@ class TestWrongKv:
         engine.serve(prompt)
         assert stored_blocks(engine, prompt) == [0, 1]
 
+    def test_later_saves_wait_for_a_slow_one_that_is_not_finite_but_other_requests_do_not(
+        self, start, monkeypatch
+    ):
+        prompt, other = [NAN_TOKEN, *PROMPT[1:]], tokens(BLOCK + 1, "other")
+        engine, store, may_store = start(step_tokens=BLOCK), Client.store, threading.Event()
+
+        def delay_first_block(client, token_ids, *args, **options):
+            if list(token_ids) == prompt[:BLOCK]:
+                assert may_store.wait(60)
+            return store(client, token_ids, *args, **options)
+
+        monkeypatch.setattr(Client, "store", delay_first_block)
+        for request in (engine.add(prompt), engine.add(other)):
+            engine.step_until(request.is_finished)
+        engine.step_until(lambda: stored_blocks(engine, other))
+        may_store.set()
+        engine.settle()
+        assert stored_blocks(engine, prompt) == []
+
     def test_a_request_that_hits_non_finite_pages_in_the_engine_saves_nothing(self, start):
         prompt = [*PROMPT[: BLOCK - 1], NAN_TOKEN, *PROMPT[BLOCK:]]
         engine = start()

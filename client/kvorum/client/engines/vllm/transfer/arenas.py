@@ -15,12 +15,13 @@ import logging
 import mmap
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
 import torch
 
+from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.transfer import pinning
 from kvorum.system import huge_pages
 from kvorum.wire.connections.shared_memory import SharedMemory
@@ -32,19 +33,21 @@ CHUNK_BYTES: Final = 64 << 20
 _PAUSE_FACTOR: Final = 2.0
 """A pause takes this many times as long as the call before it."""
 _BYTES_PER_GPU_BYTE: Final = 512
-"""The GPU's page tables have up to 8 bytes for 4 KiB."""
+"""The GPU's page tables have up to 8 bytes for 4 KiB. A driver may need far less."""
 
 
 class Registration:
     """The registered start of one arena. `_changed` guards `_readers` and `_readable_end`.
 
+    `has_room` says whether the GPU has memory for the page tables of so many bytes of it.
+
     Attributes:
-        size_bytes: how much of the mapping it registers if nothing fails.
+        size_bytes: how much of the mapping is registered.
         failure: why some or all of the arena cannot be read in place; empty if it can, or will.
     """
 
     def __init__(
-        self, device: torch.device, node: str, shared: SharedMemory, bytes_max: int
+        self, device: torch.device, node: str, shared: SharedMemory, has_room: Callable[[int], bool]
     ) -> None:
         self.failure = ""
         self._device = device
@@ -53,14 +56,16 @@ class Registration:
         self._base = shared.arena.ctypes.data
         self._start = self._base - self._base % mmap.PAGESIZE
         self._end = self._base + shared.capacity + -(self._base + shared.capacity) % mmap.PAGESIZE
-        self.size_bytes = min(self._end - self._start, bytes_max - bytes_max % mmap.PAGESIZE)
+        self.size_bytes = 0
+        self._has_room = has_room
         self._chunks: list[int] = []
         self._changed = threading.Condition()
         self._readers = 0
         self._readable_end = 0
         self._is_stopped = threading.Event()
         self._release_lock = threading.Lock()
-        self._needs_write_access = False
+        self._refusal = ""
+        """The error with which the driver has refused read-only memory."""
         self._thread = threading.Thread(target=self._register, name="kvorum-register", daemon=True)
         self._thread.start()
 
@@ -110,46 +115,44 @@ class Registration:
             _LOG.warning("Kvorum loads hits through a buffer: %s", self.failure)
 
     def _register(self) -> None:
-        address, last = self._start, self._start + self.size_bytes
-        started_s, pause_s = time.monotonic(), 0.0
-        while address < last:
+        address, started_s, pause_s = self._start, time.monotonic(), 0.0
+        while address < self._end:
             if self._is_stopped.wait(pause_s):
                 return
-            size = min(last - address, CHUNK_BYTES - address % CHUNK_BYTES)
+            size = min(self._end - address, CHUNK_BYTES - address % CHUNK_BYTES)
+            if not self._has_room(self.size_bytes + size):
+                self._report(
+                    f"the GPU has memory for the page tables of only {self.size_bytes} bytes of "
+                    "the arena; lower --gpu-memory-utilization"
+                )
+                return
             called_s = time.monotonic()
             if error := self._register_chunk(address, size):
-                self._report(f"{error}, after {address - self._start} bytes of the arena")
+                self._report(f"{error}, after {self.size_bytes} bytes of the arena")
                 return
             pause_s = _PAUSE_FACTOR * (time.monotonic() - called_s)
             self._chunks.append(address)
+            self.size_bytes += size
             address += size
             with self._changed:
                 if not self._is_stopped.is_set():
                     self._readable_end = address
-        if last < self._end:
-            self._report(
-                f"the GPU has page tables to spare for only {self.size_bytes} of the arena's "
-                f"{self._shared.capacity} bytes; lower --gpu-memory-utilization"
-            )
-            return
         message = "Kvorum loads hits in place: node=%s registered_bytes=%d seconds=%.1f"
         _LOG.info(message, self.node, self.size_bytes, time.monotonic() - started_s)
 
     def _register_chunk(self, address: int, size: int) -> str:
         """Return why a chunk cannot be registered, or nothing if it now is."""
-        if not self._needs_write_access:
-            if not (error := pinning.register(self._device, address, size, read_only=True)):
+        if not self._refusal:
+            self._refusal = pinning.register(self._device, address, size, read_only=True)
+            if not self._refusal:
                 return ""
-            self._needs_write_access = True
-            refusal = f"the driver cannot register read-only memory ({error}), and "
-        else:
-            refusal = ""
         try:
             # Only the driver needs the access, so a stray write in this process still faults.
             with huge_pages.write_access(address, size):
                 error = pinning.register(self._device, address, size)
         except OSError:
-            return f"{refusal}the node's arena is sealed"
+            refusal = f"the driver cannot register read-only memory ({self._refusal})"
+            return f"{refusal}, and the node's arena is sealed"
         return error and f"the driver cannot register memory ({error})"
 
 
@@ -161,7 +164,8 @@ class RegisteredArenas:
 
     def __init__(self, device: torch.device, spare_bytes: int) -> None:
         self._device = device
-        self._bytes_max = spare_bytes * _BYTES_PER_GPU_BYTE
+        self._spare_bytes = spare_bytes
+        self._used_at_start: int | None = None
         self._lock = threading.Lock()
         self._registrations: dict[SharedMemory, Registration] = {}
         self._is_closed = False
@@ -182,11 +186,9 @@ class RegisteredArenas:
         with self._lock:
             if self._is_closed or shared in self._registrations:
                 return
-            # Earlier mappings of a node that is back or was reconnected are about to be released.
-            others = [one for one in self._registrations.values() if one.node != node]
-            bytes_max = self._bytes_max - sum(one.size_bytes for one in others)
             if shared.before_detach(partial(self._release, shared)):
-                self._registrations[shared] = Registration(self._device, node, shared, bytes_max)
+                has_room = partial(self._has_room, node)
+                self._registrations[shared] = Registration(self._device, node, shared, has_room)
 
     def may_read(self, shared: SharedMemory) -> bool:
         """Return whether any of an arena is registered."""
@@ -210,6 +212,16 @@ class RegisteredArenas:
         for shared in arenas:
             self._release(shared)
 
+    def _has_room(self, node: str, size_bytes: int) -> bool:
+        """Allow what certainly fits, and more while the measured use is within the limit."""
+        if self._used_at_start is None:
+            self._used_at_start = _used_outside_torch(self._device)
+        # An earlier mapping of the same node is about to be released.
+        size_bytes += sum(one.size_bytes for one in self._all() if one.node != node)
+        if size_bytes <= self._spare_bytes * _BYTES_PER_GPU_BYTE:
+            return True
+        return _used_outside_torch(self._device) - self._used_at_start < self._spare_bytes
+
     def _all(self) -> list[Registration]:
         with self._lock:
             return list(self._registrations.values())
@@ -221,3 +233,10 @@ class RegisteredArenas:
             registration.release()
             with self._lock:
                 self._registrations.pop(shared, None)
+
+
+def _used_outside_torch(device: torch.device) -> int:
+    with torch.cuda.device(device):
+        releases.relax_stream_capture()
+        free_bytes, total_bytes = torch.cuda.mem_get_info(device)
+        return int(total_bytes - free_bytes - torch.cuda.memory_reserved(device))
