@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from dataclasses import replace
+from multiprocessing import resource_tracker
 from pathlib import Path
 
 import psutil
@@ -60,6 +61,7 @@ def settings(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("VLLM_ENABLE_V1_MULTIPROCESSING", "1")
     (tmp_path / "token").write_text(TOKEN)
     own = ConnectorSettings(endpoints=cluster.endpoints, token_file=tmp_path / "token")
+    resource_tracker.ensure_running()  # saving a model would start it, and it outlives the test
     monkeypatch.setenv("DOCTOR_TEST", str(tmp_path))
     yield own
     assert namespaces(own) == []
@@ -193,7 +195,7 @@ def test_fails_if_a_load_leaves_the_pages_empty(settings, tmp_path, capfd, monke
     monkeypatch.setattr(command, "_progress", before_the_restart)
     model = save_family(tmp_path / "model", "llama")
     _, failed = doctor(capfd, *connection_flags(settings), "--", model, *FLAGS)
-    assert list(failed) == ["logprobs"]
+    assert list(failed) == ["logprobs"], failed
     assert failed["logprobs"].startswith("1 of ")
 
 
