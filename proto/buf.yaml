@@ -14,7 +14,3 @@ breaking:
     - FILE
     - ENUM_VALUE_NO_DELETE_UNLESS_NUMBER_RESERVED
     - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED
-  ignore_only: # the last release works without `Publish` and the reserved numbers
-    ENUM_VALUE_NO_DELETE: [kvorum/v1/host.proto]
-    FIELD_NO_DELETE: [kvorum/v1/host.proto, kvorum/v1/shard.proto]
-    RPC_NO_DELETE: [kvorum/v1/host.proto]

@@ -40,6 +40,7 @@ from tests.compat import (
     stored_0_5,
     stored_0_6,
     stored_0_7,
+    stored_0_8,
     surface,
 )
 from tests.compat import stored_state as state
@@ -57,6 +58,10 @@ COMMANDS = [
     f"put cluster.toml {_BLOCK}",
     f"get -o copy {_BLOCK}",
     f"lookup {_BLOCK}",
+    f"pin --name system {_BLOCK}",
+    "pins",
+    "unpin system",
+    f"erase --user {stored_0_8.USERS[stored_0_8.FOR_COMMAND]} --token {stored_0_2.TOKEN}",
     "named put name cluster.toml",
     "named get name",
     "named list",
@@ -105,6 +110,8 @@ COMMANDS = [
     "init prod --tenant alpha",
     "init fleet --gpu-host gpu-1.example.com,gpu-2.example.com,gpu-3.example.com",
     "certs issue fleet --gpu-host gpu-4.example.com",
+    "machines replace fleet gpu-4.example.com gpu-5.example.com",
+    "machines remove fleet gpu-5.example.com",
     "certs issue prod --client new",
     "certs list prod",
     "certs add-ca prod",
@@ -134,6 +141,8 @@ HOST_COMMANDS = [
 """Run in a cluster with a host node, which gets the HTTP requests."""
 FLEET_COMMANDS = ["status", "GET /status.json", f"drain {stored_0_6.HOST} --cluster cluster.toml"]
 """Run in a cluster with a host node and an audit ledger."""
+NO_SOCKET_DIRECTORY = mock.patch("kvorum.client.cluster.home.SOCKET_DIRECTORY", "")
+"""On a machine with `/run/kvorum`, a namespace without a locality would be on the hosts."""
 _MODEL_CONFIG = {
     "model_type": "llama",
     "hidden_size": 4096,
@@ -143,19 +152,11 @@ _MODEL_CONFIG = {
     "num_key_value_heads": 8,
     "vocab_size": 128256,
 }
-# Snapshots normally take 10,000 entries or more; this changes when they are written, not how.
-_EARLY_SNAPSHOTS = """
-from functools import partialmethod
-from kvorum.consensus.embedded.settings import EmbeddedSettings
-from kvorum.consensus.etcd.settings import EtcdSettings
-for cls in EmbeddedSettings, EtcdSettings:
-    cls.__init__ = partialmethod(cls.__init__, snapshot_entries=8, keep_entries=0)
-"""
 
 
 def _populate(cluster):
     if cluster.variant in {"embedded", "log"}:
-        for writer in (*stored_0_2.WRITERS, *stored_0_3.WRITERS):
+        for writer in (*stored_0_2.WRITERS, *stored_0_3.WRITERS, *stored_0_8.WRITERS):
             writer(cluster)
     history = str(cluster.directory / "history.jsonl")
     for tier, codec in state.NAMESPACES:
@@ -175,7 +176,7 @@ def _populate(cluster):
                 client.store([number] * 16, np.zeros((2, 2, 2, 16, 4096), "<f2"))
                 time.sleep(0.1)
     if cluster.variant == "log":
-        cluster.run_json("backup ../restored/backup --cluster cluster.toml", check=True)
+        stored_0_8.write_backup(cluster)
     time.sleep(2)  # for replication and snapshots
 
 
@@ -195,7 +196,7 @@ def _write_variant(cluster):
             flags = f"etcd --data-dir {data} --listen-peer-urls http://127.0.0.1:{peer_port}"
             flags += f" --listen-client-urls http://{etcd} --advertise-client-urls http://{etcd}"
             stack.callback(stack.enter_context(subprocess.Popen(flags.split())).terminate)
-        with cluster.running(etcd, "" if cluster.variant == "log" else _EARLY_SNAPSHOTS):
+        with cluster.running(etcd, "" if cluster.variant == "log" else state.EARLY_SNAPSHOTS):
             _populate(cluster)
         if cluster.variant == "remote":
             for path in [*directory.glob("*/cold"), *directory.glob("remote/*/n-filler")]:
@@ -229,10 +230,12 @@ def _write_state(target, release, root, docs):
         _write_variant(clusters[name])
     stored_0_4.write(clusters["drives"])
     stored_0_5.write(clusters["hosts"])
-    stored_0_6.write(clusters["fleet"], _EARLY_SNAPSHOTS)
+    stored_0_6.write(clusters["fleet"], state.EARLY_SNAPSHOTS)
     stored_0_6.write(clusters["fleet-log"], "")
     stored_0_7.write_single_host(clusters["single"])
     stored_0_7.write_bundles(clusters["bundles"])
+    stored_0_8.write_recovered(clusters["recovered"], state.EARLY_SNAPSHOTS)
+    stored_0_8.write_recovered(clusters["recovered-log"], "")
     with tarfile.open(target / "state.tar.xz", "w:xz") as archive:
         for name in clusters:
             archive.add(root / name, name, filter=_anonymous)
@@ -259,7 +262,7 @@ def write(release, source):
         surface.write_snapshot(target / file, shown)
     pin_inputs.write(target / "inputs", release, source)
     anonymous = mock.patch("socket.gethostname", return_value="host")  # histories contain it
-    with tempfile.TemporaryDirectory() as directory, anonymous:
+    with tempfile.TemporaryDirectory() as directory, anonymous, NO_SOCKET_DIRECTORY:
         _write_state(target, release, Path(directory), docs)
 
 

@@ -120,9 +120,11 @@ def _commands(release, source, directory):
     documented = [
         one for one in _documented_commands(source) if _RUN.match(one) and not _NOT_RUN.search(one)
     ]
+    commands = dict.fromkeys([*_FIRST_COMMANDS, *documented, *_LAST_COMMANDS])
     succeeded, planned = [], {}
     with inputs.site(directory, release):
-        for command in dict.fromkeys([*_FIRST_COMMANDS, *documented, *_LAST_COMMANDS]):
+        # A namespace is deleted last, because other commands use it.
+        for command in sorted(commands, key=lambda one: one.startswith("namespace delete")):
             done = _run(command)
             if done.returncode:
                 sys.stderr.write(f"left out: {command}: {(done.stderr or done.stdout)[:200]}\n")

@@ -95,7 +95,7 @@ def _write_namespaces(cluster):
         cluster.run_json(f"namespace update updated {flags}", check=True)
 
 
-def _write_ledger(cluster):
+def write_ledger(cluster):
     with auditor(cluster, "audited") as engines:
         engines.report(WRITER, name="faulty-pod")
         engines.stop_writer()
@@ -125,7 +125,7 @@ def write(cluster, prelude):
         cluster.run_json(rotate, check=True)
         with cluster.running_host(HOST, HOST_TOKEN_FILE):
             _write_namespaces(cluster)
-            _write_ledger(cluster)
+            write_ledger(cluster)
             _write_packs(cluster)
         with cluster.running_host(OTHER_HOST, HOST_TOKEN_FILE):
             _write_changes_and_pins(cluster)

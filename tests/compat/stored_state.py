@@ -24,9 +24,9 @@ from tests.integration.support.release import RELEASES
 
 VARIANTS = (
     "embedded", "etcd", "remote", "log", "restored", "drives", "hosts", "fleet", "fleet-log",
-    "single", "bundles",
+    "single", "bundles", "recovered", "recovered-log",
 )  # fmt: skip
-"""How the state is stored. "embedded" and "fleet" have snapshots, and "restored" is a backup."""
+"""How the state is stored. "restored" is a backup, and a name with "log" has no snapshots."""
 # Member addresses are part of the stored state, so they are fixed. The ports are below the
 # ephemeral range, and each release and variant has its own loopback address.
 PORTS = {"a": 17411, "b": 17412, "c": 17413}
@@ -43,8 +43,19 @@ FINGERPRINT = Fingerprint(
     layout="LKHTD", layers=2, kv_heads=2, head_size=16, rope="none", tp_size=1, pp_size=1,
     cp_size=1, block_tokens=16, codec_class="lossless",
 )  # fmt: skip
+# Snapshots normally take 10,000 entries or more; this changes when they are written, not how.
+EARLY_SNAPSHOTS = """
+from functools import partialmethod
+from kvorum.consensus.embedded.settings import EmbeddedSettings
+from kvorum.consensus.etcd.settings import EtcdSettings
+for cls in EmbeddedSettings, EtcdSettings:
+    cls.__init__ = partialmethod(cls.__init__, snapshot_entries=8, keep_entries=0)
+"""
 _MAIN = "from kvorum.cli.main import main; main()"
-_OFFLINE = ("version", "check", "init", "certs", "analyze", "chaos", "plan", "autoscale simulate")
+_OFFLINE = (
+    "version", "check", "init", "certs", "machines", "analyze", "chaos", "plan",
+    "autoscale simulate",
+)  # fmt: skip
 
 
 def value(name):
@@ -99,9 +110,10 @@ class Cluster:
             for name in PORTS:
                 flags = f"node --cluster cluster.toml --name {name} --drain-s 2 "
                 flags += node_flags.format(name=name)
-                cold_dir = ",".join(f"{name}/{drive}" for drive in drives)
-                flags += f" --state-dir {name}/state --cold-dir {cold_dir}"
-                flags += f" --cold-max {64 * len(drives)}MiB"
+                flags += f" --state-dir {name}/state"
+                if drives:
+                    cold_dir = ",".join(f"{name}/{drive}" for drive in drives)
+                    flags += f" --cold-dir {cold_dir} --cold-max {64 * len(drives)}MiB"
                 if self.variant == "remote":
                     flags += f" --memory 16MiB --cold-store {(self.directory / 'remote').as_uri()}"
                 else:

@@ -9,7 +9,15 @@ import aetcd
 import pytest
 
 from kvorum.client import NamedValues
-from tests.compat import stored_0_2, stored_0_3, stored_0_4, stored_0_5, stored_0_6, stored_0_7
+from tests.compat import (
+    stored_0_2,
+    stored_0_3,
+    stored_0_4,
+    stored_0_5,
+    stored_0_6,
+    stored_0_7,
+    stored_0_8,
+)
 from tests.compat import stored_state as state
 from tests.integration.consensus.etcd_server import EtcdServer
 from tests.integration.support.release import NEWEST, RELEASES
@@ -21,17 +29,23 @@ SINCE_0_4 = list(RELEASES)[3:]
 SINCE_0_5 = list(RELEASES)[4:]
 SINCE_0_6 = list(RELEASES)[5:]
 SINCE_0_7 = list(RELEASES)[6:]
-FORMATS = dict.fromkeys(RELEASES, (stored_0_2, stored_0_3)) | {"0.1.0": (), "0.2.0": (stored_0_2,)}
+SINCE_0_8 = list(RELEASES)[7:]
+FORMATS = {
+    **dict.fromkeys(RELEASES, (stored_0_2, stored_0_3)),
+    **dict.fromkeys(SINCE_0_8, (stored_0_2, stored_0_3, stored_0_8)),
+    "0.1.0": (),
+    "0.2.0": (stored_0_2,),
+}
 """The modules whose writers ran with each release."""
 
 pytestmark = pytest.mark.slow
 
 
-def cases(releases, *arguments):
+def cases(releases, *arguments, newest=pytest.mark.smoke):
     """The newest release is a smoke test, the oldest a slow one, and the others release tests."""
     marks = dict.fromkeys(releases, pytest.mark.release)
     marks[next(iter(releases))] = pytest.mark.slow
-    marks[NEWEST] = pytest.mark.smoke
+    marks[NEWEST] = newest
     return [pytest.param(release, *arguments, marks=mark) for release, mark in marks.items()]
 
 
@@ -89,7 +103,7 @@ def assert_json_keys(cluster, subtests, file):
     ("release", "variant"),
     [
         *(pytest.param(release, "embedded", marks=pytest.mark.smoke) for release in RELEASES),
-        *cases(SINCE_0_2, "log"),
+        *cases(SINCE_0_2, "log", newest=pytest.mark.slow),  # "fleet-log" is the smoke test
     ],
 )
 def test_raft_logs_snapshots_payloads_and_cold_segments(tmp_path, subtests, release, variant):
@@ -97,6 +111,8 @@ def test_raft_logs_snapshots_payloads_and_cold_segments(tmp_path, subtests, rele
     assert any(cluster.directory.glob("a/state/**/*.snap")) == (variant == "embedded")
     if release in SINCE_0_2:
         stored_0_2.check_cluster_state(cluster.directory)
+    if release in SINCE_0_8:
+        stored_0_8.check_protocol_level(cluster.directory)
     with cluster.running():
         assert_blocks_and_named_values(cluster)
         for formats in FORMATS[release]:
@@ -167,12 +183,25 @@ def test_backup_is_restored_into_a_new_cluster(tmp_path, release):
         if stored_0_3 in FORMATS[release]:
             stored_0_3.check_cluster_file_price(cluster)
         cluster.run_json("restore backup --cluster cluster.toml", check=True)
+        if release in SINCE_0_8:
+            stored_0_8.check_control_state_of_the_backup(cluster)
         for formats in FORMATS[release]:
             for check in formats.STRONG_CHECKS:
                 check(cluster)
         with cluster.connected("strong", "raw") as client:
             for name in state.VALUES:
                 assert NamedValues(client).get(name).value == state.value(name)
+
+
+@pytest.mark.parametrize("variant", ["recovered", "recovered-log"])
+@pytest.mark.parametrize("release", SINCE_0_8)
+def test_restored_control_state_and_pins_without_drives(tmp_path, subtests, release, variant):
+    cluster = extract(tmp_path, release, variant)
+    assert any(cluster.directory.glob("a/state/**/*.snap")) == (variant == "recovered")
+    with cluster.running(drives=()):
+        for check in stored_0_8.RECOVERED_CHECKS:
+            with subtests.test(check.__name__):
+                check(cluster)
 
 
 @pytest.mark.parametrize("release", cases(RELEASES))

@@ -1,6 +1,6 @@
 """A release with host nodes goes from the last release's chart and image to these.
 
-The first upgrade is rolled back before it reaches the last member, which would end the return.
+The first upgrade is rolled back before it reaches the last member, which may end the return.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Rollback(HostNodes):
         self._use_checkout()
         self._roll_out(partial(self._release.helm, "upgrade", {"image.tag": _NEW_TAG}, *WAIT))
         self._cluster.until(
-            "the protocol level has risen",
+            "the protocol level is that of this version",
             lambda: self._release.kvorum("status")["protocol_level"] == PROTOCOL_LEVEL,
         )
 

@@ -1,7 +1,7 @@
 """A cluster of the last release is upgraded node by node, while that release's clients run.
 
-It can return to the release until its last member is upgraded. After that the protocol level has
-risen, and the release refuses a member's state. `tests/compat` has the data of earlier releases.
+It can return to the release while its protocol level is still that of the release. `tests/compat`
+has the data of earlier releases.
 """
 
 import json
@@ -16,17 +16,20 @@ from typing import NamedTuple
 
 import pytest
 
+from kvorum.client import Client, NamespacePolicy
 from kvorum.core.limits import PROTOCOL_LEVEL
 from kvorum.tools.local.ports import free_ports
 from tests.integration.operations import host_client, rollback_data
 from tests.integration.operations.guide import Shell, sections
+from tests.integration.operations.traffic import credentials
 from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.release import NEWEST, extract_release
 from tests.integration.support.settling import eventually
+from tests.integration.support.values import TENSORS
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1200)]
 
-RELEASED_LEVEL = 0
+RELEASED_LEVEL = 1
 """The protocol level of the last release."""
 MEMBERS = ("kvorum-a-0", "kvorum-b-0", "kvorum-c-0")
 HOSTS = ("gpu-0", "gpu-1")
@@ -155,6 +158,14 @@ class Deployment(NamedTuple):
     traffic: subprocess.Popen
 
 
+def create_spread_namespace(shell):
+    """The release's traffic names no locality. On the hosts, which are replaced, it would miss."""
+    options = {"fingerprint": TENSORS, "policy": NamespacePolicy(locality="spread")}
+    options |= credentials(shell.directory / "prod")
+    with Client(shell.address(7411), namespace="eventual", **options) as client:
+        client.connect(TIMEOUT_S)
+
+
 @contextmanager
 def deployed(tmp_path):
     released = extract_release(tmp_path, NEWEST)
@@ -168,6 +179,7 @@ def deployed(tmp_path):
             until kvorum put hello.txt && kvorum named put greeting hello.txt --namespace config
             do sleep 1; test $SECONDS -lt 120; done
         """)
+        create_spread_namespace(shell)
         with (
             old_program(shell, released, "traffic") as traffic,
             old_program(shell, released, "host_client") as engine,
@@ -212,7 +224,7 @@ def assert_release_refuses_state(deployment, member):
     before = files()
     start(shell, member, f"PYTHONPATH={deployment.released}")
     log = shell.directory / f"{member}.log"
-    eventually(lambda: log.exists() and "invalid cluster state" in log.read_text(), "the refusal")
+    eventually(lambda: log.exists() and "has protocol level" in log.read_text(), "the refusal")
     assert shell.run(f"wait $(cat {member}.pid) || echo failed").split() == ["failed"]
     after = files()
     assert [path for path in before | after if before.get(path) != after.get(path)] == []
@@ -327,20 +339,21 @@ class Rollback:
 
 
 @pytest.mark.smoke
-def test_rolling_upgrade_loses_nothing_and_ends_the_return(tmp_path):
+def test_rolling_upgrade_loses_nothing(tmp_path):
     with deployed(tmp_path) as deployment:
         shell, hosts = deployment.shell, deployment.hosts
         for number, member in enumerate(MEMBERS, 10):
             assert protocol_level(shell) == RELEASED_LEVEL
             restart(shell, member)
             hosts.check_remote_hit(number)
-        eventually(lambda: protocol_level(shell) == PROTOCOL_LEVEL, "the level's rise")
+        eventually(lambda: protocol_level(shell) == PROTOCOL_LEVEL, "this version's level")
         shell.section("Add a tenant")
         hosts.pin_on_old_host()
         hosts.upgrade_one()
         hosts.replace_all()
-        assert_release_refuses_state(deployment, MEMBERS[0])
-        end_traffic(deployment, restarts=4)
+        if PROTOCOL_LEVEL > RELEASED_LEVEL:
+            assert_release_refuses_state(deployment, MEMBERS[0])
+        end_traffic(deployment, restarts=3 + (PROTOCOL_LEVEL > RELEASED_LEVEL))
 
 
 def test_the_release_reads_everything_until_the_last_member_is_upgraded(tmp_path):

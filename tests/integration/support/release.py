@@ -16,6 +16,7 @@ RELEASES = {
     "0.5.0": "5d787db6",
     "0.6.0": "8e6b515d",
     "0.7.0": "2a2bacb7",
+    "0.8.0": "df190c1d",
 }
 """The commit of each release, oldest first."""
 NEWEST = list(RELEASES)[-1]

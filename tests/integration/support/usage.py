@@ -36,7 +36,7 @@ def flush(client):
     assert any(client.run(meter._try_report()) for _ in range(30))
 
 
-def report(endpoint, namespace, spans, *, token=None, reporter=None, sequence=1):
+def report(endpoint, namespace, spans, *, token=None, reporter=None, sequence=1, engine=None):
     """Report as a plain gRPC user does."""
     request = usage_pb2.ReportUsageRequest(
         context=request_context(b""),
@@ -44,6 +44,7 @@ def report(endpoint, namespace, spans, *, token=None, reporter=None, sequence=1)
         reporter=reporter or secrets.token_bytes(16),
         sequence=sequence,
         spans=[usage_pb2.UsageSpan(**span) for span in spans],
+        engine=engine,
     )
     metadata = [("authorization", f"Bearer {token}")] if token else []
     with grpc.insecure_channel(endpoint, [("grpc.enable_http_proxy", 0)]) as channel:

@@ -52,7 +52,8 @@ node:
   # If your cloud charges for traffic between zones, set {cross_zone_price: 0.02}; see docs/guides/sizing.md.
   settings: {}
   logLevel: info
-  # Raft logs and the strong tier. The file system must support hole punching, as ext4 and XFS do.
+  # Raft logs and the strong tier. Without `coldTier`, also pinned prefixes, on up to 40 % of it.
+  # The file system must support hole punching, as ext4 and XFS do.
   # Kubernetes does not allow changing this, or the volumes of `coldTier`, after the first install.
   persistence:
     size: 20Gi
