@@ -37,6 +37,8 @@ FORMATS = {
     "0.2.0": (stored_0_2,),
 }
 """The modules whose writers ran with each release."""
+AT_LEVEL_0 = "import kvorum.node.member.cluster.membership as m; m.PROTOCOL_LEVEL = 0\n"
+"""Keeps the protocol level from rising, as a member that is down does."""
 
 pytestmark = pytest.mark.slow
 
@@ -202,6 +204,24 @@ def test_restored_control_state_and_pins_without_drives(tmp_path, subtests, rele
         for check in stored_0_8.RECOVERED_CHECKS:
             with subtests.test(check.__name__):
                 check(cluster)
+
+
+def test_what_is_written_before_the_level_rises_from_0_is_kept(tmp_path):
+    cluster = extract(tmp_path, "0.7.0", "log")
+    with cluster.running(prelude=AT_LEVEL_0 + state.EARLY_SNAPSHOTS):
+        stored_0_8.write_model_account(cluster)
+        stored_0_8.write_reused_tenant(cluster)
+        stored_0_8.fill_control_log(cluster)
+        eventually(lambda: any(cluster.directory.glob("a/state/control/*.snap")), "a snapshot")
+        assert cluster.run_json("backup new --cluster cluster.toml", check=True)["losses"] == []
+        cluster.run_json("restore new --cluster cluster.toml", check=True)
+        assert cluster.run_json("status")["protocol_level"] == 0
+    with cluster.running():
+        eventually(lambda: cluster.run_json("status")["protocol_level"], "the level's rise")
+        stored_0_2.check_usage(cluster)
+        stored_0_8.check_model_account(cluster)
+        stored_0_8.check_usage_of_a_removed_tenant(cluster)
+        assert_blocks_and_named_values(cluster)
 
 
 @pytest.mark.parametrize("release", cases(RELEASES))

@@ -48,7 +48,7 @@ class Catalog(_message.Message):
     cluster_incarnation: _builtins.int
     """The cluster's incarnation, which differs in one that was rebuilt; 0 if it is unknown."""
     protocol_level: _builtins.int
-    """The cluster's protocol level. `ExportControl` and `ImportControl` need level 1."""
+    """The cluster's protocol level."""
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___CatalogNamespace]:
         """The namespaces of both tiers."""

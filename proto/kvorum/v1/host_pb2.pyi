@@ -1531,12 +1531,9 @@ class HoldPinsRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
     MARKS_FIELD_NUMBER: _builtins.int
-    HAS_SLOTS_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     created: _builtins.int
     """The caller's creation number of the namespace, which must be the host's too."""
-    has_slots: _builtins.bool
-    """Always true: `blocks` have their slots. A member must be a replica of those."""
     lag_ms: _builtins.int
     """`host` has applied all unpins up to this many milliseconds ago; unset if that is unknown."""
     @_builtins.property
@@ -1553,7 +1550,7 @@ class HoldPinsRequest(_message.Message):
 
     @_builtins.property
     def marks(self) -> _containers.RepeatedCompositeFieldContainer[_replication_pb2.PinMark]:
-        """The pins; at most 512."""
+        """The pins; at most 512. A member must be a replica of their slots."""
 
     def __init__(
         self,
@@ -1563,12 +1560,11 @@ class HoldPinsRequest(_message.Message):
         blocks: _edge_pb2.EdgeBlocks | None = ...,
         created: _builtins.int = ...,
         marks: _abc.Iterable[_replication_pb2.PinMark] | None = ...,
-        has_slots: _builtins.bool = ...,
         lag_ms: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "blocks", b"blocks", "context", b"context", "host", b"host", "lag_ms", b"lag_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "blocks", b"blocks", "context", b"context", "created", b"created", "has_slots", b"has_slots", "host", b"host", "lag_ms", b"lag_ms", "marks", b"marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "blocks", b"blocks", "context", b"context", "created", b"created", "host", b"host", "lag_ms", b"lag_ms", "marks", b"marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lag_ms: _TypeAlias = _typing.Literal["lag_ms"]  # noqa: Y015
     _WhichOneofArgType__lag_ms: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms"]  # noqa: Y015

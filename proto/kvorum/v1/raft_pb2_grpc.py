@@ -48,8 +48,8 @@ class RaftServiceServicer(object):
 
     def Connect(self, request_iterator, context):
         """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
-        `kvorum-group` the group of the stream's connection 0. The response's initial metadata has
-        `kvorum-shared`, and the caller adds connections for other groups. A new connection replaces the
+        `kvorum-group` the group of the stream's connection 0. After the response's initial
+        metadata, the caller adds connections for other groups. A new connection replaces the
         previous one of its group and caller. The stream ends with its last connection.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -35,8 +35,8 @@ class RaftServiceStub:
     def __new__(cls, channel: _aio.Channel) -> RaftServiceAsyncStub: ...
     Connect: _grpc.StreamStreamMultiCallable[_raft_pb2.ConnectRequest, _raft_pb2.ConnectResponse]
     """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
-    `kvorum-group` the group of the stream's connection 0. The response's initial metadata has
-    `kvorum-shared`, and the caller adds connections for other groups. A new connection replaces the
+    `kvorum-group` the group of the stream's connection 0. After the response's initial
+    metadata, the caller adds connections for other groups. A new connection replaces the
     previous one of its group and caller. The stream ends with its last connection.
     """
 
@@ -47,8 +47,8 @@ class RaftServiceAsyncStub(RaftServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Connect: _aio.StreamStreamMultiCallable[_raft_pb2.ConnectRequest, _raft_pb2.ConnectResponse]  # type: ignore[assignment]
     """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
-    `kvorum-group` the group of the stream's connection 0. The response's initial metadata has
-    `kvorum-shared`, and the caller adds connections for other groups. A new connection replaces the
+    `kvorum-group` the group of the stream's connection 0. After the response's initial
+    metadata, the caller adds connections for other groups. A new connection replaces the
     previous one of its group and caller. The stream ends with its last connection.
     """
 
@@ -62,8 +62,8 @@ class RaftServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_raft_pb2.ConnectResponse], _abc.AsyncIterator[_raft_pb2.ConnectResponse]]:
         """Opened by the node whose name sorts first. The metadata `kvorum-node` identifies the caller, and
-        `kvorum-group` the group of the stream's connection 0. The response's initial metadata has
-        `kvorum-shared`, and the caller adds connections for other groups. A new connection replaces the
+        `kvorum-group` the group of the stream's connection 0. After the response's initial
+        metadata, the caller adds connections for other groups. A new connection replaces the
         previous one of its group and caller. The stream ends with its last connection.
         """
 

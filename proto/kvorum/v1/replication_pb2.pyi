@@ -150,8 +150,6 @@ class HelloRequest(_message.Message):
     CALLER_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
-    HAS_LOCAL_PLACEMENT_FIELD_NUMBER: _builtins.int
-    HAS_HOST_PLACEMENT_FIELD_NUMBER: _builtins.int
     HAS_AUDIT_FIELD_NUMBER: _builtins.int
     WANTS_HEALTH_FIELD_NUMBER: _builtins.int
     PROTOCOL_LEVEL_FIELD_NUMBER: _builtins.int
@@ -159,16 +157,14 @@ class HelloRequest(_message.Message):
     """Whether the caller is draining."""
     address: _builtins.str
     """host:port at which the caller is reached."""
-    has_local_placement: _builtins.bool
-    """Always true."""
-    has_host_placement: _builtins.bool
-    """Always true."""
     has_audit: _builtins.bool
-    """Always true. A caller without it is too old, and is refused."""
+    """Always true, because the last release refuses a caller without it."""
     wants_health: _builtins.bool
     """Whether the response should include `health`."""
     protocol_level: _builtins.int
-    """The highest protocol level that the caller supports. It is refused if the cluster's is higher."""
+    """The highest protocol level that the caller supports. It is refused with 0, or if the
+    cluster's is higher.
+    """
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Protocol and map of the caller."""
@@ -184,15 +180,13 @@ class HelloRequest(_message.Message):
         caller: _common_pb2.Answerer | None = ...,
         draining: _builtins.bool = ...,
         address: _builtins.str = ...,
-        has_local_placement: _builtins.bool = ...,
-        has_host_placement: _builtins.bool = ...,
         has_audit: _builtins.bool = ...,
         wants_health: _builtins.bool = ...,
         protocol_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_audit", b"has_audit", "has_host_placement", b"has_host_placement", "has_local_placement", b"has_local_placement", "protocol_level", b"protocol_level", "wants_health", b"wants_health"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "context", b"context", "draining", b"draining", "has_audit", b"has_audit", "protocol_level", b"protocol_level", "wants_health", b"wants_health"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -236,7 +230,7 @@ class HelloResponse(_message.Message):
     unix_ms: _builtins.int
     """Its wall clock in Unix milliseconds; 0 if unknown."""
     protocol_level: _builtins.int
-    """The highest protocol level that it supports."""
+    """The highest protocol level that it supports. With 0, or below the cluster's, it counts as down."""
     @_builtins.property
     def answerer(self) -> _common_pb2.Answerer:
         """The responding node."""
@@ -251,9 +245,7 @@ class HelloResponse(_message.Message):
 
     @_builtins.property
     def health(self) -> _node_health_pb2.GetHealthResponse:
-        """What `GetHealth` would return to the caller, if it was requested.
-        A member that omits it is too old, and counts as down.
-        """
+        """What `GetHealth` would return to the caller, if it was requested."""
 
     def __init__(
         self,

@@ -51,7 +51,7 @@ class RespServiceServicer(object):
         message for each further chunk of their values. Needs the peer token.
 
         A transaction sends `locks` and then its batches. The locks end with `unlock`, with the stream,
-        or when `sender` is marked down. Transactions need protocol level 1.
+        or when `sender` is marked down.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,7 @@ class RespServiceStub:
     message for each further chunk of their values. Needs the peer token.
 
     A transaction sends `locks` and then its batches. The locks end with `unlock`, with the stream,
-    or when `sender` is marked down. Transactions need protocol level 1.
+    or when `sender` is marked down.
     """
 
 @_typing.type_check_only
@@ -51,7 +51,7 @@ class RespServiceAsyncStub(RespServiceStub):
     message for each further chunk of their values. Needs the peer token.
 
     A transaction sends `locks` and then its batches. The locks end with `unlock`, with the stream,
-    or when `sender` is marked down. Transactions need protocol level 1.
+    or when `sender` is marked down.
     """
 
 class RespServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -67,7 +67,7 @@ class RespServiceServicer(metaclass=_abc_1.ABCMeta):
         message for each further chunk of their values. Needs the peer token.
 
         A transaction sends `locks` and then its batches. The locks end with `unlock`, with the stream,
-        or when `sender` is marked down. Transactions need protocol level 1.
+        or when `sender` is marked down.
         """
 
 def add_RespServiceServicer_to_server(servicer: RespServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,7 +1,6 @@
 """A cluster loses all its volumes, while its scheduled backups go on."""
 
 import asyncio
-import json
 import shutil
 import time
 from dataclasses import replace
@@ -93,21 +92,3 @@ def test_a_failed_run_of_a_series_leaves_no_files(cluster, kvorum, tmp_path, mon
     monkeypatch.setattr(Backups, "export_page", fail)
     assert kvorum("backup", str(tmp_path), "--keep=1", f"--cluster={cluster.cluster_file}").code
     assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.parametrize(("level", "version"), [(0, 1), (1, 2)])
-def test_the_format_follows_the_protocol_level(
-    level, version, cluster, kvorum, tmp_path, monkeypatch
-):
-    catalog = Backups.catalog
-
-    async def at_level(backups):
-        found = await catalog(backups)
-        found.protocol_level = level
-        return found
-
-    monkeypatch.setattr(Backups, "catalog", at_level)
-    for command in ("backup", "restore"):
-        called = kvorum(command, str(tmp_path), f"--cluster={cluster.cluster_file}")
-        assert (called.code, "not in this backup" in called.out) == (0, version == 1)
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == version

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.slow
 __all__ = ["backend"]
 
 A, B, OTHER = "kvorum-a-0", "kvorum-b-0", "kvorum-a-1"
+TOO_OLD = "too old for a rolling upgrade"
 
 
 def levels(nodes):
@@ -62,34 +63,32 @@ async def test_a_member_of_any_shard_that_is_down_delays_the_rise(backend):
             await eventually_async(lambda: levels([leader, returned]) == {PROTOCOL_LEVEL})
 
 
-@pytest.mark.parametrize(
-    ("omitted", "message"),
-    [
-        ("has_audit", "too old for a rolling upgrade"),
-        ("protocol_level", "supports protocol level 0"),
-    ],
-)
-async def test_the_heartbeat_of_an_old_member_is_refused(omitted, message):
+@pytest.fixture(params=[0, PROTOCOL_LEVEL])
+def cluster_level(request):
+    """Keep the cluster at a level. It has 0 after an upgrade, until all members have responded."""
+    with patch.object(membership, "PROTOCOL_LEVEL", request.param):
+        yield request.param
+
+
+async def test_the_heartbeat_of_a_member_with_level_0_is_refused(cluster_level):
     file = local_file(2)
     request = hello(file)
-    request.ClearField(omitted)
+    request.ClearField("protocol_level")
     async with running(file, [A, B]) as nodes, Caller(nodes[0].address, token=file.peer_token) as b:
         await founded(nodes)
-        with pytest.raises(ProtocolVersionError, match=message):
+        assert levels(nodes) == {cluster_level}
+        with pytest.raises(ProtocolVersionError, match=TOO_OLD):
             await b.call(b.replication.Hello, request)
 
 
-@pytest.mark.parametrize(
-    ("omitted", "message"),
-    [("health", "too old for a rolling upgrade"), ("protocol_level", "supports protocol level 0")],
-)
-async def test_a_member_that_responds_like_an_old_one_counts_as_down(omitted, message, caplog):
+@pytest.mark.usefixtures("cluster_level")
+async def test_a_member_that_responds_with_level_0_counts_as_down(caplog):
     respond, is_old = ReplicationService.Hello, asyncio.Event()
 
     async def respond_as_old(service, request, context):
         response = await respond(service, request, context)
         if is_old.is_set():
-            response.ClearField(omitted)
+            response.ClearField("protocol_level")
         return response
 
     with (
@@ -101,16 +100,17 @@ async def test_a_member_that_responds_like_an_old_one_counts_as_down(omitted, me
             await eventually_async(lambda: nodes[0]._membership.state(B) is MemberState.UP)
             is_old.set()
             await eventually_async(lambda: nodes[0]._membership.state(B) is MemberState.DOWN)
-    assert message in caplog.text
+    assert TOO_OLD in caplog.text
 
 
-async def test_a_new_member_below_the_level_cannot_join():
+@pytest.mark.usefixtures("cluster_level")
+async def test_a_new_member_with_level_0_cannot_join():
     file = local_file()
     async with running(file) as nodes:
         await founded(nodes)
         with (
             patch.object(join, "PROTOCOL_LEVEL", 0),
-            pytest.raises(ProtocolVersionError, match="new supports protocol level 0"),
+            pytest.raises(ProtocolVersionError, match=TOO_OLD),
         ):
             await admit(file, nodes[0])
         assert not nodes[0]._map_store.map.has_member("new")

@@ -270,7 +270,6 @@ def hello(file: ClusterFile, **caller: object) -> replication_pb2.HelloRequest:
         context=common_pb2.RequestContext(protocol_version=1, map_digest=file.digest()),
         caller=common_pb2.Answerer(**{"node": NAMES[1], "zone": "b", "incarnation": 7, **caller}),  # type: ignore[arg-type]
         address=file.map.member(NAMES[1]).address,
-        has_audit=True,
         protocol_level=PROTOCOL_LEVEL,
     )
 

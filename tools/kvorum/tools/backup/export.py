@@ -17,7 +17,6 @@ from kvorum.placement.topology import ClusterMap, Member
 from kvorum.tools.backup.format import (
     CATALOG,
     CONTROL,
-    CONTROL_LEVEL,
     MISSING_LISTED_MAX,
     File,
     Manifest,
@@ -140,9 +139,7 @@ class BackupRun:
     async def _read_control(
         self, cluster_map: ClusterMap, survivors: list[Member] | None
     ) -> backup_pb2.ControlPage | None:
-        """Return None during an upgrade, or if no replica of the control group has survived."""
-        if self._catalog.protocol_level < CONTROL_LEVEL:
-            return None
+        """Return None if no replica of the control group has survived."""
         backups = self._admin.backups
         if survivors is None:
             members = cluster_map.nearest(cluster_map.shard_members(CONTROL_SHARD), self._zone)

@@ -19,10 +19,8 @@ from kvorum.tools.text import format_count, format_size
 from kvorum.v1.backup_pb2 import Catalog, ControlPage, EntryChunk
 
 FORMAT: Final = 2
-_FORMAT_WITHOUT_CONTROL: Final = 1
-"""Still written below `CONTROL_LEVEL`, so that the cluster's earlier release can restore it."""
-CONTROL_LEVEL: Final = 1
-"""The protocol level from which a cluster exports and imports its control state."""
+_READ_FORMATS: Final = (1, FORMAT)
+"""Format 1 has no control state."""
 MANIFEST: Final = "manifest.json"
 CATALOG: Final = "catalog.pb"
 CONTROL: Final = "control.pb"
@@ -161,8 +159,7 @@ def read_file(storage: Storage, file: File) -> bytes:
 def write_manifest(storage: Storage, manifest: Manifest) -> None:
     """Complete a backup."""
     body = msgspec.json.encode(manifest)
-    version = _FORMAT_WITHOUT_CONTROL if manifest.control is None else FORMAT
-    envelope = _Envelope(version, hashlib.sha256(body).hexdigest(), msgspec.Raw(body))
+    envelope = _Envelope(FORMAT, hashlib.sha256(body).hexdigest(), msgspec.Raw(body))
     storage.write(MANIFEST, msgspec.json.encode(envelope) + b"\n")
 
 
@@ -181,7 +178,7 @@ def read_manifest(storage: Storage) -> Manifest:
         raise DamagedBackupError(f"the backup is incomplete: {MANIFEST} is missing")
     try:
         envelope = msgspec.json.decode(data, type=_Envelope)
-        if envelope.format not in (_FORMAT_WITHOUT_CONTROL, FORMAT):
+        if envelope.format not in _READ_FORMATS:
             raise LaterFormatError(
                 f"unsupported backup format {envelope.format}", limit=str(FORMAT)
             )

@@ -14,7 +14,6 @@ from kvorum.core import limits
 from kvorum.core.errors import UnavailableError
 from kvorum.placement.credentials import ANONYMOUS, Credential, Token
 from kvorum.tools.backup.format import (
-    CONTROL_LEVEL,
     DamagedBackupError,
     Manifest,
     decode_page,
@@ -105,9 +104,8 @@ class RestoreRun:
                 _renumber(chunks, numbers)
             await retried(partial(self._import, entries), self._retry_s)
         await self._retried(partial(self._set_quotas, saved))
-        if found.protocol_level >= CONTROL_LEVEL:
-            request = backup_pb2.ImportControlRequest(source_incarnation=source, is_complete=True)
-            await self._retried(partial(backups.import_control, request))
+        request = backup_pb2.ImportControlRequest(source_incarnation=source, is_complete=True)
+        await self._retried(partial(backups.import_control, request))
 
     async def _retried(self, step: Callable[[], Awaitable[T]]) -> T:
         return await retried(lambda _: step(), self._retry_s)

@@ -74,8 +74,6 @@ SERVER_OPTIONS: Final = (
 )
 
 _SCHEME: Final = "Bearer "
-_SHARED: Final = "kvorum-shared"
-"""In a response's initial metadata: without it, a peer opens a stream for each group."""
 
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[raft_pb2.ConnectRequest, raft_pb2.ConnectResponse]"
 
@@ -304,7 +302,7 @@ class RaftService(raft_pb2_grpc.RaftServiceServicer):
         """Serve one stream."""
         try:
             links, peer = self._caller(context)
-            await context.send_initial_metadata(((_SHARED, "1"),))
+            await context.send_initial_metadata(())  # the caller waits for it
             stream = SharedStream(peer, self._groups)
             if stream.connect(links) is None:
                 raise UnavailableError(

@@ -84,7 +84,7 @@ class Report(_Record, frozen=True):
 
 
 class ActivityReport(Report, frozen=True):
-    """A report with what an engine has done. Members of protocol level 0 cannot read it."""
+    """A report with what an engine has done. Logs of releases up to 0.7.0 have no `activity`."""
 
     activity: Activity | None = None
 

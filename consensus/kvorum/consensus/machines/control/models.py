@@ -1,7 +1,7 @@
 """Each namespace's served names and its account of prompt tokens, in the control group.
 
 They arrive in usage reports, which are applied exactly once. As with billing, none of this is in
-the change feed, and it has no snapshot chunk while it is empty. It needs protocol level 1.
+the change feed, and it has no snapshot chunk while it is empty.
 """
 
 from __future__ import annotations
@@ -16,9 +16,6 @@ from kvorum.consensus.machines.control.namespaces import Namespaces
 from kvorum.consensus.machines.encoding import MalformedError, pack_chunks
 from kvorum.core import limits
 from kvorum.core.status.account import ENTRIES, RECENT_S
-
-LEVEL: Final = 1
-"""The protocol level from which reports have an `Activity`."""
 
 _PERIOD_MS: Final = 300_000
 _PERIODS_MAX: Final = RECENT_S * 1000 // _PERIOD_MS + 1

@@ -113,7 +113,6 @@ async def pins_request(
         blocks=blocks_message(record, slots),
         created=record.created,
         marks=[replication_pb2.PinMark(**pin._asdict()) for pin in pins],
-        has_slots=True,
         lag_ms=lag_ms,
     )
 
@@ -173,7 +172,6 @@ def _part_of(request: host_pb2.HoldPinsRequest, slots: Collection[int]) -> host_
         blocks=blocks,
         created=request.created,
         marks=[mark for mark in request.marks if mark.slot in slots],
-        has_slots=True,
         lag_ms=_lag_ms(request),
     )
 

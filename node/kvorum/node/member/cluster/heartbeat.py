@@ -28,7 +28,6 @@ from kvorum.node.member.cluster.latency import LatencyWindow
 from kvorum.node.member.cluster.membership import (
     Membership,
     later_incarnation,
-    outdated_member,
     require_level,
 )
 from kvorum.node.runtime.clock import Clock
@@ -118,14 +117,12 @@ class ClockSkewEstimator:
 
 
 def heartbeat_request(lifecycle: Lifecycle, *, draining: bool) -> replication_pb2.HelloRequest:
-    """Return a heartbeat. Peers take a sender that omits a `has_` field for an old one."""
+    """Return a heartbeat. Members of the last release refuse one without `has_audit`."""
     return replication_pb2.HelloRequest(
         context=request_context(lifecycle.identity.map_digest),
         caller=lifecycle.answerer(),
         draining=draining,
         address=lifecycle.identity.member.address,
-        has_local_placement=True,
-        has_host_placement=True,
         has_audit=True,
         protocol_level=PROTOCOL_LEVEL,
     )
@@ -225,8 +222,6 @@ class Heartbeats:
             raise IncarnationError(
                 f"{answerer.node} responded at the address of {member.name}", field="address"
             )
-        if request.wants_health and not response.HasField("health"):
-            raise outdated_member(member.name)
         require_level(member.name, response.protocol_level, self._map_store.protocol_level)
         if self._incarnations.setdefault(member.name, answerer.incarnation) != answerer.incarnation:
             self._incarnations[member.name] = answerer.incarnation

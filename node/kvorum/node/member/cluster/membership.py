@@ -186,7 +186,16 @@ class Membership:
 
 
 def require_level(name: str, supported: int, cluster_level: int) -> None:
-    """Raise `ProtocolVersionError` unless a member supports the cluster's protocol level."""
+    """Raise `ProtocolVersionError` unless a member supports the cluster's protocol level.
+
+    Every member must support level 1, whose formats are also written while the cluster is at 0.
+    """
+    if not supported:
+        raise ProtocolVersionError(
+            f"{name} runs a release that is too old for a rolling upgrade",
+            field="members",
+            hint="stop all nodes, upgrade them, and start them again",
+        )
     if supported < cluster_level:
         raise ProtocolVersionError(
             f"{name} supports protocol level {supported}, "
@@ -194,15 +203,6 @@ def require_level(name: str, supported: int, cluster_level: int) -> None:
             field="protocol_level",
             hint=f"upgrade {name}",
         )
-
-
-def outdated_member(name: str) -> ProtocolVersionError:
-    """Return the error for a member whose release cannot work with this one at any level."""
-    return ProtocolVersionError(
-        f"{name} runs a release that is too old for a rolling upgrade",
-        field="members",
-        hint="stop all nodes, upgrade them, and start them again",
-    )
 
 
 def later_incarnation(error: KvorumError) -> int:

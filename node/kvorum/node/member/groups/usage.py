@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final, NoReturn
 
 from kvorum.consensus.machines.command import Kind, Outcome, Result
-from kvorum.consensus.machines.control.billing import ActivityReport, Report, Totals, encode_body
-from kvorum.consensus.machines.control.models import LEVEL, Activity, ModelEntry
+from kvorum.consensus.machines.control.billing import ActivityReport, Totals, encode_body
+from kvorum.consensus.machines.control.models import Activity, ModelEntry
 from kvorum.core.errors import InternalError
 from kvorum.core.pricing import EXACT, PriceList
 from kvorum.core.status.account import COUNTS
@@ -43,16 +43,13 @@ class UsageRecorder:
     async def _propose(self, batch: Sequence[QueuedReport[usage_pb2.ReportUsageRequest]]) -> None:
         machine = await self._groups.read_control(_PROPOSAL_S)
         now_ms = self._clock.unix_ms()
-        reports: list[Report] = []
+        reports: list[ActivityReport] = []
         for tenant, request, _ in batch:
             name = request.namespace
             totals = _priced(request.spans, machine.billing.prices_of(tenant, name))
             usage = (tenant, name, now_ms // _DAY_MS, request.reporter, request.sequence, totals)
-            if machine.protocol_level >= LEVEL:
-                activity = _activity(request.engine, machine.models.find(tenant, name), now_ms)
-                reports.append(ActivityReport(*usage, activity))
-            elif request.spans:
-                reports.append(Report(*usage))
+            activity = _activity(request.engine, machine.models.find(tenant, name), now_ms)
+            reports.append(ActivityReport(*usage, activity))
             await asyncio.sleep(0)  # a full report takes milliseconds
         result = await self.submit(Kind.RECORD_USAGE, encode_body(reports), _PROPOSAL_S)
         if result.outcome is not Outcome.OK:

@@ -59,8 +59,6 @@ RETRY_S_MAX: Final = 10.0
 FINGERPRINT: Final = opaque_fingerprint("resp")
 
 _PAUSE_S: Final = 0.1
-_LOCKS_LEVEL: Final = 1
-"""The protocol level from which every member can lock keys for a transaction."""
 
 
 class _Candidate(NamedTuple):
@@ -133,14 +131,12 @@ class Keyspace:
         """Lock a footprint. The caller passes the result to the other methods, and closes it.
 
         Returns:
-            None if it needs no locks, or if a rolling upgrade has not given them to all members.
+            None if it needs no locks.
         """
         if not footprint.needs_locks:
             return None
         transaction = Transaction(footprint)
-        await self._open_databases(transaction)  # first: a new member learns the level with them
-        if self._node.map_store.protocol_level < _LOCKS_LEVEL:
-            return None
+        await self._open_databases(transaction)
         await self._lock(transaction, _Search(self._node.driver.clock))
         return transaction
 

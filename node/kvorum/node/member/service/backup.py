@@ -24,7 +24,6 @@ from kvorum.v1 import backup_pb2, backup_pb2_grpc
 
 BARRIER_S: Final = 3.0
 """Timeout of a backup's read barriers, after which the caller tries another replica."""
-_IMPORT_CONTROL_LEVEL: Final = 1
 
 
 class BackupService(backup_pb2_grpc.BackupServiceServicer):
@@ -92,8 +91,6 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         self._node.authorizer.admin(request.context, context)
         control = require_control(self._node.groups.control)
         await self._node.control.require_current(remaining_s())
-        if self._node.map_store.protocol_level < _IMPORT_CONTROL_LEVEL:
-            raise UnavailableError("a member runs an earlier release", field="protocol_level")
         own = self._node.map_store.state.incarnation
         run = ControlImport(control, request.source_incarnation, own, remaining_s())
         if request.is_complete:

@@ -36,9 +36,6 @@ from kvorum.v1 import common_pb2, membership_pb2, membership_pb2_grpc
 
 _LOG: Final = logging.getLogger(__name__)
 
-_NEW_TENANT_LEVEL: Final = 1
-"""The protocol level that introduced `billing.NewTenant`."""
-
 
 class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
     """Handlers of `MembershipService`. Without `tls`, only loopback addresses may join."""
@@ -205,12 +202,6 @@ class MembershipService(membership_pb2_grpc.MembershipServiceServicer):
 
     async def _separate_billing(self, tenant: str) -> None:
         """Keep a new tenant from the usage and the prices of a removed one with its name."""
-        if self._node.map_store.protocol_level < _NEW_TENANT_LEVEL:
-            raise UnavailableError(
-                f"a removed tenant was named {tenant}, and a member runs an earlier release",
-                field="protocol_level",
-                hint="upgrade all members, or choose another name",
-            )
         body = billing.encode_body(billing.NewTenant(tenant))
         await self._node.control.submit(Kind.SET_BILLING, body, remaining_s())
 

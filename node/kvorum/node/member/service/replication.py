@@ -36,7 +36,7 @@ from kvorum.node.engine.events.cluster import (
     PinMark,
     slots_of,
 )
-from kvorum.node.member.cluster.membership import Membership, outdated_member, require_level
+from kvorum.node.member.cluster.membership import Membership, require_level
 from kvorum.node.member.cluster.prefix_pruner import handle_prune
 from kvorum.node.member.context import ServiceContext
 from kvorum.placement.mirrors import ReadLoad, SlotLoad
@@ -87,8 +87,6 @@ class ReplicationService(replication_pb2_grpc.ReplicationServiceServicer):
         """Answer a heartbeat."""
         self._node.authorizer.peer(request.context, context)
         name = self._peer(request.caller)
-        if not request.has_audit:  # such a member would accept deletes without logging them
-            raise outdated_member(name)
         require_level(name, request.protocol_level, self._node.map_store.protocol_level)
         self._membership.record_request(name, request.caller.incarnation, draining=request.draining)
         self._membership.record_level(name, request.protocol_level)

@@ -49,7 +49,7 @@ def test_the_state_is_in_snapshots_and_ends_with_its_namespace(control):
     assert list(control.machine.models.encoded(1_000)) == []
 
 
-def test_a_report_of_the_last_release_is_applied(control):
+def test_a_stored_report_without_an_activity_is_applied(control):
     control.run(Kind.RECORD_USAGE, b'[["t","n",1,"cg==",2,[1,3,0,"0","0"]]]')
     assert control.machine.billing.usage_on(1, "t") == {"n": Totals(1, 3)}
     assert not control.machine.models.entries

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.core.errors import IncarnationError
+from kvorum.core.errors import IncarnationError, ProtocolVersionError
 from kvorum.core.limits import PROTOCOL_LEVEL
-from kvorum.node.member.cluster.membership import Membership, MemberState
+from kvorum.node.member.cluster.membership import Membership, MemberState, require_level
 from kvorum.node.runtime.clock import Clock
 from kvorum.placement.cluster_file import ClusterFile
 from kvorum.v1 import cluster_pb2
@@ -111,3 +111,13 @@ def test_only_a_new_cluster_takes_a_level_without_every_member(reported, is_up, 
         members.record_response(PEER, 1, draining=False)
     assert members.common_level(FILE.map.members) == running
     assert members.common_level(FILE.map.members, is_founding=True) == founding
+
+
+@pytest.mark.parametrize(
+    ("supported", "cluster_level", "message"),
+    [(0, 0, "too old"), (0, 1, "too old"), (1, 2, "level 1, but the cluster is at level 2")],
+)
+def test_a_member_needs_level_1_and_that_of_the_cluster(supported, cluster_level, message):
+    with pytest.raises(ProtocolVersionError, match=message):
+        require_level(PEER, supported, cluster_level)
+    require_level(PEER, supported + 1, cluster_level)

@@ -54,7 +54,7 @@ class FakeMember:
 class Cluster:
     """A keyspace whose primary executes its first batch, and dies before it responds."""
 
-    def __init__(self, level=1):
+    def __init__(self):
         keys = {b"old"}
         self.primary, self.second = FakeMember("a", keys), FakeMember("b", keys)
         self.primary.fails = True
@@ -68,7 +68,7 @@ class Cluster:
         node = SimpleNamespace(
             lifecycle=SimpleNamespace(identity=SimpleNamespace(member=self.primary)),
             driver=SimpleNamespace(clock=Clock(), record=lambda _: record),
-            map_store=SimpleNamespace(map=cluster_map, protocol_level=level),
+            map_store=SimpleNamespace(map=cluster_map),
         )
         self.keyspace = Keyspace(node, self.primary, SimpleNamespace(state=lambda _: None), None)
         self.keyspace._forwarders["b"] = self.second
@@ -104,12 +104,6 @@ async def test_a_transaction_moves_on_from_a_member_that_fails_before_it_runs():
     cluster.primary.is_dead = True
     assert await cluster.run("mset x 1 y 1", is_transaction=True) == [True, True]
     assert (cluster.primary.executed, cluster.second.executed) == ([], [b"x", b"y"])
-
-
-async def test_no_member_gets_a_request_for_locks_during_a_rolling_upgrade():
-    cluster = Cluster(level=0)
-    assert await cluster.run("mset x 1 y 1", is_transaction=True) == [True, True]
-    assert (cluster.primary.is_locked, cluster.second.is_locked) == (False, False)
 
 
 @pytest.mark.parametrize(
