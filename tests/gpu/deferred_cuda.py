@@ -51,7 +51,6 @@ class Gpu:
             "set_stream": partial(setattr, self._local, "stream"),
             "current_stream": lambda _device: self.current,
             "mem_get_info": lambda _device: (-self.runtime.used_bytes, 0),
-            "memory_reserved": lambda _device: 0,
             "device": contextlib.nullcontext,
         }.items():
             monkeypatch.setattr(torch.cuda, name, replacement)

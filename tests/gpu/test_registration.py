@@ -187,7 +187,7 @@ def test_a_large_arena_is_registered_as_far_as_its_page_tables_fit(
 
 
 def test_hits_use_the_buffer_if_no_gpu_memory_is_spare(start, fetches):
-    rank = start(spare_bytes=-1 << 40)
+    rank = start(spare_bytes=0)
     assert "--gpu-memory-utilization" in rank.pages.buffer_reason
     assert (rank.load(), fetches) == (BLOCKS, [1])
 
@@ -238,6 +238,20 @@ def test_the_arena_of_a_node_that_dies_in_a_load_is_released_and_its_successor_r
     eventually(lambda: rank.save() and rank.client.lookup(rank.prompt).tokens == len(rank.prompt))
     fetches.clear()
     assert (rank.load(), fetches) == (BLOCKS, [])
+
+
+@gpu_only
+def test_the_arena_is_released_while_the_gpu_is_busy(start):
+    rank, matrix = start(), torch.ones((4096, 4096), device=DEVICE)
+    release = threading.Thread(target=rank.pages.close)
+    release.start()
+
+    def compute():
+        (matrix @ matrix).sum().item()
+        return not release.is_alive()
+
+    eventually(compute, "the arena is unregistered", poll_s=0)
+    assert not rank.pages.may_read(arena_of(rank))
 
 
 @gpu_only

@@ -335,7 +335,7 @@ class TestFailedLoads:
         reader, read = start(ranks=2), loads.Loader._read_in_place
 
         def fail_in_last_window(self, running, blocks):
-            if self is reader.ranks[1].worker._loader and blocks.start == 4:
+            if self._context.pages is reader.ranks[1].kv and blocks.start == 4:
                 raise OSError("a failed read")
             return read(self, running, blocks)
 
@@ -395,6 +395,17 @@ class TestInPlace:
         with reader.side.client.view(reader.side.client.lookup(PROMPT)) as view:
             flip(view.blocks[3])
         assert reader.serve(PROMPT) == 3 * BLOCK
+
+    def test_no_unverified_byte_stays_in_a_page(self, reader):
+        """Attention kernels would spread a NaN from the unused part of a page."""
+        with reader.side.client.view(reader.side.client.lookup(PROMPT)) as view:
+            for offset in (2, 3):
+                flip(view.blocks[3], offset, int(view.blocks[3][offset]) ^ 0xFF)
+        request = reader.add(PROMPT)
+        reader.step_until(lambda: request.status is Status.WAITING_FOR_REMOTE_KVS)
+        eventually(lambda: reader.ranks[0].worker._loader._ended)
+        assert np.isfinite(reader.ranks[0].kv.array).all()
+        reader.settle()
 
     def test_blocks_whose_lease_ends_during_their_copy_are_not_used(self, reader, during_load):
         during_load(lambda: reader.side.client.delete(PROMPT))
@@ -479,6 +490,16 @@ class TestPages:
         gate.open()
         engine.settle()
         assert [stored_blocks(engine, prompt) for prompt in prompts[:2]] == [[0, 1], []]
+
+    def test_saves_that_wait_for_another_end_although_python_is_exiting(self, start, hold):
+        engine, gate = start(step_tokens=BLOCK), hold("store")
+        engine.step_until(engine.add(PROMPT).is_finished)
+        worker = engine.ranks[0].worker
+        engine.step_until(lambda: len(worker._saver._running) == 5)
+        worker._save_threads.shutdown(wait=False)
+        gate.open()
+        engine.settle()
+        assert stored_blocks(engine, PROMPT) == [0, 1, 2, 3, 4]
 
     def test_a_reset_of_the_prefix_cache_finishes_the_saves_without_a_step(self, start):
         engine = start()

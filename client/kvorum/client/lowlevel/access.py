@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from kvorum.client.api.sync import Client
 from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.types.metadata import ClusterMetadata
-from kvorum.client.types.results import LocatedBlock
+from kvorum.client.types.results import Fetched, Hit, LocatedBlock
 from kvorum.core import limits
 from kvorum.core.errors import KvorumError
 from kvorum.core.keys import KnownKeys, named_block_key
@@ -35,6 +35,16 @@ def local_nodes(client: Client) -> Collection[str]:
 def locate_parts(client: Client) -> None:
     """Make lookups return offsets in shared memory, for a caller that fetches hits in windows."""
     client.core.operations.locates_parts = True
+
+
+def fetch_with_checksums(
+    client: Client, hit: Hit, into: Sequence[memoryview], deadline_s: float
+) -> tuple[Fetched, dict[int, bytes]]:
+    """Fetch opaque blocks; also return the writer's packed checksums of each, by position."""
+    call = client.core.preparation.fetch(hit, [*into], deadline_s, None)
+    checksums: dict[int, bytes] = {}
+    call.checksums = checksums
+    return client.run_fetch(call), checksums
 
 
 def watch_arenas(client: Client, callback: Callable[[str, SharedMemory], None]) -> None:

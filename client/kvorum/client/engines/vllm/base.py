@@ -2,7 +2,8 @@
 
 At the start, vLLM calls in this order:
 
-1. in each worker, `register_kv_caches`, and then it warms the model up;
+1. in each worker, `register_kv_caches`: before the model's warm-up, or after it if the KV cache
+   is extensible;
 2. in the scheduler, `bind_kv_cache_manager`;
 3. in each worker, `get_handshake_metadata`;
 4. in the scheduler, `set_xfer_handshake_metadata_pp_aware`, with all of those results.

@@ -129,20 +129,23 @@ class KvorumConnector(StepCalls, RouteConnector[Scheduler]):
         views = float_views(self._vllm_config, kv_caches)
         numbers = {view.data_ptr(): format_of(view.dtype) for view in views.values()}
         layout = PageLayout(kv_caches.values(), self._kv_cache_config.num_blocks, numbers)
-        self._pages = self._open_pages(layout)
+        self._pages, fault = self._open_pages(layout)
         audited = audited_layers(self._vllm_config, kv_caches)
         self._audited = {kv_caches[name].data_ptr(): kind for name, kind in audited.items()}
-        # Other pages, because sleep mode discards the GPU memory that is allocated in this call.
-        fault = find_fault(self._open_pages(layout))
         self._describe(kv_caches, layout.page_bytes, checked=views, audited=audited, fault=fault)
 
-    def _open_pages(self, layout: PageLayout) -> Pages:
+    def _open_pages(self, layout: PageLayout) -> tuple[Pages, str]:
+        """Return the pages, and what their self-test has found."""
         device = layout.tensors[0].device
         if device.type == "cpu":
-            return CpuPages(layout)
+            pages = CpuPages(layout)
+            return pages, find_fault(pages)
         from kvorum.client.engines.vllm.transfer import gpu  # noqa: PLC0415  # it needs Triton
 
-        return gpu.GpuPages(layout, gpu.spare_bytes(self._vllm_config, device))
+        # On other pages, because sleep mode discards the GPU memory that is allocated in this call.
+        with gpu.unmonitored_compilation():
+            fault = find_fault(gpu.GpuPages(layout, spare_bytes=0))
+        return gpu.GpuPages(layout, gpu.spare_bytes(self._vllm_config, device)), fault
 
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Start the loads and saves. vLLM has cleared the new pages by now."""

@@ -151,8 +151,9 @@ async def test_views_are_bounded() -> None:
         assert caught.value.field == "bulk.board_slots"
 
 
-async def test_shared_arena_and_board_cannot_be_mapped_writable() -> None:
+async def test_sealed_arena_and_board_cannot_be_mapped_writable() -> None:
     async with running() as rig:
+        assert rig.fake_node.arena.seal(writable=False)
         client = await rig.client("unix")
         for fd, size in zip(client.files, (rig.fake_node.arena.capacity, 4 * 4_096), strict=True):
             with pytest.raises(PermissionError):

@@ -2,7 +2,7 @@
 
 Blocks that a node on this host has are read in place. All others are fetched into a buffer, a
 *window* at a time, and then take the same copy into their pages. Either way a block counts only if
-the checksum of that last copy is its writer's.
+the checksum of that last copy is its writer's. Otherwise its pages are cleared.
 
 A load is split into *spans* of whole windows, which run in parallel. On a GPU, the blocks that the
 lookup has located are one span, and so one transfer. Every other window is a span of its own.
@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 
 from kvorum.client import Hit
 from kvorum.client.buffers.shm import PartLocations
@@ -29,9 +30,10 @@ from kvorum.client.engines.vllm.direct.messages import Load, LoadResult, part_of
 from kvorum.client.engines.vllm.direct.shared_windows import SharedWindows
 from kvorum.client.engines.vllm.transfer.buffers import BufferPool, HostBuffer, split_blocks
 from kvorum.client.engines.vllm.transfer.pages import SKIPPED_PAGE, PageTable
-from kvorum.client.lowlevel.in_place import Checksums, InPlaceReads
+from kvorum.client.lowlevel import access
+from kvorum.client.lowlevel.in_place import Checksums, InPlaceReads, Offsets
 from kvorum.core.checksum import crc32c
-from kvorum.wire.connections.shared_memory import StagingArea
+from kvorum.wire.connections.shared_memory import SharedMemory, StagingArea
 from kvorum.wire.frames.frame_sizes import CRC_BYTES
 
 _LOG: Final = logging.getLogger("vllm.kvorum")
@@ -43,6 +45,7 @@ class _RunningLoad:
 
     Attributes:
         table: the pages of each block of the hit.
+        is_written: for each block, whether any copy has been made into its pages.
         first_number: that of its first window in `SharedWindows`.
         valid_blocks: the number of leading blocks that have not failed.
         spans: how many have not ended.
@@ -50,6 +53,7 @@ class _RunningLoad:
 
     load: Load
     table: PageTable
+    is_written: npt.NDArray[np.bool_]
     after: Any
     first_number: int
     valid_blocks: int
@@ -89,7 +93,10 @@ class Loader:
         table = np.full((blocks, context.block_pages), SKIPPED_PAGE, np.int32)
         table.ravel()[load.skipped : load.skipped + len(load.pages)] = load.pages
         spans, after = self._spans(load.hit), context.pages.record_event()
-        running = _RunningLoad(load, table, after, self._next_number, blocks, len(spans))
+        is_written = np.zeros(blocks, np.bool_)
+        running = _RunningLoad(
+            load, table, is_written, after, self._next_number, blocks, len(spans)
+        )
         self._next_number += -(-blocks // context.window_blocks)
         with self._lock:
             self._queued[load.request_id] = running
@@ -139,6 +146,7 @@ class Loader:
                     self._give_up(running)
                     self._context.waker.wake()
         end = self._load_span(running, span)
+        self._clear(running, range(end, span.stop))
         with self._lock:
             if end < span.stop:
                 running.valid_blocks = min(running.valid_blocks, end)
@@ -160,7 +168,9 @@ class Loader:
             is_wanted = start <= end and start < running.valid_blocks
             try:
                 while is_wanted and end < blocks.stop:
-                    if count := self._read_in_place(running, range(end, span.stop)):
+                    # Only the first read takes the whole span, or each fault would repeat it.
+                    stop = span.stop if end == span.start else blocks.stop
+                    if count := self._read_in_place(running, range(end, stop)):
                         end += count
                     else:
                         end = start  # the buffer's copy overwrites all pages of the window
@@ -173,14 +183,36 @@ class Loader:
             self._shared.skip(number)
         return end
 
+    def _clear(self, running: _RunningLoad, blocks: range) -> None:
+        """Overwrite what has failed its checks with zeros.
+
+        vLLM does not clear a page for its next request, and attention kernels multiply the unused
+        part of a page by zero. A NaN there would spread.
+        """
+        rows = slice(blocks.start, blocks.stop)
+        if not len(table := running.table[rows][running.is_written[rows]]):
+            return
+        try:
+            with self._buffers.take() as buffer:
+                buffer.memory[: self._context.block_bytes] = 0
+                offsets = np.zeros(len(table), np.int64)
+                self._context.pages.load(buffer.memory, offsets, table, running.after)
+        except Exception:  # noqa: BLE001  # an unreported load would leave its request waiting
+            _LOG.exception("Kvorum cannot clear pages: request=%s", running.load.request_id)
+
     def _read_in_place(self, running: _RunningLoad, blocks: range) -> int:
         """Return how many of the leading blocks were loaded from a node's arena."""
         context = self._context
         client, pages = context.client.result(), context.pages
         reads = InPlaceReads(client, context.block_bytes, context.window_blocks, pages.may_read)
         reader = pages.arena_reader(running.table[blocks.start : blocks.stop], running.after)
+
+        def read(shared: SharedMemory, offsets: Offsets, expected: Checksums) -> Checksums | None:
+            running.is_written[blocks.start : blocks.start + len(offsets)] = True
+            return reader(shared, offsets, expected)
+
         hit = part_of(running.load.hit, blocks.start, blocks.stop)
-        return reads.read(hit, reader, running.deadline)
+        return reads.read(hit, read, running.deadline)
 
     def _load_window(self, running: _RunningLoad, blocks: range, number: int) -> int:
         """Return how many of a window's leading blocks were loaded through a buffer."""
@@ -202,7 +234,9 @@ class Loader:
                         buffer.memory[: window.size] = memory[: window.size]
                         memory = buffer.memory
                 offsets = np.arange(count) * block_bytes
-                table = running.table[blocks.start : blocks.start + count]
+                rows = slice(blocks.start, blocks.start + count)
+                running.is_written[rows] = True
+                table = running.table[rows]
                 is_intact = pages.load(memory, offsets, table, running.after) == expected[:count]
         if is_intact.all():
             return count
@@ -231,11 +265,8 @@ class Loader:
         else:
             memory, checksums = area.array, self._checksums_in(area)
         blocks = split_blocks(memory, len(hit.blocks), context.block_bytes)
-        client = context.client.result()
-        call = client.core.preparation.fetch(hit, [*blocks], remaining_s(running.deadline), None)
-        received: dict[int, bytes] = {}
-        call.checksums = received
-        fetched = client.run_fetch(call)
+        client, deadline_s = context.client.result(), remaining_s(running.deadline)
+        fetched, received = access.fetch_with_checksums(client, hit, blocks, deadline_s)
         if fetched.reason is not None:
             _LOG.warning(
                 "Kvorum load incomplete, recomputing the rest: request=%s reason=%s",

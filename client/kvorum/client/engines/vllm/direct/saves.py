@@ -15,7 +15,7 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -41,6 +41,13 @@ _STAGED_WINDOW_BYTES: Final = 256 << 20
 """Of a save that bypasses the buffer. A save ends after the first window with a refused block."""
 _FAILED_SAVES_MAX: Final = 4096
 """A failure is needed only until the scheduler has it, and stops the request's saves."""
+
+
+class _QueuedSave(NamedTuple):
+    save: Save
+    after: Any
+    queued_s: float
+    future: Future[None]
 
 
 class Saver:
@@ -76,8 +83,11 @@ class Saver:
         self._dropped_early: set[int] = set()
         """Saves that a call has dropped before their step arrived. Their pages may be reused."""
         self._lock = threading.Lock()
+        """Guards `_successors` and `_failed`."""
+        self._successors: dict[int, list[_QueuedSave]] = {}
+        """For each save that no thread is done with, those that wait for it."""
         self._failed: OrderedDict[int, SaveResult] = OrderedDict()
-        """The latest saves that were not stored, by their id. `_lock` guards it."""
+        """The latest saves that were not stored, by their id."""
         self._ended: deque[SaveResult] = deque()
 
     def start(self, save: Save) -> None:
@@ -109,21 +119,32 @@ class Saver:
         return [self._ended.popleft() for _ in range(len(self._ended))]
 
     def _queue(self, save: Save) -> None:
-        running: Future[None] = Future()
-        arguments = running, save, self._context.pages.record_event(), time.monotonic()
+        queued = _QueuedSave(save, self._context.pages.record_event(), time.monotonic(), Future())
 
-        def forget(_: object) -> None:
+        def forget(future: Future[None]) -> None:
             del self._running[save.save_id]
-            if running.cancelled():
+            if future.cancelled():
                 self._end(SaveResult(save.save_id, is_stored=False, seconds=0.0))
 
-        self._running[save.save_id] = running
-        running.add_done_callback(forget)
-        # A thread that waited for the previous save would be lost to other requests.
-        if previous := self._running.get(save.previous_id):
-            previous.add_done_callback(lambda _: self._threads.submit(self._run, *arguments))
-        else:
-            self._threads.submit(self._run, *arguments)
+        self._running[save.save_id] = queued.future
+        queued.future.add_done_callback(forget)
+        with self._lock:
+            siblings = self._successors.get(save.previous_id)
+            self._successors[save.save_id] = []
+            if siblings is not None:
+                siblings.append(queued)
+                return
+        self._threads.submit(self._run_in_order, queued)
+
+    def _run_in_order(self, first: _QueuedSave) -> None:
+        """Run a save and those that follow it. A thread that waited would be lost to others."""
+        ready = deque([first])
+        while ready:
+            queued = ready.popleft()
+            if queued.future.set_running_or_notify_cancel():
+                self._run(queued)
+            with self._lock:
+                ready += self._successors.pop(queued.save.save_id)
 
     def _end(self, result: SaveResult) -> None:
         if not result.is_stored or result.non_finite_block is not None:
@@ -133,9 +154,8 @@ class Saver:
                     self._failed.popitem(last=False)
         self._ended.append(result)
 
-    def _run(self, running: Future[None], save: Save, after: Any, queued_s: float) -> None:
-        if not running.set_running_or_notify_cancel():
-            return
+    def _run(self, queued: _QueuedSave) -> None:
+        save, after, queued_s, future = queued
         started_s = time.monotonic()
         has_expired = started_s >= queued_s + SAVE_QUEUE_S_MAX
         deadline = started_s if has_expired else started_s + save.timeout_s
@@ -147,7 +167,7 @@ class Saver:
             result = SaveResult(save.save_id, is_stored=False, seconds=0.0)
         seconds = (time.monotonic() - started_s) / self._context.threads
         self._end(result._replace(seconds=seconds))
-        running.set_result(None)
+        future.set_result(None)
         self._context.waker.wake()
 
     def _save_or_audit(

@@ -34,12 +34,14 @@ _PAUSE_FACTOR: Final = 2.0
 """A pause takes this many times as long as the call before it."""
 _BYTES_PER_GPU_BYTE: Final = 512
 """The GPU's page tables have up to 8 bytes for 4 KiB. A driver may need far less."""
+_GRANULE_BYTES: Final = 2 << 20
+"""The driver allocates GPU memory in such pieces, so more was not for one chunk's page tables."""
 
 
 class Registration:
     """The registered start of one arena. `_changed` guards `_readers` and `_readable_end`.
 
-    `has_room` says whether the GPU has memory for the page tables of so many bytes of it.
+    `has_room` says whether the GPU may take more memory for page tables than so many bytes.
 
     Attributes:
         size_bytes: how much of the mapping is registered.
@@ -57,6 +59,7 @@ class Registration:
         self._start = self._base - self._base % mmap.PAGESIZE
         self._end = self._base + shared.capacity + -(self._base + shared.capacity) % mmap.PAGESIZE
         self.size_bytes = 0
+        self._measured_bytes = 0
         self._has_room = has_room
         self._chunks: list[int] = []
         self._changed = threading.Condition()
@@ -73,6 +76,11 @@ class Registration:
     def is_complete(self) -> bool:
         """Whether the GPU can read the whole arena."""
         return self._readable_end == self._end
+
+    @property
+    def table_bytes(self) -> int:
+        """The GPU memory that it has taken. Other allocations can only inflate the measurement."""
+        return min(self._measured_bytes, self.size_bytes // _BYTES_PER_GPU_BYTE)
 
     @contextlib.contextmanager
     def reading(self, end_offset: int) -> Iterator[bool]:
@@ -99,10 +107,15 @@ class Registration:
         with self._changed:
             self._changed.wait_for(lambda: not self._readers)
         with self._release_lock:
+            started_s = time.monotonic()
+            if not self._chunks:
+                return
             while self._chunks:
                 if error := pinning.unregister(self._device, self._chunks.pop()):
                     _LOG.warning("Kvorum cannot unregister the arena of %s: %s", self.node, error)
                     return
+            seconds = time.monotonic() - started_s
+            _LOG.info("Kvorum unregistered an arena: node=%s seconds=%.1f", self.node, seconds)
 
     def _stop(self) -> None:
         with self._changed:
@@ -120,18 +133,21 @@ class Registration:
             if self._is_stopped.wait(pause_s):
                 return
             size = min(self._end - address, CHUNK_BYTES - address % CHUNK_BYTES)
-            if not self._has_room(self.size_bytes + size):
+            if not self._has_room(self.table_bytes):
                 self._report(
                     f"the GPU has memory for the page tables of only {self.size_bytes} bytes of "
                     "the arena; lower --gpu-memory-utilization"
                 )
                 return
-            called_s = time.monotonic()
+            called_s, free_bytes = time.monotonic(), _free_bytes(self._device)
             if error := self._register_chunk(address, size):
                 self._report(f"{error}, after {self.size_bytes} bytes of the arena")
                 return
             pause_s = _PAUSE_FACTOR * (time.monotonic() - called_s)
             self._chunks.append(address)
+            self._measured_bytes += min(
+                max(free_bytes - _free_bytes(self._device), 0), _GRANULE_BYTES
+            )
             self.size_bytes += size
             address += size
             with self._changed:
@@ -146,12 +162,14 @@ class Registration:
             self._refusal = pinning.register(self._device, address, size, read_only=True)
             if not self._refusal:
                 return ""
+        refusal = f"the driver cannot register read-only memory ({self._refusal})"
+        if torch.version.hip is not None:  # it pins no pages, and would need the access for good
+            return refusal
         try:
             # Only the driver needs the access, so a stray write in this process still faults.
             with huge_pages.write_access(address, size):
                 error = pinning.register(self._device, address, size)
         except OSError:
-            refusal = f"the driver cannot register read-only memory ({self._refusal})"
             return f"{refusal}, and the node's arena is sealed"
         return error and f"the driver cannot register memory ({error})"
 
@@ -165,7 +183,6 @@ class RegisteredArenas:
     def __init__(self, device: torch.device, spare_bytes: int) -> None:
         self._device = device
         self._spare_bytes = spare_bytes
-        self._used_at_start: int | None = None
         self._lock = threading.Lock()
         self._registrations: dict[SharedMemory, Registration] = {}
         self._is_closed = False
@@ -212,15 +229,10 @@ class RegisteredArenas:
         for shared in arenas:
             self._release(shared)
 
-    def _has_room(self, node: str, size_bytes: int) -> bool:
-        """Allow what certainly fits, and more while the measured use is within the limit."""
-        if self._used_at_start is None:
-            self._used_at_start = _used_outside_torch(self._device)
+    def _has_room(self, node: str, table_bytes: int) -> bool:
         # An earlier mapping of the same node is about to be released.
-        size_bytes += sum(one.size_bytes for one in self._all() if one.node != node)
-        if size_bytes <= self._spare_bytes * _BYTES_PER_GPU_BYTE:
-            return True
-        return _used_outside_torch(self._device) - self._used_at_start < self._spare_bytes
+        others = [one.table_bytes for one in self._all() if one.node != node]
+        return table_bytes + sum(others) < self._spare_bytes
 
     def _all(self) -> list[Registration]:
         with self._lock:
@@ -235,8 +247,7 @@ class RegisteredArenas:
                 self._registrations.pop(shared, None)
 
 
-def _used_outside_torch(device: torch.device) -> int:
+def _free_bytes(device: torch.device) -> int:
     with torch.cuda.device(device):
         releases.relax_stream_capture()
-        free_bytes, total_bytes = torch.cuda.mem_get_info(device)
-        return int(total_bytes - free_bytes - torch.cuda.memory_reserved(device))
+        return int(torch.cuda.mem_get_info(device)[0])

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 import torch
+import triton
 
 from kvorum.client.engines.vllm import releases
 from kvorum.client.engines.vllm.transfer import crc_tables, kernel
@@ -148,6 +149,8 @@ class GpuPages:
                     return None
                 try:
                     found = self.load(shared.arena, offsets, table[: len(offsets)], after)
+                except torch.OutOfMemoryError:  # which is no fault of the arena, and passes
+                    return None
                 except RuntimeError as error:
                     registration.fail(f"a copy from the arena has failed: {error}")
                     return None
@@ -259,6 +262,17 @@ class GpuPages:
         with torch.inference_mode(), torch.cuda.device(self._device):  # a new thread is on device 0
             releases.relax_stream_capture()
             yield
+
+
+@contextlib.contextmanager
+def unmonitored_compilation() -> Iterator[None]:
+    """Keep vLLM from warning of, or refusing, a kernel that is compiled after its own warm-up."""
+    runtime = triton.knobs.runtime
+    hook, runtime.jit_post_compile_hook = runtime.jit_post_compile_hook, None
+    try:
+        yield
+    finally:
+        runtime.jit_post_compile_hook = hook
 
 
 def spare_bytes(vllm_config: Any, device: torch.device) -> int:
