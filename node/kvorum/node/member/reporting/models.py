@@ -55,7 +55,9 @@ async def model_statuses(
             is_on_hosts=namespace.policy.at_writer >= ON_HOSTS,
         )
         for engine in engines:
-            if reason := buffer_reasons.find(tenant, name, engine, now_ms):
+            if reason := buffer_reasons.find(
+                tenant, name, engine, now_ms, machine.billing.is_recorded
+            ):
                 status.buffer_reasons[audit.engines[engine].name] = reason
         statuses.append(status)
         await asyncio.sleep(0)  # thousands of engines would stall the loop
