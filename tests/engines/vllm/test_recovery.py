@@ -11,6 +11,7 @@ import pytest
 from kvorum.client import Client
 from kvorum.client.engines.shared.audit import sampler
 from kvorum.client.engines.shared.keyed import KeyedStore
+from kvorum.core.checksum import crc32c
 from tests.engines.environments import ROOT
 from tests.engines.vllm import engine as engines
 from tests.engines.vllm.engine import intercept, metric, unloaded
@@ -60,7 +61,7 @@ def alone(tmp_path):
 
 
 def damage_third_block(patch, change):
-    """Change a block between the device and the store."""
+    """Change a block as if the device had computed it wrongly, so that its checksum matches."""
 
     def damage(memory):
         change(np.frombuffer(memory, np.float32))
@@ -70,7 +71,11 @@ def damage_third_block(patch, change):
             for row in values[2].runs:
                 damage(row)
 
-    intercept(patch, "store", lambda _, blocks, **__: damage(blocks[2]), Client)
+    def store(_tokens, blocks, **_):
+        damage(blocks[2])
+        blocks._checksums[2] = crc32c(blocks[2])
+
+    intercept(patch, "store", store, Client)
     intercept(patch, "put", put, KeyedStore)
 
 
