@@ -21,6 +21,7 @@ from kvorum.client.engines.vllm.auditor import Auditor
 from kvorum.client.engines.vllm.request_state import RequestState
 from kvorum.client.engines.vllm.tier import audit as tier_audit
 from kvorum.client.lowlevel.audit_calls import AuditCalls
+from kvorum.core.checksum import crc32c
 from kvorum.core.errors import InvalidArgumentError, UnavailableError
 from kvorum.tools.local.cluster import LocalCluster, LocalSettings
 from tests.engines.environments import ROOT
@@ -67,6 +68,13 @@ def transpose(memory):
     heads[:] = heads.transpose(0, 2, 1).reshape(heads.shape)
 
 
+def store_transposed(_tokens, blocks, **_):
+    """As from a device with another layout, so the checksums match."""
+    for at, block in enumerate(blocks):
+        transpose(block)
+        blocks._checksums[at] = crc32c(block)
+
+
 @both_routes
 @pytest.mark.parametrize("fault", ["checkpoint", "layout"])
 def test_wrong_hits_pause_an_engine_even_if_it_cannot_report(
@@ -79,7 +87,7 @@ def test_wrong_hits_pause_an_engine_even_if_it_cannot_report(
     with pytest.MonkeyPatch.context() as patch:
         if fault == "layout":
             # Reading the blocks gathers them, and the store then sends that memory.
-            intercept(patch, "store", lambda _, blocks, **__: [*map(transpose, blocks)], Client)
+            intercept(patch, "store", store_transposed, Client)
             intercept(
                 patch, "put", lambda rows, *_: [transpose(x.runs[0]) for x in rows], KeyedStore
             )
