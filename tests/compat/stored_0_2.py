@@ -22,7 +22,7 @@ from kvorum.autoscaler.settings import AutoscalerSettings
 from kvorum.client import AsyncAdmin, Client, NamespacePolicy, prompts
 from kvorum.client.engines.shared.keyed import KeyedStore, Value, keyed_fingerprint
 from kvorum.client.engines.shared.settings import ConnectorSettings
-from kvorum.client.prompts.pins import Pin
+from kvorum.client.ops.pins.entries import Pin
 from kvorum.client.prompts.semantic.embedder import Embedder
 from kvorum.client.tuning import Tuning
 from kvorum.core.errors import UnauthenticatedError

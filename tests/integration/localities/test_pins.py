@@ -1,5 +1,6 @@
-"""Named pins and shared contexts overlap without unpinning each other's blocks."""
+"""The pins of all interfaces overlap without unpinning each other's blocks."""
 
+import asyncio
 import math
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -8,9 +9,21 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvorum.client.prompts import ContextSettings, PinnedPrefixes, SharedContexts
-from kvorum.core.errors import InvalidArgumentError, KvorumError, NamespaceNotFoundError
+from kvorum.client import AsyncAdmin, AsyncClient, Client
+from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.ops.pins import registry, tables
+from kvorum.client.ops.pins.entries import Pin, label_of
+from kvorum.client.prompts import ContextSettings, PinnedPrefixes, PromptStore, SharedContexts
+from kvorum.core.errors import (
+    InvalidArgumentError,
+    KvorumError,
+    NamespaceNotFoundError,
+    OverloadedError,
+    QuotaError,
+)
+from kvorum.core.keys import KnownKeys
 from tests.integration.localities.blocks import BLOCK, compute, pinned, text
+from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.settling import eventually
 
 SYSTEM = text(1, 20)
@@ -18,6 +31,30 @@ SYSTEM = text(1, 20)
 
 def requests(prefix, count):
     return [[*prefix, *text(50 + number, 1)] for number in range(count)]
+
+
+def pin_blocks(client, tokens, ttl_ms=0):
+    """Pin without an entry, as the `Pin` RPC and the clients of 0.8.0 do."""
+    chains = ChainOps(client)
+    known = KnownKeys(tuple(chains.keys(tokens, None)), BLOCK)
+    assert chains.run(lambda driver: driver.pin(known, pinned=True, ttl_ms=ttl_ms))
+
+
+def before_next_change(monkeypatch, pins, action):
+    """Run `action` when `pins` has read the entries, and is about to pin or unpin blocks."""
+    apply, actions = pins._registry._apply, [action]
+
+    def interrupted(*arguments):
+        while actions:
+            actions.pop()()
+        return apply(*arguments)
+
+    monkeypatch.setattr(pins._registry, "_apply", interrupted)
+
+
+def versions(client):
+    """Return two prompts that share 20 of their 22 blocks."""
+    return [compute(client, SYSTEM + text(seed, 2)) for seed in (2, 3)]
 
 
 def test_pin_prefills_only_what_is_missing(pins, client):
@@ -43,24 +80,21 @@ def test_a_missing_prefix_does_not_replace_a_pinned_one(pins, client, caplog):
 
 @pytest.mark.slow
 def test_concurrent_versions_under_one_name_leave_one_pinned(pins, client):
-    versions = [compute(client, text(seed, 2)) for seed in range(2, 6)]
+    prompts = [compute(client, text(seed, 2)) for seed in range(2, 6)]
     with ThreadPoolExecutor(4) as pool:
-        assert all(pool.map(pins.pin, "aaaa", versions))
-    assert sorted(pinned(client, tokens) for tokens in versions) == [0, 0, 0, 2]
+        assert all(pool.map(pins.pin, "aaaa", prompts))
+    assert sorted(pinned(client, tokens) for tokens in prompts) == [0, 0, 0, 2]
     assert pins.names() == {"a": 2 * BLOCK}
 
 
 @pytest.mark.slow
-def test_a_version_that_is_replaced_just_before_its_last_pin_does_not_stay(pins, client):
+def test_a_version_that_is_replaced_just_before_its_last_pin_does_not_stay(
+    pins, client, monkeypatch
+):
     old, new = (compute(client, text(seed, 2)) for seed in (2, 3))
-    other, reconcile = PinnedPrefixes(pins.store, client), pins.reconcile
-
-    def replace_first(keys, registry, released=None, first_block=0):
-        if released is None or not released.staged_at:
-            other.pin("a", new)
-        reconcile(keys, registry, released, first_block)
-
-    pins.reconcile = replace_first
+    other = PinnedPrefixes(pins.store, client)
+    pins.pin("a", old)
+    before_next_change(monkeypatch, pins, lambda: other.pin("a", new))
     pins.pin("a", old)
     assert (pinned(client, old), pinned(client, new)) == (0, 2)
 
@@ -73,16 +107,149 @@ def test_an_entry_that_a_failed_worker_staged_is_released(pins, client):
     assert (pins.names(), pinned(client, SYSTEM)) == ({"b": BLOCK}, 0)
 
 
-def test_a_removed_external_pin_does_not_return(pins, client):
-    client.pin(compute(client, SYSTEM))
+def test_a_client_unpins_only_what_no_other_prompt_needs(client):
+    old, new = versions(client)
+    assert client.pin(old) == client.pin(new) == client.pin(new) == 22
+    assert client.unpin(old) == client.unpin(old) == client.unpin(SYSTEM) + 2 == 22
+    assert (pinned(client, old), pinned(client, new)) == (20, 22)
+    client.unpin(new)
+    assert pinned(client, new) == 0
+
+
+@pytest.mark.parametrize("is_client_first", [False, True])
+def test_a_client_and_a_named_pin_do_not_end_each_other(pins, client, is_client_first):
+    compute(client, SYSTEM)
+    calls = [lambda: pins.pin("a", SYSTEM), lambda: client.pin(SYSTEM)]
+    assert all(call() for call in calls[:: -1 if is_client_first else 1])
+    pins.unpin("a")
+    assert pinned(client, SYSTEM) == 20
     pins.pin("a", SYSTEM)
     client.unpin(SYSTEM)
+    assert pinned(client, SYSTEM) == 20
     pins.unpin("a")
+    assert (pinned(client, SYSTEM), pins.entries()) == (0, [])
+
+
+def test_stores_of_different_names_keep_each_others_blocks(site, pins, client):
+    first, second = versions(client)
+    with PromptStore(site.endpoints, timeout_s=TIMEOUT_S) as store:
+        other = PinnedPrefixes(store, client)
+        assert pins.pin("a", first) == other.pin("a", second)
+        assert pins.unpin("a")
+        assert (pinned(client, first), pinned(client, second)) == (20, 22)
+        assert other.unpin("a")
+    assert pinned(client, second) == 0
+
+
+async def test_an_asyncio_client_counts_overlapping_pins(site, client):
+    old, new = versions(client)
+    async with AsyncClient(**site.options()) as other:
+        assert await asyncio.gather(other.pin(old), other.pin(new)) == [22, 22]
+        await other.unpin(old)
+        assert (pinned(client, old), pinned(client, new)) == (20, 22)
+        await other.unpin(new)
+    assert pinned(client, new) == 0
+
+
+def test_a_pin_without_an_entry_outlasts_other_pins_and_can_be_released(pins, client):
+    old, new = versions(client)
+    pin_blocks(client, old)
+    client.pin(new)
+    assert sorted(label_of(entry.name)[0] for entry in pins.entries()) == ["adopted", "client"]
+    client.unpin(new)
+    assert (pinned(client, old), pinned(client, new)) == (22, 20)
+    pins.pin("a", SYSTEM[: 5 * BLOCK])
+    client.unpin(old)
+    assert (pinned(client, old), [entry.name for entry in pins.entries()]) == (5, ["a"])
+
+
+def test_pinning_a_prompt_again_takes_over_its_pin_without_an_entry(pins, client):
+    pin_blocks(client, compute(client, SYSTEM))
+    client.pin(SYSTEM)
+    client.unpin(SYSTEM)
+    assert (pinned(client, SYSTEM), pins.entries()) == (0, [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_named_first", [False, True])
+def test_the_external_blocks_of_an_earlier_release_stay_pinned(pins, client, is_named_first):
+    head = compute(client, SYSTEM)[: 5 * BLOCK]
+    pin_blocks(client, SYSTEM)
+    pins.update(lambda _: {"a": Pin(pins.chains.keys(SYSTEM, None), external=5)})
+    if is_named_first:
+        pins.unpin("a")
+        assert pinned(client, SYSTEM) == 5
+        client.unpin(head)
+    else:
+        client.unpin(head)
+        assert pinned(client, SYSTEM) == 20
+        pins.unpin("a")
     assert pinned(client, SYSTEM) == 0
 
 
+def test_an_unpin_corrects_what_it_did_to_a_concurrent_pin(pins, client, monkeypatch):
+    old, new = versions(client)
+    pins.pin("a", old)
+    before_next_change(monkeypatch, pins, lambda: client.pin(new))
+    pins.unpin("a")
+    assert (pinned(client, old), pinned(client, new)) == (20, 22)
+
+
+def test_an_unpin_needs_no_room(pins, client, monkeypatch):
+    """Neither a larger record, nor a pin: here that of a shorter expiry for the shared blocks."""
+    old, new = versions(client)
+    pins.pin("old", old)
+    pins.pin("new", new, ttl_s=1e4)
+    size_bytes = len(msgspec.msgpack.encode(pins.read()))
+    driver, write = client.core.operations, tables._write
+    set_pins = driver.pin
+
+    def refuse_pins(known, *, pinned, ttl_ms=0):
+        if pinned:
+            raise OverloadedError("the disk is full")
+        return set_pins(known, pinned=False)
+
+    def refuse_growth(store, namespace, record, driver):
+        assert len(msgspec.msgpack.encode(record.pins)) <= size_bytes
+        return write(store, namespace, record, driver)
+
+    monkeypatch.setattr(driver, "pin", refuse_pins)
+    monkeypatch.setattr(tables, "_write", refuse_growth)
+    assert pins.unpin("old")
+    assert (pinned(client, old), pinned(client, new)) == (20, 22)
+    assert pins.unpin("new")
+    later = time.time() + 2e4
+    monkeypatch.setattr(registry, "time", SimpleNamespace(time=lambda: later))
+    assert pins.release_expired() == 1
+    assert (pinned(client, new), pins.entries()) == (0, [])
+
+
+@pytest.mark.slow
+def test_a_full_table_drops_the_entries_of_deleted_blocks_and_namespaces(site, store, client):
+    def administer(call):
+        async def run():
+            async with AsyncAdmin(site.endpoints) as admin:
+                await call(admin)
+
+        asyncio.run(run())
+
+    store.table("pins", quota_bytes=4_000)  # for two prompts
+    other = site.client(namespace=f"{site.namespace}-gone")
+    assert PinnedPrefixes(store, other).pin("a", compute(other, SYSTEM))
+    own = client.core.pins.of_store(store.name)
+    prompts = [compute(client, text(seed, 20)) for seed in (2, 3, 4)]
+    deleted, first, second = (ChainOps(client).keys(tokens, None) for tokens in prompts)
+    assert client.run(own.pin_prompt(deleted)) == 20
+    with pytest.raises(QuotaError):
+        client.run(own.pin_prompt(first))
+    assert pinned(client, prompts[1]) == 0
+    client.delete(prompts[0])
+    administer(lambda admin: admin.delete_namespace(other.namespace))
+    assert [client.run(own.pin_prompt(keys)) for keys in (first, second)] == [20, 20]
+
+
 def test_a_shared_head_stays_pinned_until_its_last_user_is_unpinned(pins, client, other_store):
-    first, second = (compute(client, SYSTEM + text(seed, 2)) for seed in (2, 3))
+    first, second = versions(client)
     other = PinnedPrefixes(other_store, other_store.client(client.namespace))
     pins.pin("first", first)
     other.pin("second", second)
@@ -93,7 +260,7 @@ def test_a_shared_head_stays_pinned_until_its_last_user_is_unpinned(pins, client
 
 
 def test_a_new_version_replaces_the_old_one(pins, client):
-    old, new = (compute(client, SYSTEM + text(seed, 2)) for seed in (2, 3))
+    old, new = versions(client)
     pins.pin("a", old)
     pins.pin("a", new)
     assert (pinned(client, old), pinned(client, new)) == (20, 22)
@@ -102,7 +269,7 @@ def test_a_new_version_replaces_the_old_one(pins, client):
 
 
 def test_pins_made_through_the_client_are_kept(pins, client):
-    first, second = (compute(client, SYSTEM + text(seed, 2)) for seed in (2, 3))
+    first, second = versions(client)
     client.pin(SYSTEM[: 5 * BLOCK])
     pins.pin("first", first)
     pins.pin("second", second)
@@ -121,12 +288,21 @@ def test_concurrent_workers_leave_exactly_the_registered_blocks_pinned(pins, cli
 
 
 @pytest.mark.slow
-def test_a_concurrent_pin_is_not_mistaken_for_an_external_one(pins, client, store, monkeypatch):
-    other, stat = PinnedPrefixes(store, client), pins.chains.stat
+def test_a_concurrent_pin_is_not_adopted(pins, client, monkeypatch):
+    """It exists while the blocks are described, and has ended when the entries are read."""
     compute(client, SYSTEM)
-    monkeypatch.setattr(pins.chains, "stat", lambda keys: other.pin("b", SYSTEM) and stat(keys))
-    assert pins.external_blocks(pins.chains.keys(SYSTEM, None)) == 0
-    assert pinned(client, SYSTEM) == 20
+    stat = pins._registry._stat
+
+    async def during_a_pin(keys):
+        monkeypatch.setattr(pins._registry, "_stat", stat)
+        client.pin(SYSTEM)
+        stats = await stat(keys)
+        client.unpin(SYSTEM)
+        return stats
+
+    monkeypatch.setattr(pins._registry, "_stat", during_a_pin)
+    pins.pin("a", SYSTEM)
+    assert [entry.name for entry in pins.entries()] == ["a"]
 
 
 def test_a_failed_cluster_is_a_miss_for_pin_and_an_error_for_unpin(dead_store, client):
@@ -245,7 +421,7 @@ def test_one_owners_unpin_does_not_end_anothers_pin(pins, client):
 
 
 def test_a_pin_expires_unless_it_is_renewed(pins, client):
-    first, second = (compute(client, SYSTEM + text(seed, 2)) for seed in (2, 3))
+    first, second = versions(client)
     pins.pin("first", first, ttl_s=1e4)
     pins.pin("second", second, ttl_s=1e4)
     assert pins.release_expired() == 0
@@ -255,9 +431,10 @@ def test_a_pin_expires_unless_it_is_renewed(pins, client):
     assert (pinned(client, first), pinned(client, second)) == (20, 22)
 
 
-def test_the_expiry_of_a_prefix_does_not_end_a_later_pin_of_the_client(pins, client):
+@pytest.mark.parametrize("pin", [Client.pin, pin_blocks])
+def test_the_expiry_of_a_prefix_does_not_end_a_later_pin(pins, client, pin):
     pins.pin("a", compute(client, SYSTEM), ttl_s=0.001)
-    client.pin(SYSTEM)
+    pin(client, SYSTEM)
     assert eventually(pins.release_expired, "the expiry") == 1
     assert (pinned(client, SYSTEM), pins.names()) == (20, {})
 

@@ -8,7 +8,7 @@ import pytest
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client import Client, ClientSettings, NamespacePolicy
 from kvorum.client.prompts import ContextSettings, PinnedPrefixes, PromptStore, SharedContexts
-from kvorum.core.errors import OverloadedError
+from kvorum.core.errors import DeadlineError, OverloadedError, UnavailableError
 from tests.integration.localities.blocks import BLOCK, compute, pinned, text
 from tests.integration.localities.test_pins import observe_all, requests
 from tests.integration.support.prompts import TIMEOUT_S
@@ -51,8 +51,8 @@ def pins(cluster, client):
     with PromptStore(cluster.endpoints, name=f"t{client.namespace}", timeout_s=TIMEOUT_S) as store:
         prefixes = PinnedPrefixes(store, client)
         yield prefixes
-        for name in prefixes.names():
-            prefixes.unpin(name)
+        for entry in prefixes.entries():
+            prefixes.release(entry.name, lambda _: True, entry.store)
 
 
 def share(client, part):
@@ -114,6 +114,6 @@ def test_contexts_make_way_for_a_pin_but_not_for_one_that_cannot_fit(pins, clien
 def test_a_refused_pin_leaves_nothing_on_a_host_whose_members_are_down(cluster, client):
     long = compute(client, text(1, share(client, 1.4)))
     cluster.kill_zone("a")
-    with pytest.raises(OverloadedError, match="pinned_max"):
+    with pytest.raises((UnavailableError, DeadlineError)):
         client.pin(long)
     assert pinned(client, long) == 0

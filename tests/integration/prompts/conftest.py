@@ -1,3 +1,4 @@
+import contextlib
 import secrets
 import socket
 
@@ -5,6 +6,7 @@ import pytest
 
 from kvorum.cli import LocalCluster, LocalSettings
 from kvorum.client.prompts import PromptStore
+from kvorum.core.errors import KvorumError
 
 TIMEOUT_S = 20.0  # these tests must not see a miss because the machine is busy
 
@@ -25,6 +27,9 @@ def store(cluster):
     name = f"t{secrets.token_hex(4)}"
     with PromptStore(cluster.endpoints, name=name, timeout_s=TIMEOUT_S) as opened:
         yield opened
+        if "pins" in opened._tables:  # every later pin in the cluster would read it
+            with contextlib.suppress(KvorumError):  # the test may have stopped the cluster
+                opened._call_admin(lambda admin: admin.delete_namespace(f"{name}.pins"))
 
 
 @pytest.fixture

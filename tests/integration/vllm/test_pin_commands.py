@@ -180,6 +180,26 @@ def test_a_text_file_may_lose_its_last_line_break(kvorum, server):
     kvorum("unpin", flags[1])
 
 
+@direct_route
+def test_pins_lists_every_interface_and_each_unpin_ends_only_its_own(kvorum, server):
+    model, body = f"--namespace={server.model}", chat()
+    server.run(body)
+    ids = model, f"--token-ids-file={saved(frontend.render(body)[:512], 'ids.json')}"
+    kvorum("edges", "pin", *ids)
+    kvorum("pin", *ids, "--name=faq", "--store=helpdesk")
+    listed = {pin["owner"]: pin for pin in kvorum("pins")["pins"] if server.model in pin["models"]}
+    assert {x: pin["store"] for x, pin in listed.items()} == {
+        "client": "prompts",
+        "operator": "helpdesk",
+    }
+    kvorum("pins", model, "--store=mistyped", code=3)
+    kvorum("unpin", listed["client"]["name"], model)
+    kvorum("edges", "pin", "--remove", *ids, code=3)
+    (left,) = kvorum("pins", model)["pins"]
+    assert left["pinned_blocks"] == left["blocks"]
+    kvorum("unpin", "faq", model)
+
+
 @pytest.mark.slow
 def test_text_and_token_ids(kvorum, server):
     model, tokens = f"--namespace={server.model}", saved(list(SYSTEM.encode()), "ids.json")
@@ -192,6 +212,7 @@ def test_text_and_token_ids(kvorum, server):
     kvorum("unpin", *ids)
     assert kvorum("edges", "pin", *ids)["blocks"] == blocks
     assert kvorum("edges", "pin", "--remove", *ids)["blocks"] == blocks
+    kvorum("edges", "pin", "--remove", *ids, code=3)
     assert kvorum("pins", model, as_json=False) == "no pins\n"
 
 

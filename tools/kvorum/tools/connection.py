@@ -62,9 +62,12 @@ class ConnectionOptions:
         """Return a connected client for a file's name, or for token ids of any model."""
         if isinstance(key, str):
             return self.files(namespace, create=False)
-        name = resolve_namespace(self, namespace)
-        info = run_admin(self, lambda admin: admin.namespace(name))
-        return self.opened(name, info.fingerprint, create=False)
+        return self.existing(resolve_namespace(self, namespace))
+
+    def existing(self, namespace: str) -> Client:
+        """Return a connected client of a namespace, whatever its model; see `opened`."""
+        info = run_admin(self, lambda admin: admin.namespace(namespace))
+        return self.opened(namespace, info.fingerprint, create=False)
 
     def opened(
         self,

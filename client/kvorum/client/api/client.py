@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Self
+from typing import Self, TypeVar
 
 from kvorum.client.buffers.tensors import Into, Kv
 from kvorum.client.cluster.discovery import ClientTarget
@@ -22,6 +23,8 @@ from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops import calls
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import CallValidator, FetchCall, LookupCall, StoreCall, ViewCall
+from kvorum.client.ops.pins.registry import PinRegistry
+from kvorum.client.ops.pins.tables import PinTables
 from kvorum.client.ops.view import view_of_copy, view_shared
 from kvorum.client.transport.rpc import ChannelPool
 from kvorum.client.types.results import (
@@ -43,6 +46,8 @@ from kvorum.core.validation import check_name
 from kvorum.system import native_module
 from kvorum.system.malloc import tune
 from kvorum.v1.zone_traffic import ZONE_HEADER
+
+T = TypeVar("T")
 
 
 class AsyncClient:
@@ -128,6 +133,8 @@ class AsyncClient:
             (*call_metadata(token), *([(ZONE_HEADER, zone)] if zone else ())),
             settings,
         )
+        call = partial(_call_with, self.operations)
+        self.pins = PinRegistry(call, fingerprint.block_tokens, PinTables(call, namespace))
         native_module.log_if_unused()
         self._closed = False
         self._pid = os.getpid()
@@ -362,9 +369,10 @@ class AsyncClient:
         return await operations.touch(hit, calls.check_lease(lease_s))
 
     async def pin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> Pinned:
-        """Protect the full blocks of `tokens` from eviction on every replica that holds them.
+        """Protect the full blocks of `tokens` from eviction, until `unpin` of the same blocks.
 
-        A pin that is refused leaves every block as it was.
+        A block stays pinned while any pinned prompt needs it, and `kvorum pins` lists them all.
+        Pinning a prompt twice makes one pin. A pin that is refused leaves every block as it was.
 
         Returns:
             The number of blocks that a replica has pinned and written to disk. With host nodes,
@@ -372,21 +380,33 @@ class AsyncClient:
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.
-            KvorumError: some block has no reachable replica, or the pin limit is exceeded.
+            KvorumError: some block has no reachable replica, the members have no quorum, or the
+                pin limit is exceeded.
         """
-        return await self.use().pin(token_array(tokens), check_extras(extras), pinned=True)
+        operations = self.use()
+        keys = await operations.keys(token_array(tokens), check_extras(extras))
+        with operations.unless_deleted():
+            return Pinned(await self.pins.pin_prompt(keys))
+        return Pinned(0)
 
     async def unpin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """Unpin the full blocks of `tokens`.
+        """End the pin that `pin` has made of these full blocks. Other pins keep their blocks.
 
         Returns:
             The number of blocks that are present.
 
         Raises:
             InvalidArgumentError: `tokens` is malformed.
-            KvorumError: some block has no reachable replica.
+            KvorumError: some block has no reachable replica, or the members have no quorum.
         """
-        return int(await self.use().pin(token_array(tokens), check_extras(extras), pinned=False))
+        operations = self.use()
+        ids, checked = token_array(tokens), check_extras(extras)
+        with operations.unless_deleted():
+            await operations.begin(confirms_absence=True)
+            stats = await operations.stat(ids, checked, Consistency.LINEARIZABLE)
+            await self.pins.unpin_prompt([stat.key for stat in stats])
+            return sum(stat.reason is None for stat in stats)
+        return 0
 
     async def stat(
         self,
@@ -441,3 +461,9 @@ class AsyncClient:
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self.close()
+
+
+def _call_with(
+    driver: AsyncDriver, function: Callable[[AsyncDriver], Awaitable[T]]
+) -> Awaitable[T]:
+    return function(driver)

@@ -318,7 +318,7 @@ class Client:
         return self.run(self.core.pin(tokens, extras=extras))
 
     def unpin(self, tokens: Tokens, *, extras: KeyExtras | str | bytes | None = None) -> int:
-        """Unpin the blocks of `tokens`; return how many are present."""
+        """End the pin that `pin` has made of `tokens`; return how many blocks are present."""
         return self.run(self.core.unpin(tokens, extras=extras))
 
     def stat(

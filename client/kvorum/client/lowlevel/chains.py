@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -13,7 +11,6 @@ from kvorum.client.api.sync import Client
 from kvorum.client.cluster.usage_meter import unmetered
 from kvorum.client.config.policy import Consistency
 from kvorum.client.ops.async_driver import AsyncDriver
-from kvorum.client.ops.blocks import pin_ttl_ms
 from kvorum.client.ops.calls import LookupCall
 from kvorum.client.types.results import BlockStat, Hit
 from kvorum.core import limits
@@ -23,8 +20,6 @@ from kvorum.core.keys import KnownKeys
 from kvorum.core.tokens import Tokens, token_array
 
 T = TypeVar("T")
-
-_LOG: Final = logging.getLogger(__name__)
 
 _WINDOW_BYTES: Final = 64 << 20
 _BATCH_BLOCKS: Final = 4 * limits.BATCH_ITEMS_MAX
@@ -44,12 +39,11 @@ class ChainOps:
         self._client = client
         self.namespace = client.namespace
         self.block_tokens = client.fingerprint.block_tokens
-        self._has_warned = False
 
     def keys(self, tokens: Tokens, extras: KeyExtras | str | bytes | None) -> list[bytes]:
         """Return the keys of a prompt's full blocks."""
         ids, checked = token_array(tokens), check_extras(extras)
-        return self._run(lambda driver: driver.keys(ids, checked))
+        return self.run(lambda driver: driver.keys(ids, checked))
 
     def prefetch(self, keys: Sequence[bytes], lease_s: float) -> Hit:
         """Lease the longest stored prefix and read it, which promotes blocks from the cold tier."""
@@ -68,27 +62,7 @@ class ChainOps:
 
     def stat(self, keys: Sequence[bytes]) -> list[BlockStat]:
         """Describe the blocks."""
-        return self._run(partial(_stat, self._known(keys)))
-
-    def pin(self, keys: Sequence[bytes], first_block: int = 0, ttl_s: float = math.inf) -> int:
-        """Pin the blocks from `first_block` on for `ttl_s`, and return how many are present."""
-        self._warn_of_idle_ttl()
-        known = self._known(keys)
-        ttl_ms = pin_ttl_ms(ttl_s)
-        return self._run(
-            lambda driver: driver.pin(
-                known, None, pinned=True, first_block=first_block, ttl_ms=ttl_ms
-            )
-        )
-
-    def unpin(self, keys: Sequence[bytes], first_block: int) -> None:
-        """Unpin the blocks from `first_block` on."""
-        known = self._known(keys)
-        self._run(
-            lambda driver: driver.pin(
-                known, None, pinned=False, first_block=first_block, needs_quorum=True
-            )
-        )
+        return self.run(partial(_stat, self._known(keys)))
 
     def slots(self, keys: Sequence[bytes]) -> list[int]:
         """Return the slot of each block."""
@@ -98,7 +72,7 @@ class ChainOps:
         """Describe those of the blocks that are present."""
         present = {}
         for known in self._batches(blocks):
-            stats = self._run(partial(_stat, known))
+            stats = self.run(partial(_stat, known))
             present.update({stat.key: stat for stat in stats if stat.reason is None})
             on_batch()
         return present
@@ -113,7 +87,7 @@ class ChainOps:
             if (meta := self._client.core.operations.meta) and not errors:
                 unconfirmed -= {x for x in unconfirmed if not meta.map.has_member(x)}
             try:
-                self._run(partial(_delete, known, unconfirmed))
+                self.run(partial(_delete, known, unconfirmed))
             except (UnavailableError, DrainingError) as error:
                 errors.append(error)
             on_batch()
@@ -131,17 +105,9 @@ class ChainOps:
             end = first + _BATCH_BLOCKS
             yield KnownKeys(keys[first:end], self.block_tokens, slots[first:end])
 
-    def _warn_of_idle_ttl(self) -> None:
-        meta = self._client.core.operations.meta
-        if meta and meta.home and meta.has_idle_ttl and not self._has_warned:
-            self._has_warned = True
-            _LOG.warning(
-                "pins will not outlast their host, because the idle TTL removes the members' "
-                "copies: namespace=%s; see `kvorum namespace update --idle-ttl 0`",
-                self.namespace,
-            )
+    def run(self, call: Callable[[AsyncDriver], Awaitable[T]]) -> T:
+        """Run a function of the client's driver on its event loop."""
 
-    def _run(self, call: Callable[[AsyncDriver], Awaitable[T]]) -> T:
         async def run() -> T:
             return await call(self._client.core.use())
 

@@ -9,11 +9,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import math
 import random
 import time
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import Final
@@ -28,7 +26,7 @@ from kvorum.client.config.policy import Consistency
 from kvorum.client.config.settings import DEFAULT_SETTINGS, ClientSettings
 from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.monitoring.stats import ClientStats
-from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids, pin_ttl_ms
+from kvorum.client.ops.blocks import BlockId, BlockOps, block_ids
 from kvorum.client.ops.calls import FailedAttempts, FetchCall, LookupCall, StoreCall
 from kvorum.client.ops.codec import BlockCodec
 from kvorum.client.ops.fetch import FetchDecoder, FetchRunner, GetContext
@@ -69,7 +67,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.extras import KeyExtras
-from kvorum.core.keys import Chain, OpaqueKeys
+from kvorum.core.keys import Chain, KnownKeys, OpaqueKeys
 from kvorum.core.lookups.miss_reason import MissReason
 
 _LOG: Final = logging.getLogger(__name__)
@@ -105,6 +103,7 @@ class AsyncDriver:
         self._target = target
         self.part = part
         self._settings = settings
+        self.call_deadline_s = settings.call_deadline_s
         self.health = HealthTracker(settings, self.stats)
         self.rpc = RpcClient(pool, self.health, metadata, self._on_error)
         self.bulk = BulkTransport(self.rpc, settings, pool.tls, loopback_only=target.loopback_only)
@@ -500,75 +499,25 @@ class AsyncDriver:
         deadline += self._extra_s(len(blocks))
         return await self._block_ops.touch(meta, blocks, lease_s, deadline)
 
-    async def pin(
-        self,
-        tokens: Prompt,
-        extras: KeyExtras | None,
-        *,
-        pinned: bool,
-        first_block: int = 0,
-        ttl_ms: int = 0,
-        needs_quorum: bool = False,
-    ) -> Pinned:
-        """Pin or unpin a prompt's blocks from `first_block` on; return how many are present.
+    async def pin(self, known: KnownKeys, *, pinned: bool, ttl_ms: int = 0) -> Pinned:
+        """Set or clear the pins of blocks, whatever needs them; return how many are present.
 
-        The nodes end the pins after `ttl_ms`, unless that is 0. A pin that fails is undone on
-        the nodes that took a part of it. See also `BlockOps.pin`.
+        Only `PinRegistry` may call it. The nodes end the pins after `ttl_ms`, unless that is 0.
         """
         with self.unless_deleted():
             meta, deadline = await self.begin(confirms_absence=not pinned)
-            blocks = block_ids(meta, tokens, extras)[first_block:]
+            blocks = block_ids(meta, known)
             deadline += self._extra_s(len(blocks))
-            earlier: dict[BlockId, float] = {}
             if pinned:
                 deadline += self._write_s(meta, len(blocks))
-                earlier = await self.with_redirects(
-                    meta, deadline, lambda meta: self._block_ops.prepare_pin(meta, blocks, deadline)
-                )
-            try:
-                return await self._set_pins(
-                    meta, blocks, deadline, pinned=pinned, ttl_ms=ttl_ms, needs_quorum=needs_quorum
-                )
-            except KvorumError:
-                await self._undo_pin(earlier, ttl_ms)
-                raise
+            return await self.with_redirects(
+                meta,
+                deadline,
+                lambda meta: self._block_ops.pin(
+                    meta, blocks, deadline, pinned=pinned, ttl_ms=ttl_ms
+                ),
+            )
         return Pinned(0)
-
-    async def _set_pins(
-        self,
-        meta: ClusterMetadata,
-        blocks: Sequence[BlockId],
-        deadline: float,
-        *,
-        pinned: bool,
-        ttl_ms: int,
-        needs_quorum: bool = False,
-    ) -> Pinned:
-        return await self.with_redirects(
-            meta,
-            deadline,
-            lambda meta: self._block_ops.pin(
-                meta, blocks, deadline, pinned=pinned, ttl_ms=ttl_ms, needs_quorum=needs_quorum
-            ),
-        )
-
-    async def _undo_pin(self, earlier: Mapping[BlockId, float], ttl_ms: int) -> None:
-        """Give each block its `earlier` pin again, or none, after a failed pin with `ttl_ms`."""
-        by_ttl: defaultdict[float, list[BlockId]] = defaultdict(list)
-        for block, pin_s in earlier.items():
-            if math.isfinite(pin_s):
-                by_ttl[math.ceil(pin_s)].append(block)  # few calls, and no pin is cut short
-            elif ttl_ms:
-                by_ttl[pin_s].append(block)
-        for pin_s, blocks in sorted(by_ttl.items()):  # the unpin first, which makes room
-            try:
-                meta, deadline = await self.begin()
-                deadline += self._extra_s(len(blocks))
-                await self._set_pins(
-                    meta, blocks, deadline, pinned=pin_s > 0, ttl_ms=pin_ttl_ms(pin_s)
-                )
-            except KvorumError as error:  # the nodes that respond have applied it
-                _LOG.warning("a failed pin was not undone on every node: %s", error)
 
     async def stat(
         self, tokens: Prompt, extras: KeyExtras | None, consistency: Consistency

@@ -33,7 +33,7 @@ from kvorum.client.transport.rpc import NodeStubs, RpcClient, namespace_ref
 from kvorum.client.transport.write_ids import WriteAttempt
 from kvorum.client.types.metadata import ClusterMetadata, Prompt
 from kvorum.client.types.results import BlockStat, Hit, Pinned
-from kvorum.core import error_fields, limits
+from kvorum.core import limits
 from kvorum.core.errors import (
     KvorumError,
     NotOwnerError,
@@ -295,14 +295,13 @@ class BlockOps:
         *,
         pinned: bool,
         ttl_ms: int = 0,
-        needs_quorum: bool = False,
     ) -> Pinned:
         """Pin or unpin blocks; return how many are present on at least one replica.
 
-        With `needs_quorum`, an unpin raises if only members that may be behind have applied it.
+        An unpin raises if only members that may be behind have applied it.
         """
         if not pinned:
-            return Pinned(await self._unpin(meta, blocks, deadline, needs_quorum=needs_quorum))
+            return Pinned(await self._unpin(meta, blocks, deadline))
         single_copy = 0
 
         def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
@@ -325,52 +324,8 @@ class BlockOps:
                 raise result.error
         return Pinned(count, single_copy)
 
-    async def prepare_pin(
-        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
-    ) -> dict[BlockId, float]:
-        """Return the `pin_s` that undoes a pin, for each block of one that could fail in part.
-
-        Raises:
-            KvorumError: a block has no reachable replica, or the pin cannot fit on the host node.
-        """
-        # A host applies a request wholly or not at all. A member may then fail to write it.
-        if meta.strong or (meta.home and len(blocks) <= limits.BATCH_ITEMS_MAX):
-            return {}
-        pin_bytes = room_bytes = 0
-
-        def build(link: NodeStubs, common: dict[str, Any]) -> tuple[Any, Any]:
-            return link.cache.Stat, cache_pb2.StatRequest(**common, before_pin=True)
-
-        def stats_of(response: cache_pb2.StatResponse) -> Sequence[cache_pb2.BlockStat]:
-            nonlocal pin_bytes, room_bytes
-            pin_bytes += response.pin_bytes
-            room_bytes = max(room_bytes, response.pin_room_bytes)
-            return response.stats
-
-        block_results = await self._call_replicas(meta, blocks, build, stats_of, deadline)
-        earlier = {}
-        for block, result in zip(blocks, block_results, strict=True):
-            stats = [stat for _, stat in result.require() if not stat.miss]
-            pin_s = max((stat.pin_s for stat in stats), default=0.0)
-            is_unpinned = bool(stats) and not any(stat.pinned for stat in stats)
-            if pin_s or is_unpinned:
-                earlier[block] = pin_s
-        # On a host, undoing is the last resort: an unpin needs the members, and reaches all hosts.
-        if pin_bytes > room_bytes:
-            raise OverloadedError(
-                f"cannot pin {pin_bytes} more bytes: the host node has room for {room_bytes}",
-                field=error_fields.PINNED_MAX,
-                hint="unpin blocks, or raise the node setting `pinned_max`",
-            )
-        return earlier
-
     async def _unpin(
-        self,
-        meta: ClusterMetadata,
-        blocks: Sequence[BlockId],
-        deadline: float,
-        *,
-        needs_quorum: bool,
+        self, meta: ClusterMetadata, blocks: Sequence[BlockId], deadline: float
     ) -> int:
         removal, present = _Removal(), 0
         if meta.home is not None:  # the members pass it on to all hosts
@@ -386,7 +341,7 @@ class BlockOps:
                 is_conclusive=lambda miss: not miss,
             ),
         )
-        if (doubtful := removal.doubtful(block_results)) and needs_quorum:
+        if doubtful := removal.doubtful(block_results):
             names = ", ".join(sorted(doubtful))
             raise UnavailableError(f"the unpin has reached only members without a quorum: {names}")
         count = sum(any(not miss for _, miss in one.responses) for one in block_results)

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple, Self
 
 import msgspec
 
-from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins, contexts_of
+from kvorum.client.ops.pins.entries import Pin, Pins, contexts_of
+from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.records import short_name
 from kvorum.client.prompts.similarity import Ids, Observed, SimilarRun, TfIdfIndex, terms_of
 from kvorum.core.config.settings import INTEGER, NUMBER, check_fields, setting
@@ -134,7 +135,7 @@ class SharedContexts:
             for name, pin in contexts_of(pins).items():
                 if name in used_at and pin != before.get(name):
                     with suppress(OverloadedError):  # it stays pinned until its earlier expiry
-                        self._pins.renew_context(pin, pins)
+                        self._pins.renew(pin)
             for name in [name for name, pin in pins.items() if self._is_idle(pin)]:
                 self._pins.release(name, self._is_idle)
             for candidate in candidates.values():
@@ -185,7 +186,7 @@ class SharedContexts:
     def _pin(self, prefix: Ids, extras: KeyExtras, keys: list[bytes]) -> bool:
         """Register a context and pin its blocks; return whether it is within the settings."""
         name = self._name(prefix, extras)
-        pin = Pin(keys, self._pins.external_blocks(keys), terms=terms_of(prefix))
+        pin = Pin(keys, terms=terms_of(prefix))
         register = partial(self._with_context, name, self._used(pin, time.time()))
         return self._pins.hold_context(name, register)
 

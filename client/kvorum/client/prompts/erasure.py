@@ -20,7 +20,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from kvorum.client.lowlevel.chains import BlockSet
-from kvorum.client.prompts.pins import PinnedPrefixes, Pins, is_automatic, is_named
+from kvorum.client.ops.pins.entries import Entry, is_automatic, is_named
+from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.saves import (
     Lock,
     Part,
@@ -113,7 +114,7 @@ class Erasure:
         filed = [record for record in self._records() if record.namespace == chains.namespace]
         records = [*filed, *branches]
         blocks: BlockSet = {key: slot for x in records for key, slot in x.blocks().items()}
-        present, registry = chains.stat_blocks(blocks, self._lock.renew), pins.read()
+        present, registry = chains.stat_blocks(blocks, self._lock.renew), pins.entries()
         kept: dict[bytes, Owner] = {}
         if not self._owner.salt:
             needed = self._used_by_others(chains.namespace, blocks)
@@ -121,9 +122,9 @@ class Erasure:
                 needed.setdefault(key, _NO_HEIR)
             kept = kept_blocks(records, needed)
         own = {key: slot for key, slot in blocks.items() if key not in kept}
-        for name, pin in registry.items():
+        for store, name, pin in registry:
             if not own.keys().isdisjoint(pin.keys):
-                pins.unpin(name)
+                pins.release(name, lambda _: True, store)
                 self._lock.renew()
         failed: set[str] = set()
         chains.delete_blocks(own, failed, self._lock.renew)
@@ -233,10 +234,10 @@ def kept_blocks(records: Sequence[SaveRecord], needed: Mapping[bytes, Owner]) ->
 
 
 def _pinned(
-    registry: Pins, present: Mapping[bytes, BlockStat], records: Sequence[SaveRecord]
+    registry: Sequence[Entry], present: Mapping[bytes, BlockStat], records: Sequence[SaveRecord]
 ) -> set[bytes]:
     """Return the blocks that an operator has pinned."""
-    registered = {key for pin in registry.values() for key in pin.keys}
+    registered = {key for entry in registry for key in entry.pin.keys}
     pinned = {key for key, stat in present.items() if stat.pinned and key not in registered}
     last_keys = {
         key
@@ -244,7 +245,7 @@ def _pinned(
         for key, end in zip(record.key_list(), record.end_list(), strict=True)
         if end > record.prompt_tokens - _PROMPT_END_TOKENS
     }
-    for name, pin in registry.items():
+    for _, name, pin in registry:
         pinned.update(pin.keys[: pin.external])
         # A mark that includes the end of a user's prompt may be on that conversation's next turn.
         is_operators = pin.names_no_user and (is_named(name) or last_keys.isdisjoint(pin.keys))

@@ -404,7 +404,7 @@ def _delete_unused(
     chains = pins.chains
     blocks = {key: slot for record in records for key, slot in record.blocks().items()}
     present = chains.stat_blocks(blocks, lock.renew)
-    pinned = {key for pin in pins.read().values() for key in pin.keys}
+    pinned = {key for entry in pins.entries() for key in entry.pin.keys}
     pinned.update(key for key, stat in present.items() if stat.pinned)
 
     def idle_s(record: SaveRecord) -> float:

@@ -22,6 +22,8 @@ from kvorum.client.api.sync import Client
 from kvorum.client.config.policy import Consistency, NamespacePolicy, Tier
 from kvorum.client.config.settings import Tls, call_metadata
 from kvorum.client.lowlevel import access
+from kvorum.client.ops.async_driver import AsyncDriver
+from kvorum.client.ops.pins.tables import STORE_DEFAULT, STORE_FINGERPRINT
 from kvorum.client.types.results import NamedEntry, NamedValue, NamedWrite
 from kvorum.core.errors import (
     ChecksumError,
@@ -32,7 +34,6 @@ from kvorum.core.errors import (
     OverloadedError,
     UnavailableError,
 )
-from kvorum.core.fingerprint import opaque_fingerprint
 from kvorum.core.validation import check_duration, check_name
 from kvorum.system.forks import ForkState, reset_after_fork
 
@@ -41,7 +42,6 @@ _LOG: Final = logging.getLogger(__name__)
 T = TypeVar("T")
 P = ParamSpec("P")
 
-FINGERPRINT: Final = opaque_fingerprint("kvorum/prompts")
 UPDATE_ATTEMPTS_MAX: Final = 32
 """Compare-and-set attempts of one update."""
 _EXPIRY: Final = struct.Struct("<d")
@@ -87,7 +87,7 @@ class PromptStore:
 
     Args:
         endpoints: as for `Client`, like `zone`, `token` and `tls`; None reads the environment.
-        name: prefix of the namespaces. Applications with different names share nothing.
+        name: prefix of the namespaces. Applications with different names share no record.
         timeout_s: time limit of one read or write.
 
     Raises:
@@ -98,7 +98,7 @@ class PromptStore:
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
-        name: str = "prompts",
+        name: str = STORE_DEFAULT,
         zone: str | None = None,
         token: str | Path | None = None,
         tls: Tls | None = None,
@@ -133,7 +133,7 @@ class PromptStore:
                 open_client = partial(
                     self._open,
                     namespace=f"{self.name}.{kind}",
-                    fingerprint=FINGERPRINT,
+                    fingerprint=STORE_FINGERPRINT,
                     policy=policy,
                 )
                 self._tables[kind] = Table(open_client, kind, Tier(tier), self._timeout_s)
@@ -355,6 +355,10 @@ class Table:
             f"too many concurrent updates in {self.client.namespace}",
             limit=f"{UPDATE_ATTEMPTS_MAX} attempts",
         )
+
+    def run(self, call: Callable[[AsyncDriver], Awaitable[T]]) -> T:
+        """Run a function of the client's driver on its event loop, like any other call."""
+        return self._call("", lambda _: call(self.client.core.use()), self._timeout_s)
 
     def submit(self, call: Callable[[AsyncNamedValues], Awaitable[T]]) -> Future[T]:
         """Run `call` on the table's event loop, without a time limit."""

@@ -69,9 +69,9 @@ async def unconfirmed_by(answers):
     return names
 
 
-async def unpin(answers, **options):
+async def unpin(answers):
     deadline = time.monotonic() + 5.0
-    return await block_ops(answers).pin(META, [BLOCK], deadline, pinned=False, **options)
+    return await block_ops(answers).pin(META, [BLOCK], deadline, pinned=False)
 
 
 async def test_a_delete_is_confirmed_only_with_a_current_replica():
@@ -91,11 +91,10 @@ async def test_a_stale_replica_does_not_hide_that_the_slot_has_moved():
         await unpin({FIRST: STALE, SECOND: {"misses": [common_pb2.MISS_REASON_STALE_EPOCH]}})
 
 
-async def test_an_unpin_needs_a_current_replica_only_if_its_caller_does():
-    assert await unpin({FIRST: STALE, SECOND: STALE}) == 1
-    assert await unpin({FIRST: STALE, SECOND: CURRENT}, needs_quorum=True) == 1
+async def test_an_unpin_needs_a_current_replica():
+    assert await unpin({FIRST: STALE, SECOND: CURRENT}) == 1
     with pytest.raises(UnavailableError):
-        await unpin({FIRST: STALE, SECOND: STALE}, needs_quorum=True)
+        await unpin({FIRST: STALE, SECOND: STALE})
 
 
 async def test_a_list_by_an_outdated_slot_map_is_not_complete():

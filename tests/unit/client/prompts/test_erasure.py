@@ -2,9 +2,9 @@
 
 import pytest
 
+from kvorum.client.ops.pins.entries import Entry, Pin
 from kvorum.client.prompts import erasure
 from kvorum.client.prompts.erasure import Owner, kept_blocks
-from kvorum.client.prompts.pins import Pin
 from kvorum.client.prompts.saves import SaveRecord
 
 BOB = Owner("bob", "chat")
@@ -48,5 +48,7 @@ def test_a_block_that_was_stored_again_does_not_keep_the_rest_of_its_hit():
     ],
 )
 def test_only_an_operators_pin_keeps_blocks(name, pin, is_kept):
-    pinned = erasure._pinned({name: pin}, {}, [record(1, 2, 3, 4, prompt_tokens=520)])
+    pinned = erasure._pinned(
+        [Entry("prompts", name, pin)], {}, [record(1, 2, 3, 4, prompt_tokens=520)]
+    )
     assert pinned == (set(pin.keys) if is_kept else set())

@@ -6,13 +6,15 @@ import math
 import random
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from kvorum.client import AsyncAdmin, Client
 from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.client.ops.pins.entries import COMMAND_PREFIX, label_of
+from kvorum.client.ops.pins.tables import STORE_DEFAULT, SUFFIX, registered_namespaces
 from kvorum.client.prompts import PinnedPrefixes, PromptStore
-from kvorum.client.prompts.pins import COMMAND_PREFIX, QUOTA_BYTES, label_of
-from kvorum.tools.connection import ConnectionOptions
+from kvorum.tools.connection import ConnectionOptions, run_admin
 from kvorum.tools.errors import CommandError, NotFoundError, UsageError
 from kvorum.tools.prompts.keys import PromptKeys
 from kvorum.tools.prompts.prompt import Prompt
@@ -57,6 +59,7 @@ class PinInfo(NamedTuple):
     """A registered pin. `expires_at` is a Unix time, or infinite."""
 
     namespace: str
+    store: str
     owner: str
     name: str
     entry: str
@@ -119,7 +122,7 @@ def pin(
     entry, expires_at = f"{COMMAND_PREFIX}{owner}/{name}", time.time() + ttl_s
     registry.hold(entry, list(blocks), expires_at)
     size = PinSize.of(keys.chains, list(blocks))
-    return PinInfo(keys.chains.namespace, owner, name, entry, expires_at, size), tokens
+    return PinInfo(keys.chains.namespace, store.name, owner, name, entry, expires_at, size), tokens
 
 
 def _stored_blocks(
@@ -148,40 +151,63 @@ def _stored_blocks(
 
 
 def list_pins(
-    store: PromptStore, namespace: str | None, is_selected: Callable[[str, str], bool]
+    connection: ConnectionOptions,
+    namespace: str | None,
+    store: str | None,
+    is_selected: Callable[[str, str], bool],
 ) -> list[PinInfo]:
-    """Return the unexpired pins, of one namespace or all, that are selected by owner and name."""
-    existing, pins = store.namespaces(), []
-    if f"{store.name}.pins" not in existing:  # reading the registry would create it
-        return []
-    registered = {entry.name for entry in store.table("pins", quota_bytes=QUOTA_BYTES).list()}
-    for name in sorted(registered.intersection(existing)):
-        if namespace not in (None, name):
-            continue
-        with store.temporary_client(name) as client:
-            registry = PinnedPrefixes(store, client)
-            for entry, held in sorted(registry.read().items()):
-                label = label_of(entry)
-                if label and held.expires_at > time.time() and is_selected(*label):
-                    size = PinSize.of(registry.chains, held.keys)
-                    pins.append(PinInfo(name, *label, entry, held.expires_at, size))
+    """Return the unexpired pins that are selected by owner and name.
+
+    They are those of one namespace and one store, or with None of all.
+
+    Raises:
+        NotFoundError: the store has never recorded a pin.
+        NamespaceNotFoundError: the namespace does not exist.
+    """
+    tables = [
+        x.name for x in run_admin(connection, AsyncAdmin.namespaces) if x.name.endswith(SUFFIX)
+    ]
+    if store not in (None, STORE_DEFAULT) and f"{store}{SUFFIX}" not in tables:
+        raise NotFoundError(f"no PromptStore with the name {store} has recorded a pin")
+    names = [] if namespace is None else [namespace]
+    if namespace is None and tables:
+        with connection.existing(tables[0]) as client:
+            names = sorted(ChainOps(client).run(registered_namespaces))
+    pins = []
+    for name in names:
+        with connection.existing(name) as client:
+            pins += _pins_of(client, store, is_selected)
     return pins
 
 
-def unpin(store: PromptStore, pins: Sequence[PinInfo]) -> None:
+def _pins_of(
+    client: Client, store: str | None, is_selected: Callable[[str, str], bool]
+) -> Iterator[PinInfo]:
+    entries = client.run(client.core.pins.entries())
+    for its_store, entry, held in sorted(entries, key=lambda one: (one.store, one.name)):
+        label = label_of(entry)
+        if label is None or held.expires_at <= time.time():
+            continue
+        if store in (None, its_store) and is_selected(*label):
+            size = PinSize.of(ChainOps(client), held.keys)
+            yield PinInfo(client.namespace, its_store, *label, entry, held.expires_at, size)
+
+
+def unpin(connection: ConnectionOptions, pins: Sequence[PinInfo]) -> None:
     """End the pins that a user's description has matched.
 
     Raises:
         NotFoundError: there is none.
-        UsageError: they have several owners or namespaces.
+        UsageError: they have several owners, namespaces or stores.
     """
     if not pins:
         raise NotFoundError("no such pin; `kvorum pins` lists their names")
-    if len(places := sorted({f"{one.owner} in {one.namespace}" for one in pins})) > 1:
+    places = sorted({f"{one.owner} in {one.namespace} (store {one.store})" for one in pins})
+    if len(places) > 1:
         raise UsageError(
-            f"several pins match: those of {', '.join(places)}", hint="pass --owner or --namespace"
+            f"several pins match: those of {', '.join(places)}",
+            hint="pass --owner, --namespace or --store",
         )
-    with store.temporary_client(pins[0].namespace) as client:
-        registry = PinnedPrefixes(store, client)
+    with connection.existing(pins[0].namespace) as client:
         for one in pins:
-            registry.release(one.entry, lambda _: True)
+            client.run(client.core.pins.of_store(one.store).release(one.entry))

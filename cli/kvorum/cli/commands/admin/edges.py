@@ -70,7 +70,7 @@ def offload(*, share: float, connection: ConnectionOptions, as_json: bool) -> No
 def pin(*, remove: bool, naming: FileAddress, connection: ConnectionOptions, as_json: bool) -> None:
     """Protect a stored prefix, given as token ids, from eviction in the core and at the edges.
 
-    Unlike that of `kvorum pin`, the pin has no name, and `kvorum pins` does not list it.
+    As with `Client.pin`, the pin has no name. Blocks that another pin needs stay pinned.
     """
     if not naming.by_tokens:
         raise UsageError(
@@ -79,13 +79,12 @@ def pin(*, remove: bool, naming: FileAddress, connection: ConnectionOptions, as_
     prompt = token_prompt(naming).resolved(connection)
     with prompt.keys(connection) as keys:
         blocks = keys.of(prompt.tokens or ())
-        if remove:
-            keys.chains.unpin(blocks, 0)
-        else:
-            keys.chains.pin(blocks)
+        client, registry = keys.client, keys.client.core.pins
+        if remove and not client.run(registry.unpin_prompt(blocks)):
+            raise NotFoundError("the prefix has no such pin; `kvorum pins` lists them all")
+        if not remove and not client.run(registry.pin_prompt(blocks)):
+            raise NotFoundError("no block of the prefix is stored")
         size = PinSize.of(keys.chains, blocks)
-    if not size.stored:
-        raise NotFoundError("no block of the prefix is stored")
     text = f"{'unpinned' if remove else 'pinned'} {format_count(size.stored, 'block')}"
     report = {"blocks": size.stored, "pinned": not remove, "single_copy": size.single_copy}
     print_result(as_json, report, text + single_copy_text(size))

@@ -7,11 +7,12 @@ from typing import Final
 
 import click
 
-from kvorum.cli.commands.data.pins import pin_report, single_copy_text, store_option
+from kvorum.cli.commands.data.pins import pin_report, single_copy_text
 from kvorum.cli.commands.data.prompt_options import SOURCES, prompt_options
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import Parsed, duration
+from kvorum.client.ops.pins.tables import STORE_DEFAULT
 from kvorum.core.validation import check_name
 from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.errors import UsageError
@@ -41,7 +42,12 @@ _TTL_S_MAX: Final = 10 * 365 * 86_400
 @click.option(
     "--ttl", "ttl_s", type=duration(1, _TTL_S_MAX), help="End the pin after this time, such as 12h."
 )
-@store_option
+@click.option(
+    "--store",
+    default=STORE_DEFAULT,
+    show_default=True,
+    help="Name of the PromptStore that records the pin. Engines use the default.",
+)
 @connection_options
 @acting_options
 @common_options

@@ -1,4 +1,4 @@
-"""`kvorum pins`: lists the pins of operators, applications, requests and shared contexts."""
+"""`kvorum pins`: lists all pinned prompts, whichever interface has pinned them."""
 
 from __future__ import annotations
 
@@ -15,16 +15,12 @@ from kvorum.cli.commands.data.prompt_options import namespace_option
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.client import AsyncAdmin
+from kvorum.client.ops.pins.tables import STORE_DEFAULT
 from kvorum.tools.connection import ConnectionOptions, resolve_namespace, run_admin
-from kvorum.tools.prompts.pins import PinInfo, PinSize, list_pins, open_store
+from kvorum.tools.prompts.pins import PinInfo, PinSize, list_pins
 from kvorum.tools.text import Table, format_size, format_uptime
 
-store_option: Final = click.option(
-    "--store",
-    default="prompts",
-    show_default=True,
-    help="Name of the PromptStore that records the pins. Engines use the default.",
-)
+store_option: Final = click.option("--store", help="Only the pins of the PromptStore of this name.")
 
 
 @click.command("pins")
@@ -34,14 +30,12 @@ store_option: Final = click.option(
 @acting_options
 @common_options
 def command(
-    *, namespace: str | None, store: str, connection: ConnectionOptions, as_json: bool
+    *, namespace: str | None, store: str | None, connection: ConnectionOptions, as_json: bool
 ) -> None:
-    """List the pins of `kvorum pin`, applications, requests and shared contexts."""
+    """List the pins of commands, clients, applications, requests and shared contexts."""
     if namespace is not None:
-        name = namespace = resolve_namespace(connection, namespace)
-        run_admin(connection, lambda admin: admin.namespace(name))  # a typo is not an empty list
-    with open_store(connection, store) as opened:
-        pins = list_pins(opened, namespace, lambda _owner, _name: True)
+        namespace = resolve_namespace(connection, namespace)
+    pins = list_pins(connection, namespace, store, lambda _owner, _name: True)
     models = {x.namespace: list(x.names) for x in run_admin(connection, AsyncAdmin.models)}
     reports = [pin_report(pin) | {"models": models.get(pin.namespace, [])} for pin in pins]
     print_result(as_json, {"pins": reports}, "\n\n".join(_tables(pins, models)) or "no pins")
@@ -54,6 +48,7 @@ def pin_report(pin: PinInfo) -> dict[str, Any]:
         ends = datetime.fromtimestamp(pin.expires_at, UTC).isoformat(timespec="seconds")
     return {
         "namespace": pin.namespace,
+        "store": pin.store,
         "name": pin.name,
         "owner": pin.owner,
         "blocks": pin.size.blocks,
@@ -80,7 +75,8 @@ def _tables(pins: Sequence[PinInfo], models: dict[str, list[str]]) -> Iterator[s
             blocks = f"{size.pinned} of {size.blocks}" if size.pinned < size.blocks else size.blocks
             left_s = max(0.0, pin.expires_at - time.time())
             ends = "never" if left_s == math.inf else f"in {format_uptime(left_s)}"
-            rows.append((pin.name, pin.owner, format_size(size.size_bytes), str(blocks), ends))
+            owner = pin.owner if pin.store == STORE_DEFAULT else f"{pin.owner} (store {pin.store})"
+            rows.append((pin.name, owner, format_size(size.size_bytes), str(blocks), ends))
         names = ", ".join(models.get(namespace, ()))
         title = f"{names} ({namespace})" if names else namespace
         yield f"{title}\n{Table(title, columns, rows, ('name', 'owner', 'ends')).plain()}"

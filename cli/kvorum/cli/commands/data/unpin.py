@@ -10,7 +10,7 @@ from kvorum.cli.options import acting_options, common_options, connection_option
 from kvorum.cli.output import print_result
 from kvorum.tools.connection import ConnectionOptions
 from kvorum.tools.errors import UsageError
-from kvorum.tools.prompts.pins import list_pins, open_store, unpin
+from kvorum.tools.prompts.pins import list_pins, unpin
 from kvorum.tools.prompts.prompt import Prompt
 
 
@@ -27,7 +27,7 @@ def command(
     name: str | None,
     prompt: Prompt,
     owner: str | None,
-    store: str,
+    store: str | None,
     connection: ConnectionOptions,
     as_json: bool,
 ) -> None:
@@ -48,8 +48,7 @@ def command(
 
     if prompt.namespace or prompt.server:
         prompt = prompt.resolved(connection)
-    with open_store(connection, store) as opened:
-        pins = list_pins(opened, prompt.namespace, is_selected)
-        unpin(opened, pins)
+    pins = list_pins(connection, prompt.namespace, store, is_selected)
+    unpin(connection, pins)
     text = "\n".join(f"unpinned {pin.name} of {pin.owner}" for pin in pins)
     print_result(as_json, {"unpinned": [pin_report(pin) for pin in pins]}, text)

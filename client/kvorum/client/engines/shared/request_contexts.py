@@ -10,8 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
 from kvorum.client.engines.shared.request_pins import PinBudget
+from kvorum.client.ops.pins.entries import Pin, Pins
 from kvorum.client.prompts.contexts import Candidate, SharedContexts
-from kvorum.client.prompts.pins import Pin, PinnedPrefixes, Pins
+from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.similarity import Observed
 from kvorum.core.errors import KvorumError, OverloadedError
 from kvorum.core.extras import KeyExtras

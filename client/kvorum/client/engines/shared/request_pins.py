@@ -13,7 +13,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvorum.client.engines.shared.request_params import RequestParams
-from kvorum.client.prompts.pins import REQUEST_PREFIX, UNNAMED, PinnedPrefixes, Pins, is_out_of_room
+from kvorum.client.ops.pins.entries import REQUEST_PREFIX, UNNAMED, Pins
+from kvorum.client.ops.pins.registry import is_out_of_room
+from kvorum.client.prompts.pins import PinnedPrefixes
 from kvorum.client.prompts.records import hashed_name, short_name
 from kvorum.core.errors import KvorumError, OverloadedError, QuotaError, UnavailableError
 
@@ -197,7 +199,7 @@ class RequestPins:
         step_s = max(job.ttl_s / 20, 0.001)  # so that most renewals change nothing
         expires_at = ((time.time() + job.ttl_s) // step_s + 2) * step_s
         try:
-            pins = self._pins.hold(
+            self._pins.hold(
                 name, keys, expires_at, self._budget.admit, names_no_user=job.names_no_user
             )
         except OverloadedError as error:
@@ -206,7 +208,7 @@ class RequestPins:
         job.is_done = True
         # A conversation marks a longer prefix in each turn, which makes the last one redundant.
         unnamed = name.rpartition("/")[0] + "/" + UNNAMED
-        for other, pin in pins.items():
+        for other, pin in self._pins.read().items():
             is_covered = pin.expires_at <= expires_at and keys[: len(pin.keys)] == pin.keys
             if is_covered and other.startswith(unnamed) and other not in job.siblings:
                 self._pins.release(other, lambda found: found.expires_at <= expires_at)

@@ -1,0 +1,1 @@
+"""The registry of pinned prompts, through which every interface of the client pins and unpins."""
