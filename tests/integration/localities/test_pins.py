@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvorum.client import AsyncAdmin, AsyncClient, Client
+from kvorum.client import AsyncClient, Client
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.ops.pins import registry, tables
 from kvorum.client.ops.pins.entries import Pin, label_of
@@ -25,6 +25,7 @@ from kvorum.core.keys import KnownKeys
 from tests.integration.localities.blocks import BLOCK, compute, pinned, text
 from tests.integration.support.prompts import TIMEOUT_S
 from tests.integration.support.settling import eventually
+from tests.integration.support.usage import with_admin
 
 SYSTEM = text(1, 20)
 
@@ -204,7 +205,7 @@ def test_an_unpin_needs_no_room(pins, client, monkeypatch):
     driver, write = client.core.operations, tables._write
     set_pins = driver.pin
 
-    def refuse_pins(known, *, pinned, ttl_ms=0):
+    def refuse_pins(known, *, pinned, **_):
         if pinned:
             raise OverloadedError("the disk is full")
         return set_pins(known, pinned=False)
@@ -226,13 +227,6 @@ def test_an_unpin_needs_no_room(pins, client, monkeypatch):
 
 @pytest.mark.slow
 def test_a_full_table_drops_the_entries_of_deleted_blocks_and_namespaces(site, store, client):
-    def administer(call):
-        async def run():
-            async with AsyncAdmin(site.endpoints) as admin:
-                await call(admin)
-
-        asyncio.run(run())
-
     store.table("pins", quota_bytes=4_000)  # for two prompts
     other = site.client(namespace=f"{site.namespace}-gone")
     assert PinnedPrefixes(store, other).pin("a", compute(other, SYSTEM))
@@ -244,7 +238,7 @@ def test_a_full_table_drops_the_entries_of_deleted_blocks_and_namespaces(site, s
         client.run(own.pin_prompt(first))
     assert pinned(client, prompts[1]) == 0
     client.delete(prompts[0])
-    administer(lambda admin: admin.delete_namespace(other.namespace))
+    with_admin(site.endpoints, None, lambda admin: admin.delete(other.namespace))
     assert [client.run(own.pin_prompt(keys)) for keys in (first, second)] == [20, 20]
 
 

@@ -29,7 +29,7 @@ def store(cluster):
         yield opened
         if "pins" in opened._tables:  # every later pin in the cluster would read it
             with contextlib.suppress(KvorumError):  # the test may have stopped the cluster
-                opened._call_admin(lambda admin: admin.delete_namespace(f"{name}.pins"))
+                opened._call_admin(lambda admin: admin.delete(f"{name}.pins"))
 
 
 @pytest.fixture
