@@ -18,6 +18,8 @@ from kvorum.core.errors import FingerprintError, shown
 
 _MAGIC: Final = b"kvorum.fingerprint.v1\0"
 
+VLLM_ROPE: Final = "vllm "
+"""Starts the `rope` of vLLM's fingerprints."""
 KEYED_ADAPTER: Final = "keyed-v1 "
 """Internal: starts the `adapter` of a namespace in which an engine stores KV by its own keys."""
 

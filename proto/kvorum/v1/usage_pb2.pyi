@@ -684,23 +684,35 @@ class SetHotPrefixRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     TOKEN_IDS_FIELD_NUMBER: _builtins.int
     EXTRAS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    KEY_TOKENS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Name of the tenant."""
     namespace: _builtins.str
     """Name of the namespace."""
     name: _builtins.str
     """Name of the prefix: 1 to 128 of a-z 0-9 . _ -."""
+    key_tokens: _builtins.int
+    """Tokens that each of `keys` stands for."""
     @_builtins.property
     def context(self) -> _common_pb2.RequestContext:
         """Caller metadata."""
 
     @_builtins.property
     def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Its tokens, of which the full blocks count: 1 to 8,192. None removes the prefix."""
+        """Its tokens, of which the full blocks count: 1 to 8,192. Without them and without `keys`, the
+        prefix is removed.
+        """
 
     @_builtins.property
     def extras(self) -> _cache_pb2.KeyExtras:
         """Further inputs to its keys."""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """In place of `token_ids`, for a namespace of opaque keys: what its engines look up in the hot pool
+        for each part of the prefix. 1 to 8,192, of which the first 16 bytes count.
+        """
 
     def __init__(
         self,
@@ -711,10 +723,12 @@ class SetHotPrefixRequest(_message.Message):
         name: _builtins.str = ...,
         token_ids: _abc.Iterable[_builtins.int] | None = ...,
         extras: _cache_pb2.KeyExtras | None = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        key_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "extras", b"extras"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "extras", b"extras", "name", b"name", "namespace", b"namespace", "tenant", b"tenant", "token_ids", b"token_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "extras", b"extras", "key_tokens", b"key_tokens", "keys", b"keys", "name", b"name", "namespace", b"namespace", "tenant", b"tenant", "token_ids", b"token_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,8 +15,10 @@ from kvorum.client import AsyncAdmin, KeyExtras
 from kvorum.client.engines.vllm.key_layout import describe_keys
 from kvorum.client.engines.vllm.provenance.request_keys import key_extras
 from kvorum.client.lowlevel.chains import ChainOps
+from kvorum.core.errors import InvalidArgumentError
 from kvorum.tools.prompts import pins
 from tests.integration.support.settling import eventually
+from tests.integration.support.usage import admin_token, billed, flush, with_admin
 from tests.integration.vllm import both_routes, frontend
 from tests.integration.vllm.direct_engine import BLOCK
 
@@ -178,6 +180,35 @@ def test_a_text_file_may_lose_its_last_line_break(kvorum, server):
     remove_blocks(server, chat(system=system))
     assert server.run(chat(system=system.strip())) >= pin["tokens"] == 496
     kvorum("unpin", flags[1])
+
+
+@pytest.mark.parametrize("salt", [None, "team-a"])
+def test_add_hot_and_lookup_use_the_keys_of_the_engine(kvorum, server, shared_cluster, salt):
+    body, client = chat(cache_salt=salt), server.engine.side.client
+    tokens = frontend.render(body)
+    flags = f"--namespace={server.model}", *[f"--cache-salt={salt}"] * bool(salt)
+    add = "usage", "add-hot", "terms", *flags, f"--cluster={shared_cluster.cluster_file}"
+    ids = f"--token-ids-file={saved(tokens[:256] + [0] * 256, 'terms.json')}"
+    assert kvorum(*add, ids)["tokens"] == 512
+    assert kvorum(*add, ids, "--adapter=tuned", code=2)["error"]["field"] == "--adapter"
+    server.run(body)
+    cached = server.run(body)
+    flush(client)
+    assert billed(shared_cluster, client.namespace)[1:3] == (cached, 256)
+    found = kvorum("lookup", *flags, f"--token-ids-file={saved(tokens, 'ids.json')}")
+    assert found["tokens_found"] == cached
+    assert found["stored_bytes"]
+
+
+@tier_route
+def test_token_ids_are_refused_where_they_would_make_nothing_free(server, shared_cluster):
+    scope = {"tenant": "default", "namespace": server.engine.side.client.namespace}
+    with pytest.raises(InvalidArgumentError, match="add-hot"):
+        with_admin(
+            shared_cluster.endpoints,
+            admin_token(shared_cluster),
+            lambda admin: admin.billing.add_hot_prefix("terms", range(2_048), **scope),
+        )
 
 
 @direct_route

@@ -58,12 +58,6 @@ class ConnectionOptions:
         """Return a connected client of a namespace of files; see `opened`."""
         return self.opened(namespace, block_format.FINGERPRINT, create=create, policy=policy)
 
-    def for_key(self, namespace: str, key: str | block_format.TokenArray) -> Client:
-        """Return a connected client for a file's name, or for token ids of any model."""
-        if isinstance(key, str):
-            return self.files(namespace, create=False)
-        return self.existing(resolve_namespace(self, namespace))
-
     def existing(self, namespace: str) -> Client:
         """Return a connected client of a namespace, whatever its model; see `opened`."""
         info = run_admin(self, lambda admin: admin.namespace(namespace))

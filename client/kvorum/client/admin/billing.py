@@ -7,11 +7,14 @@ from dataclasses import dataclass
 from decimal import Decimal
 
 from kvorum.client.admin.failover import CONTROL_SHARD, FailoverCaller
-from kvorum.core.errors import InvalidArgumentError
+from kvorum.core import limits
+from kvorum.core.errors import InvalidArgumentError, ProtocolVersionError
 from kvorum.core.extras import KeyExtras, check_extras
+from kvorum.core.fingerprint import VLLM_ROPE
+from kvorum.core.keys import KnownKeys
 from kvorum.core.pricing import PriceList
 from kvorum.core.tokens import Tokens, token_array
-from kvorum.v1 import cache_pb2, usage_pb2
+from kvorum.v1 import cache_pb2, namespace_pb2, usage_pb2
 from kvorum.v1.prices import from_message, to_message
 
 
@@ -104,13 +107,48 @@ class Billing:
         namespace: str,
         extras: KeyExtras | str | bytes | None = None,
     ) -> HotPrefix:
-        """Make the full blocks of `tokens` free, replacing any prefix of this name."""
-        if not (ids := token_array(tokens).tolist()):
-            raise InvalidArgumentError("the prefix is empty", field="tokens", limit="a full block")
+        """Make the full blocks of `tokens` free, replacing any prefix of this name.
+
+        `extras` are those of `Client`. For vLLM, which derives its own from a request's salt, use
+        `kvorum usage add-hot`.
+        """
+        if (checked := check_extras(extras)) is not None:
+            await self._refuse_vllm(tenant, namespace)
+        return await self.set_hot_prefix(name, token_array(tokens), checked, tenant, namespace)
+
+    async def set_hot_prefix(
+        self,
+        name: str,
+        prefix: Tokens | KnownKeys,
+        extras: KeyExtras | None,
+        tenant: str,
+        namespace: str,
+    ) -> HotPrefix:
+        """Internal: like `add_hot_prefix`, for a prefix as the namespace's engines hash it."""
         request = usage_pb2.SetHotPrefixRequest(
-            tenant=tenant, namespace=namespace, name=name, token_ids=ids, extras=_extras(extras)
+            tenant=tenant, namespace=namespace, name=name, extras=_extras(extras)
         )
-        return HotPrefix(tenant, namespace, name, (await self._set_hot_prefix(request)).tokens)
+        if isinstance(prefix, KnownKeys):
+            request.keys.extend(key[: limits.HOT_KEY_BYTES] for key in prefix.keys)
+            request.key_tokens = prefix.block_tokens
+        else:
+            request.token_ids.extend(token_array(prefix).tolist())
+        if not request.keys and not request.token_ids:
+            raise InvalidArgumentError("the prefix is empty", field="tokens", limit="a full block")
+        tokens = (await self._set_hot_prefix(request)).tokens
+        if not tokens:
+            raise ProtocolVersionError("the member ignores these keys", hint="upgrade the members")
+        return HotPrefix(tenant, namespace, name, tokens)
+
+    async def _refuse_vllm(self, tenant: str, namespace: str) -> None:
+        request = namespace_pb2.GetNamespaceRequest(name=namespace, tenant=tenant)
+        response = await self._failover.call(lambda link: link.namespaces.GetNamespace, request)
+        if response.namespace.fingerprint.rope.startswith(VLLM_ROPE):
+            raise InvalidArgumentError(
+                f"no engine of {namespace} would use these extras in its keys",
+                field="extras",
+                hint="use `kvorum usage add-hot`, which derives the keys as vLLM does",
+            )
 
     async def remove_hot_prefix(self, name: str, *, tenant: str, namespace: str) -> bool:
         """Charge for a prefix again; return whether it existed."""

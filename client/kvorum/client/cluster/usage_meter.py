@@ -30,6 +30,7 @@ from kvorum.core.errors import (
     UnavailableError,
 )
 from kvorum.core.fingerprint import Fingerprint
+from kvorum.core.keys import KnownKeys
 from kvorum.core.layout import BlockLayout
 from kvorum.v1 import usage_pb2
 from kvorum.v1.context import request_context
@@ -61,6 +62,10 @@ class _Span(NamedTuple):
     tokens: int
     free_tokens: int
     continued: bool
+
+
+BilledBlocks: TypeAlias = Sequence[LocatedBlock] | KnownKeys
+"""What is looked up in the hot pool: the blocks of a hit, or other keys for a prompt's tokens."""
 
 
 def unmetered(hit: Hit) -> Hit:
@@ -126,11 +131,8 @@ class UsageMeter:
                     if not earlier >> block.index & 1:
                         self._add((block,), block.index * size, (block.index + 1) * size, True)
 
-    def record(self, blocks: Sequence[LocatedBlock], first_token: int, end_token: int) -> None:
-        """Count a request that used these positions of an `unmetered` hit's `blocks`.
-
-        Without blocks, none of the tokens is in the hot pool.
-        """
+    def record(self, blocks: BilledBlocks, first_token: int, end_token: int) -> None:
+        """Count a request that used these positions of an `unmetered` hit's `blocks`."""
         if first_token < end_token:
             with self._lock:
                 self._add(blocks, first_token, end_token, False)
@@ -156,15 +158,21 @@ class UsageMeter:
             self._account.update(counts)
             self._wake()
 
-    def _add(self, blocks: Sequence[LocatedBlock], first: int, end: int, continued: bool) -> None:
+    def _add(self, blocks: BilledBlocks, first: int, end: int, continued: bool) -> None:
         if not self._enabled:
             return
-        delivery = blocks[-1].key if blocks else b"", first, end, continued
+        if isinstance(blocks, KnownKeys):
+            count = len(blocks.keys)
+            last_key = blocks.keys[-1] if count else b""
+        else:
+            count = len(blocks)
+            last_key = blocks[-1].key if count else b""
+        delivery = last_key, first, end, continued
         if (known := self._deliveries.get(delivery)) is not None:
             known[0] += 1
             return
         self._deliveries[delivery] = [1, blocks]
-        self._held_blocks += len(blocks) or 1
+        self._held_blocks += count or 1
         if self._held_blocks > HELD_BLOCKS_MAX:
             self._match_hot_pool()
         self._wake()
@@ -178,9 +186,7 @@ class UsageMeter:
     def _match_hot_pool(self) -> None:
         """Turn the deliveries into spans. The caller holds the lock."""
         for (_, first, end, continued), (count, blocks) in self._deliveries.items():
-            # The hot pool holds prefixes, so its blocks come first.
-            hot = bisect_left(blocks, True, key=self._is_charged) if self._hot_keys else 0
-            free_end = (blocks[hot - 1].index + 1) * self._block_tokens if hot else 0
+            free_end = self._free_end(blocks) if self._hot_keys else 0
             span = _Span(first, end - first, max(min(free_end, end) - first, 0), continued)
             # Without the hot pool, free tokens could be charged.
             if self._hot_version and (span in self._spans or len(self._spans) < SPANS_MAX):
@@ -189,8 +195,15 @@ class UsageMeter:
                 self._dropped += count
         self._deliveries, self._held_blocks = {}, 0
 
-    def _is_charged(self, block: LocatedBlock) -> bool:
-        return block.key[: limits.HOT_KEY_BYTES] not in self._hot_keys
+    def _free_end(self, blocks: BilledBlocks) -> int:
+        """Return where the free tokens end. The hot pool holds prefixes, so those come first."""
+        if isinstance(blocks, KnownKeys):
+            return bisect_left(blocks.keys, True, key=self._is_charged) * blocks.block_tokens
+        hot = bisect_left(blocks, True, key=lambda block: self._is_charged(block.key))
+        return (blocks[hot - 1].index + 1) * self._block_tokens if hot else 0
+
+    def _is_charged(self, key: bytes) -> bool:
+        return key[: limits.HOT_KEY_BYTES] not in self._hot_keys
 
     @property
     def _has_usage(self) -> bool:

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from kvorum.client.api.sync import Client
+from kvorum.client.cluster.usage_meter import BilledBlocks
 from kvorum.client.monitoring.metrics import ClientMetrics
 from kvorum.client.types.metadata import ClusterMetadata
 from kvorum.client.types.results import Fetched, Hit, LocatedBlock
@@ -52,7 +53,7 @@ def watch_arenas(client: Client, callback: Callable[[str, SharedMemory], None]) 
     client.core.operations.bulk.watch_arenas(callback)
 
 
-def record_usage(client: Client, blocks: Sequence[LocatedBlock], start: int, end: int) -> None:
+def record_usage(client: Client, blocks: BilledBlocks, start: int, end: int) -> None:
     """Bill a request that has used these positions of an unmetered hit."""
     client.core.operations.usage.record(blocks, start, end)
 

@@ -4,24 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Final
 
 from kvorum.client import Client, KeyExtras
 from kvorum.client.api.explain import Explanation, explain
 from kvorum.client.engines.shared.keyed import KeyedStore
 from kvorum.client.engines.vllm.key_layout import RowLayout, parse_keys
 from kvorum.client.engines.vllm.provenance.request_keys import key_extras
-from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore
+from kvorum.client.engines.vllm.tier.rows import RowGroup, RowStore, billed_keys, row_names
 from kvorum.client.lowlevel import access
 from kvorum.client.lowlevel.chains import ChainOps
 from kvorum.client.lowlevel.opaque import OpaqueOps
 from kvorum.client.types.results import Hit, LocatedBlock
-from kvorum.core.fingerprint import KEYED_ADAPTER
+from kvorum.core.fingerprint import KEYED_ADAPTER, VLLM_ROPE, Fingerprint
 from kvorum.core.keys import KnownKeys, slot_of
 from kvorum.tools.errors import UnsupportedError
-
-_VLLM: Final = "vllm "
-"""Starts the `rope` of vLLM's fingerprints."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,19 +38,20 @@ class PromptHit:
     lacks_only_window: bool = False
 
 
-class PromptKeys:
-    """The keys of the prompts with one salt, adapter and media in the namespace of `client`.
+class KeyScheme:
+    """How the engines of a namespace name the prompts with one salt, adapter and media.
 
     Args:
-        client: stays the caller's.
-        key_layout: that of the namespace's `ModelInfo`.
+        namespace: its name.
+        fingerprint: its fingerprint.
+        key_layout: that of its `ModelInfo`.
         extras: as the engine's caller gives them.
         tags: see `TransferLimits`.
 
     Attributes:
         is_vllm: whether the namespace is that of vLLM's connector.
-        has_rows: whether its engines take the tier route.
-        step_tokens: a hit ends at a multiple of this.
+        extras: what the engines hash besides the tokens.
+        rows: the layout of the tier route; None for any other.
 
     Raises:
         UnsupportedError: the keys do not follow from the tokens in a known way.
@@ -62,29 +59,51 @@ class PromptKeys:
 
     def __init__(
         self,
-        client: Client,
+        namespace: str,
+        fingerprint: Fingerprint,
         key_layout: str,
-        extras: KeyExtras | None,
+        extras: KeyExtras,
         tags: Sequence[tuple[str, str]] = (),
     ) -> None:
-        self.client = client
-        self.chains = ChainOps(client)
+        self.fingerprint = fingerprint
         layout = parse_keys(key_layout) if key_layout else None
-        self.is_vllm = layout is not None or client.fingerprint.rope.startswith(_VLLM)
-        self._extras = extras = extras or KeyExtras()
+        self.is_vllm = layout is not None or fingerprint.rope.startswith(VLLM_ROPE)
+        self.extras = extras
         if self.is_vllm:
             variant, adapter = layout.variant if layout else "", str(extras.adapter or "")
-            self._extras = key_extras(variant, extras.cache_salt, adapter, extras.media, tags)
-        self._rows = _row_store(client, layout.rows) if layout and layout.rows else None
-        self.has_rows = self._rows is not None
-        self.step_tokens = self._rows.round_up(1) if self._rows else self.chains.block_tokens
-        if not self.has_rows and client.fingerprint.adapter.startswith(KEYED_ADAPTER):
+            self.extras = key_extras(variant, extras.cache_salt, adapter, extras.media, tags)
+        self.rows = layout.rows if layout else None
+        if self.rows is None and fingerprint.adapter.startswith(KEYED_ADAPTER):
             raise UnsupportedError(
-                f"no engine has reported how it derives the keys of {client.namespace}",
+                f"no engine has reported how it derives the keys of {namespace}",
                 hint="upgrade the cluster, and restart an engine with this release of Kvorum"
                 if self.is_vllm
                 else "SGLang and LMCache have keys of their own",
             )
+
+    def billed(self, prefix: Sequence[int]) -> Sequence[int] | KnownKeys:
+        """Return what stands for a prefix in the hot pool: its tokens, or its rows."""
+        if self.rows is None:
+            return prefix
+        groups = _groups(self.rows)
+        return billed_keys(groups, row_names(groups, self.rows.lookahead, prefix, self.extras))
+
+
+class PromptKeys:
+    """The block keys of a `KeyScheme`, in the namespace of `client`, which stays the caller's.
+
+    Attributes:
+        has_rows: whether its engines take the tier route.
+        step_tokens: a hit ends at a multiple of this.
+    """
+
+    def __init__(self, client: Client, scheme: KeyScheme) -> None:
+        self.client = client
+        self.chains = ChainOps(client)
+        self.extras = scheme.extras
+        self._rows = _row_store(client, scheme.rows) if scheme.rows else None
+        self.has_rows = self._rows is not None
+        self.step_tokens = self._rows.round_up(1) if self._rows else self.chains.block_tokens
 
     def hit_end(self, tokens: int) -> int:
         """Return the longest hit within a prefix of this length."""
@@ -93,8 +112,8 @@ class PromptKeys:
     def of(self, prefix: Sequence[int]) -> list[bytes]:
         """Return the keys of the blocks that this hit needs."""
         if self._rows:
-            return self._rows.restored_keys(prefix, self._extras)
-        return self.chains.keys(prefix, self._extras)
+            return self._rows.restored_keys(prefix, self.extras)
+        return self.chains.keys(prefix, self.extras)
 
     def explain(self, tokens: Sequence[int], *, is_prefix: bool) -> PromptHit:
         """Explain a prompt, or with `is_prefix` the start of longer ones."""
@@ -106,7 +125,7 @@ class PromptKeys:
         if self._rows is None or blocks.cause is None:
             found = end if self._rows else blocks.blocks_found * self.step_tokens
             return PromptHit(blocks, found)
-        rows = self._rows.find(tokens, self._extras, is_counted=False)
+        rows = self._rows.find(tokens, self.extras, is_counted=False)
         if (found := rows.restorable(end)) == end > 0:  # in other values than the usual ones
             total = blocks.blocks_total
             blocks = Explanation(
@@ -146,5 +165,9 @@ class _StatStore(KeyedStore):
 
 
 def _row_store(client: Client, layout: RowLayout) -> RowStore:
-    groups = {index: RowGroup(*group) for index, group in layout.groups.items()}
+    groups = _groups(layout)
     return RowStore(_StatStore(client), groups, layout.part_bytes, layout.lookahead, layout.windows)
+
+
+def _groups(layout: RowLayout) -> dict[int, RowGroup]:
+    return {index: RowGroup(*group) for index, group in layout.groups.items()}

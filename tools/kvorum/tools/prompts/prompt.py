@@ -14,7 +14,7 @@ from kvorum.client.prompts.tokenization import common_prefix
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.tools.connection import ConnectionOptions, resolve_namespace, run_admin
 from kvorum.tools.errors import UsageError
-from kvorum.tools.prompts.keys import PromptKeys
+from kvorum.tools.prompts.keys import KeyScheme, PromptKeys
 from kvorum.tools.prompts.request import SavedRequest
 from kvorum.tools.prompts.server import EngineServer
 
@@ -81,19 +81,27 @@ class Prompt:
             raise UsageError("the model is missing", field="--url", limit="--url or --namespace")
         return replace(self, namespace=resolve_namespace(connection, name), request=request)
 
+    def scheme(self, connection: ConnectionOptions, tenant: str = "") -> KeyScheme:
+        """Return how engines name a prompt that is `resolved`. An operator names the `tenant`.
+
+        Every command that takes a prompt derives its keys from this.
+        """
+        name = str(self.namespace)
+        info = run_admin(connection, lambda admin: admin.namespace(name, tenant=tenant))
+        models = [x for x in run_admin(connection, AsyncAdmin.models) if tenant in ("", x.tenant)]
+        layout = next((model.key_layout for model in models if model.namespace == name), "")
+        extras = replace(self.extras, cache_salt=self.request.cache_salt or None)
+        scheme = KeyScheme(name, info.fingerprint, layout, extras, self.request.tags)
+        if self.server and not scheme.is_vllm:
+            raise UsageError(f"{name} is not a namespace of vLLM", field="--namespace")
+        return scheme
+
     @contextmanager
     def keys(self, connection: ConnectionOptions) -> Iterator[PromptKeys]:
         """Open the namespace of a prompt that is `resolved`."""
-        name = str(self.namespace)
-        info = run_admin(connection, lambda admin: admin.namespace(name))
-        models = run_admin(connection, AsyncAdmin.models)
-        layout = next((model.key_layout for model in models if model.namespace == name), "")
-        extras = replace(self.extras, cache_salt=self.request.cache_salt or None)
-        with connection.opened(name, info.fingerprint, create=False) as client:
-            keys = PromptKeys(client, layout, extras, self.request.tags)
-            if self.server and not keys.is_vllm:
-                raise UsageError(f"{name} is not a namespace of vLLM", field="--namespace")
-            yield keys
+        scheme = self.scheme(connection)
+        with connection.opened(str(self.namespace), scheme.fingerprint, create=False) as client:
+            yield PromptKeys(client, scheme)
 
     def require_server(self) -> EngineServer:
         """Return the server; raises `UsageError` without one."""

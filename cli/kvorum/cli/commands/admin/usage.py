@@ -7,13 +7,14 @@ import datetime as dt
 import decimal
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, fields
+from dataclasses import asdict, fields, replace
 from decimal import Decimal
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import click
 
 from kvorum.cli.commands.data.options import FileAddress, token_options
+from kvorum.cli.commands.data.prompt_options import token_prompt
 from kvorum.cli.groups import with_subcommands
 from kvorum.cli.options import admin_options, common_options, connection_options, observer_options
 from kvorum.cli.output import FunctionT, print_result
@@ -23,7 +24,6 @@ from kvorum.core.pricing import EXACT, PriceList, format_amount
 from kvorum.placement.cluster_file import DEFAULT_TENANT
 from kvorum.tools.connection import ConnectionOptions, resolve_namespace, run_admin
 from kvorum.tools.errors import NotFoundError, UsageError
-from kvorum.tools.files.block_format import TokenArray
 from kvorum.tools.text import Table
 from kvorum.v1.prices import price_fields
 
@@ -215,13 +215,18 @@ def add_hot(
         raise UsageError(
             "the prefix is missing", field="--tokens", limit="--tokens or --token-file"
         )
-    tokens = cast("TokenArray", naming.key(None, "--tokens"))
     namespace = resolve_namespace(connection, naming.namespace, tenant)
+    prompt = replace(token_prompt(naming), namespace=namespace)
+    scheme = prompt.scheme(connection, tenant)
+    if scheme.is_vllm and (prompt.extras.adapter or prompt.extras.media):
+        raise UsageError(
+            "only vLLM's engines know the identity of an adapter or an image",
+            field="--adapter" if prompt.extras.adapter else "--media",
+        )
+    prefix = scheme.billed(prompt.tokens or ())
     added = run_admin(
         connection,
-        lambda admin: admin.billing.add_hot_prefix(
-            name, tokens, tenant=tenant, namespace=namespace, extras=naming.extras
-        ),
+        lambda admin: admin.billing.set_hot_prefix(name, prefix, scheme.extras, tenant, namespace),
     )
     print_result(as_json, asdict(added), f"{added.tokens} tokens of {name} are free")
 

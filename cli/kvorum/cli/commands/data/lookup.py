@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
 import click
 
 from kvorum.cli.commands.data.options import FileAddress, file_options
+from kvorum.cli.commands.data.prompt_options import token_prompt
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.client import Client, KeyExtras, MissReason
@@ -18,6 +20,7 @@ from kvorum.tools.files import block_format
 from kvorum.tools.files.block_format import BLOCK_TOKENS, TokenArray
 from kvorum.tools.files.local_io import TransferProgress
 from kvorum.tools.files.store import FileStore, blocks_there, miss_error
+from kvorum.tools.prompts.keys import PromptKeys
 from kvorum.tools.text import format_count, format_size
 
 
@@ -78,13 +81,12 @@ def command(
     found = LookupSummary()
     record_size: int | None = None
     try:
-        with connection.for_key(naming.namespace, key) as client:
-            found.block_tokens = client.fingerprint.block_tokens
-            if isinstance(key, str):
+        if isinstance(key, str):
+            with connection.files(naming.namespace, create=False) as client:
                 record_size = _lookup_name(client, key, connection.timeout_s, found)
-            else:
-                block_format.full_blocks(key, found.block_tokens)
-                found.add_lookup(client, key, connection.timeout_s, naming.extras)
+        else:
+            with token_prompt(naming).resolved(connection).keys(connection) as keys:
+                _lookup_tokens(keys, key, connection.timeout_s, found)
     except NamespaceNotFoundError:
         found.blocks_total = 1 if isinstance(key, str) else block_format.full_blocks(key)
         found.reason = MissReason.NEVER_STORED
@@ -104,6 +106,28 @@ def command(
     }
     print_result(as_json, value, _text(key, found, good))
     return ExitCode.OK if good else ExitCode.NOT_FOUND
+
+
+def _lookup_tokens(
+    keys: PromptKeys, tokens: TokenArray, timeout_s: float, found: LookupSummary
+) -> None:
+    """Look up a prefix as the engines of its namespace would."""
+    found.block_tokens = keys.step_tokens
+    block_format.full_blocks(tokens, found.block_tokens)
+    if not keys.has_rows:
+        found.add_lookup(keys.client, tokens, timeout_s, keys.extras)
+        return
+    ids = tokens.tolist()
+    hit = keys.explain(ids, is_prefix=True)
+    found.blocks = hit.tokens_found // found.block_tokens
+    found.blocks_total = keys.hit_end(len(ids)) // found.block_tokens
+    stats = keys.chains.stat(keys.of(ids))
+    if found.blocks < found.blocks_total:
+        found.reason = next((x.reason for x in stats if x.reason), MissReason.NEVER_STORED)
+        stats = keys.chains.stat(keys.of(ids[: hit.tokens_found]))
+    found.size = sum(stat.size_bytes for stat in stats)
+    zones = Counter(zone for stat in stats for zone in stat.zones)
+    found.zones = {zone: count * found.blocks // len(stats) for zone, count in zones.items()}
 
 
 def _lookup_name(client: Client, name: str, timeout_s: float, found: LookupSummary) -> int | None:

@@ -21,6 +21,7 @@ from kvorum.core.errors import (
     TooLargeError,
     shown,
 )
+from kvorum.core.fingerprint import KEYED_ADAPTER
 from kvorum.core.keys import chain_of, root_key, tenant_salt
 from kvorum.core.parsing.values import parse_date
 from kvorum.core.pricing import format_amount
@@ -108,9 +109,10 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
     ) -> usage_pb2.SetHotPrefixResponse:
         """Add, replace or remove a prefix of the hot pool."""
         self._node.authorizer.admin(request.context, context)
-        self._check_tenant(request.tenant, must_exist=bool(request.token_ids))
+        adds = bool(request.token_ids or request.keys)
+        self._check_tenant(request.tenant, must_exist=adds)
         names = check_name(request.namespace, "namespace"), check_name(request.name, "name")
-        tokens, keys = await self._hot_blocks(request) if request.token_ids else (0, b"")
+        tokens, keys = await self._hot_blocks(request) if adds else (0, b"")
         limit = (
             f"{limits.NAMESPACE_HOT_PREFIXES_MAX} prefixes per namespace and "
             f"{limits.HOT_PREFIXES_MAX} in all"
@@ -164,6 +166,12 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
                 f"tenant {request.tenant} has no namespace {request.namespace}", field="namespace"
             )
         fingerprint, ids = fingerprint_of(entry.fingerprint), request.token_ids
+        if fingerprint.adapter.startswith(KEYED_ADAPTER):
+            return _given_hot_keys(request)
+        if request.keys:
+            raise InvalidArgumentError(
+                f"the keys of {request.namespace} follow from tokens", field="keys", limit="none"
+            )
         size = fingerprint.block_tokens
         tokens_max = min(size * limits.LOOKUP_BLOCKS_MAX, limits.PROMPT_TOKENS_MAX)
         check_range(len(ids), size, tokens_max, "the number of tokens")
@@ -179,6 +187,25 @@ class UsageService(usage_pb2_grpc.UsageServiceServicer):
         if result.outcome is not Outcome.OK:
             raise InternalError(f"the control group rejected the change: {result.outcome.name}")
         return bool(result.body[0])
+
+
+def _given_hot_keys(request: usage_pb2.SetHotPrefixRequest) -> tuple[int, bytes]:
+    """Return the tokens and truncated keys of a prefix whose keys only its engines can derive."""
+    if request.token_ids:
+        raise InvalidArgumentError(
+            f"the keys of {request.namespace} do not follow from token ids alone",
+            field="token_ids",
+            hint="for vLLM, use `kvorum usage add-hot`; SGLang and LMCache are not billed",
+        )
+    count = len(request.keys)
+    check_range(count, 1, limits.LOOKUP_BLOCKS_MAX, "the number of keys")
+    check_range(request.key_tokens, 1, limits.PROMPT_TOKENS_MAX // count, "key_tokens")
+    size = limits.HOT_KEY_BYTES
+    if min(map(len, request.keys)) < size:
+        raise InvalidArgumentError(
+            "a key is too short", field="keys", limit=f"{size} bytes or more"
+        )
+    return count * request.key_tokens, b"".join(key[:size] for key in request.keys)
 
 
 def hot_keys(

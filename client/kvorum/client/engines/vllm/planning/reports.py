@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from kvorum.client import Client
+from kvorum.client.cluster.usage_meter import BilledBlocks
 from kvorum.client.engines.shared.settings import process_metrics
 from kvorum.client.engines.shared.sources import SourceRun, count_by_source
 from kvorum.client.engines.vllm import releases
@@ -20,7 +21,6 @@ from kvorum.client.engines.vllm.provenance.tracker import Provenance
 from kvorum.client.engines.vllm.request_state import LoadPhase, RequestState
 from kvorum.client.lowlevel import access
 from kvorum.client.monitoring.metrics import Unloaded
-from kvorum.client.types.results import LocatedBlock
 from kvorum.core.status.account import TIMED_GPU_US, TIMED_TOKENS
 from kvorum.core.status.supply import Source
 
@@ -59,7 +59,7 @@ class _Timing:
 
     cached_tokens: int = 0
     cached_start: int = 0
-    cached_blocks: tuple[LocatedBlock, ...] = ()
+    cached_blocks: BilledBlocks = ()
     cached_runs: Sequence[SourceRun] = ()
     prefill_tokens: int = 0
     prefill_started_s: float = 0.0
@@ -104,7 +104,7 @@ class RequestMeter:
         return timing is not None and timing.prefill_started_s > 0
 
     def record_load(
-        self, state: RequestState[Any], start: int, end: int, blocks: tuple[LocatedBlock, ...]
+        self, state: RequestState[Any], start: int, end: int, blocks: BilledBlocks
     ) -> None:
         """Record the positions that came from the cluster. They are billed if the request runs."""
         timing = self._timings.get(state.request.request_id)

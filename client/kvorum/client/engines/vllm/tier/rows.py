@@ -29,7 +29,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 import numpy as np
 
@@ -41,7 +41,7 @@ from kvorum.client.engines.vllm.losses import NOTHING_LOST, LostTokens, lost_tok
 from kvorum.client.lowlevel import access
 from kvorum.client.types.results import LocatedBlock
 from kvorum.core import limits
-from kvorum.core.keys import chain_of
+from kvorum.core.keys import KnownKeys, chain_of
 
 _ENDS_CHECKED: Final = 3
 """Windows that a lookup checks from the back. An earlier one is a fallback for an evicted row."""
@@ -281,19 +281,7 @@ class RowStore:
 
     def names(self, tokens: Sequence[int], extras: KeyExtras) -> Names:
         """Return the names of all rows of these tokens, by group."""
-        ids, extra = np.array(tokens, "<u4"), self.lookahead
-        hashed, prefixes = ids[: max(0, len(ids) - extra)].tobytes(), {}
-        for size in {group.tokens for group in self.groups.values()}:
-            keys = enumerate(chain_of(b"", size, hashed, extras).keys, 1)
-            prefixes[size] = [
-                key + ids[count * size : count * size + extra].tobytes() if extra else key
-                for count, key in keys
-            ]
-        names = Names()
-        for index, group in self.groups.items():
-            head = index.to_bytes(4, "little")
-            names[index] = [head + prefix for prefix in prefixes[group.tokens]]
-        return names
+        return row_names(self.groups, self.lookahead, tokens, extras)
 
     def pack_of(self, row: Row) -> Run:
         """Return the pack that a row belongs to, or the row alone if its group has no packs."""
@@ -671,6 +659,34 @@ class RowStore:
 
     def _tokens_in(self, runs: Iterable[Run]) -> int:
         return sum(run.size for run in runs) * self.store.tokens_per_key
+
+
+def row_names(
+    groups: Mapping[int, RowGroup], extra: int, tokens: Sequence[int], extras: KeyExtras
+) -> Names:
+    """Return the names of all rows of these tokens, each of which depends on `extra` later ones."""
+    ids = np.array(tokens, "<u4")
+    hashed, prefixes = ids[: max(0, len(ids) - extra)].tobytes(), {}
+    for size in {group.tokens for group in groups.values()}:
+        keys = enumerate(chain_of(b"", size, hashed, extras).keys, 1)
+        prefixes[size] = [
+            key + ids[count * size : count * size + extra].tobytes() if extra else key
+            for count, key in keys
+        ]
+    names = Names()
+    for index, group in groups.items():
+        head = index.to_bytes(4, "little")
+        names[index] = [head + prefix for prefix in prefixes[group.tokens]]
+    return names
+
+
+def billed_keys(groups: Mapping[int, RowGroup], names: Names) -> KnownKeys:
+    """Return what stands for a prompt in the hot pool: the names of its shortest rows.
+
+    The keys of its blocks would not do, because they depend on where packs and windows end.
+    """
+    index = min(groups, key=lambda index: (groups[index].tokens, index))
+    return KnownKeys(tuple(cast("Sequence[bytes]", names[index])), groups[index].tokens)
 
 
 def _consecutive(packs: Iterable[Run]) -> list[list[Run]]:

@@ -57,7 +57,7 @@ from kvorum.client.engines.vllm.tier.host_cache import HIT_SHARE, HostCache
 from kvorum.client.engines.vllm.tier.host_keys import HostKeys, PrimaryTier
 from kvorum.client.engines.vllm.tier.mover import Move, MoveKind, MoveResult, Movers
 from kvorum.client.engines.vllm.tier.packer import Packer, Places, Selection
-from kvorum.client.engines.vllm.tier.rows import Row, RowStore, Run, StoredRows
+from kvorum.client.engines.vllm.tier.rows import Row, RowStore, Run, StoredRows, billed_keys
 from kvorum.client.lowlevel import access
 from kvorum.client.monitoring.metrics import Unloaded
 from kvorum.client.types.results import LocatedBlock
@@ -446,7 +446,8 @@ class TierScheduler(Planner[StoredRows]):
             runs = runs or [SourceRun(0, next(iter(loaded.values())))]
             state.sources += runs
             start = max(state.local_tokens, runs[0].start)
-            self.meter.record_load(state, start, state.local_tokens + external_tokens, ())
+            billed = billed_keys(groups, state.lookup.found.names) if state.lookup else ()
+            self.meter.record_load(state, start, state.local_tokens + external_tokens, billed)
 
     def load(self, job: Any) -> None:
         """Start fetching a job's rows, or else retry in each step until there is room."""
