@@ -5,7 +5,6 @@ import shutil
 import time
 from dataclasses import replace
 from decimal import Decimal
-from pathlib import Path
 
 import pytest
 
@@ -13,11 +12,9 @@ from kvorum.cli import LocalCluster
 from kvorum.client.admin.backups import Backups
 from kvorum.core.errors import InternalError
 from kvorum.core.pricing import PriceList
-from kvorum.tools.backup import series
 from tests.integration.cli.commands import SMALL
 from tests.integration.cli.test_backup import site_of
 from tests.integration.support.audits import auditor
-from tests.integration.support.settling import eventually
 from tests.integration.support.usage import admin_token, billed, report, with_admin
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -53,7 +50,6 @@ def test_the_lost_clusters_backups_stay_and_restore_its_settings_usage_and_findi
         site, token = site_of(cluster), admin_token(cluster)
 
         def nightly():
-            eventually(lambda: not Path(series.next_location(str(root))).exists(), "a new name")
             return site.run("backup", str(root), "--keep", "1", "--json").value
 
         with auditor(cluster) as engines:

@@ -1,6 +1,10 @@
 """A series of backups in a directory and in a bucket."""
 
+from datetime import UTC, datetime
+from types import SimpleNamespace
+
 import pytest
+from obstore.store import MemoryStore
 
 from kvorum.tools.backup import series
 from kvorum.tools.backup.format import (
@@ -11,7 +15,7 @@ from kvorum.tools.backup.format import (
     write_file,
     write_manifest,
 )
-from kvorum.tools.backup.storage import open_storage
+from kvorum.tools.backup.storage import OccupiedError, open_storage
 from kvorum.tools.errors import ConflictError
 from kvorum.v1.backup_pb2 import Catalog
 from tests.integration.cold_servers import s3_bucket
@@ -60,6 +64,32 @@ def test_only_the_files_of_the_clusters_complete_backups_are_pruned(root):
     assert series.prune(root, last, 2) == [name(day) for day in (1, 2, 3, 4, 9)]
     assert days(root) == [1, 2, 3, 4, 5, 7, 8, 9]
     assert (annotated.read("notes.txt", 9), annotated.read(CATALOG, 9)) == (b"mine", None)
+
+
+def test_backups_that_start_together_get_their_own_locations(root, monkeypatch):
+    now = datetime.now(UTC)
+    monkeypatch.setattr(series, "datetime", SimpleNamespace(now=lambda _: now))
+
+    def write(data):
+        return series.write_next(root, lambda at: open_storage(at).write(CATALOG, data))[0]
+
+    locations = [write(b"first"), write(b"second")]
+    assert [open_storage(at).read(CATALOG, 9) for at in locations] == [b"first", b"second"]
+
+
+def test_a_write_to_a_bucket_never_replaces_a_file(monkeypatch):
+    monkeypatch.setattr("obstore.store.from_url", lambda _: MemoryStore())
+    storage = open_storage("s3://backups/monday")
+    storage.write(CATALOG, b"first")
+    with pytest.raises(OccupiedError):
+        storage.write(CATALOG, b"second")
+
+
+def test_an_earlier_run_that_ends_last_leaves_the_newest_backup(tmp_path):
+    earlier = take(tmp_path, 1)
+    take(tmp_path, 2)
+    series.prune(str(tmp_path), earlier, 1)
+    assert days(tmp_path) == [1, 2]
 
 
 def test_the_new_backup_stays_if_the_clock_was_set_back(tmp_path):

@@ -27,8 +27,7 @@ from kvorum.tools.backup.format import (
     write_manifest,
 )
 from kvorum.tools.backup.retry import retried
-from kvorum.tools.backup.storage import Storage
-from kvorum.tools.errors import FileError
+from kvorum.tools.backup.storage import OccupiedError, Storage
 from kvorum.v1 import backup_pb2, common_pb2
 
 _ALL_SLOTS: Final = (1 << limits.SLOTS) - 1
@@ -71,14 +70,13 @@ class BackupRun:
 
     def discard(self) -> None:
         """Delete the files of a run that has failed."""
-        self._storage.delete(self._written)
+        if self._written:  # otherwise the directory may be another run's
+            self._storage.delete(self._written)
 
     async def run(self) -> Summary:
         """Write the backup. On failure, what was written stays incomplete."""
         if not await asyncio.to_thread(self._storage.is_empty):
-            raise FileError(
-                "the location is not empty", field="LOCATION", hint="use a new one for each backup"
-            )
+            raise OccupiedError
         summary, cluster_map = self._summary, await self._admin.backups.cluster_map()
         survivors = await self._survivors(cluster_map) if summary.from_survivors else None
         self._catalog = catalog = await self._read_catalog(survivors)

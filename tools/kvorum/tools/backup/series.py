@@ -7,9 +7,10 @@ incarnation, and its schedule goes on. Its backups must not displace those of th
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Final, NamedTuple, TypeVar
 
 from kvorum.tools.backup.format import (
     MANIFEST,
@@ -19,10 +20,13 @@ from kvorum.tools.backup.format import (
     read_catalog,
     read_manifest,
 )
-from kvorum.tools.backup.storage import open_storage
+from kvorum.tools.backup.storage import OccupiedError, open_storage
 from kvorum.tools.errors import ConflictError
 
 _NAME: Final = re.compile(r"[0-9]{8}T[0-9]{6}Z")
+_NAMES_MAX: Final = 32
+
+T = TypeVar("T")
 
 
 class _Cluster(NamedTuple):
@@ -44,9 +48,19 @@ class _Backup(NamedTuple):
         return self.manifest.summary.from_survivors or self.manifest.summary.missing > 0
 
 
-def next_location(root: str) -> str:
-    """Return the location for a backup that starts now."""
-    return _child(root, f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
+def write_next(root: str, write: Callable[[str], T]) -> tuple[str, T]:
+    """Call `write` with a new location of a series, and return that with its result.
+
+    The name is that of this second, or of a later one if another backup has taken it.
+    """
+    now = datetime.now(UTC)
+    for seconds in range(_NAMES_MAX):
+        location = _child(root, f"{now + timedelta(seconds=seconds):%Y%m%dT%H%M%SZ}")
+        with suppress(OccupiedError):
+            return location, write(location)
+    raise ConflictError(
+        "too many backups of this series have started at once", limit=f"{_NAMES_MAX} backups"
+    )
 
 
 def newest(location: str) -> str:
@@ -85,7 +99,8 @@ def to_restore(location: str) -> str:
 def prune(root: str, taken: str, keep: int) -> list[str]:
     """Delete a cluster's complete backups, except `taken` and the newest others, `keep` in all.
 
-    A backup with losses does not count, and displaces none.
+    A backup with losses does not count, and displaces none. The newest by name always stays, or
+    two runs that end together could delete each other's.
 
     Returns:
         The names of the subdirectories that are incomplete, damaged or of another cluster.
@@ -97,7 +112,7 @@ def prune(root: str, taken: str, keep: int) -> list[str]:
     for backup in own:
         if backup.location == taken or latest.has_losses:
             continue
-        if kept >= keep:
+        if kept >= keep and backup is not own[0]:
             _delete(backup)
         elif not backup.has_losses:
             kept += 1

@@ -18,6 +18,15 @@ _SCHEMES: Final = ("s3", "s3a", "gs", "az", "azure", "abfs", "abfss")
 _FIELD: Final = "LOCATION"
 
 
+class OccupiedError(FileError):
+    """The location has files already, or another backup is being written to it."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the location is not empty", field=_FIELD, hint="use a new one for each backup"
+        )
+
+
 class Storage(Protocol):
     """A flat set of files. Methods block, and raise `FileError` on failure."""
 
@@ -25,7 +34,7 @@ class Storage(Protocol):
         """Return whether there are no files."""
 
     def write(self, name: str, data: bytes) -> None:
-        """Create a file durably."""
+        """Create a file durably, or raise `OccupiedError` if it exists: two backups never mix."""
 
     def read(self, name: str, size_bytes_max: int) -> bytes | None:
         """Return at most `size_bytes_max` bytes of a file, or None if it does not exist."""
@@ -71,13 +80,17 @@ class Directory:
             return not exists(self._path) or not any(self._path.iterdir())
 
     def write(self, name: str, data: bytes) -> None:
-        """See `Storage`. It never replaces a file, so two backups cannot mix."""
+        """See `Storage`."""
         with self._errors(f"write {name} in"):
             if not self._path.exists():
-                self._path.mkdir(mode=0o700, parents=True)
+                self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
                 sync_path(self._path.parent)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-            with os.fdopen(os.open(self._path / name, flags, 0o600), "wb") as file:
+            try:
+                descriptor = os.open(self._path / name, flags, 0o600)
+            except FileExistsError:
+                raise OccupiedError from None
+            with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
             sync_path(self._path / name)
             sync_path(self._path)
@@ -132,8 +145,13 @@ class Bucket:
 
     def write(self, name: str, data: bytes) -> None:
         """See `Storage`. One request, so that an interruption leaves no multipart upload."""
+        from obstore.exceptions import AlreadyExistsError  # noqa: PLC0415  # an optional extra
+
         with self._errors(f"write {name} to"):
-            self._store.put(name, data, use_multipart=False)
+            try:
+                self._store.put(name, data, mode="create", use_multipart=False)
+            except AlreadyExistsError:
+                raise OccupiedError from None
 
     def read(self, name: str, size_bytes_max: int) -> bytes | None:
         """See `Storage`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 from typing import Final
 
 import click
@@ -76,8 +77,9 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
       kvorum backup s3://bucket/kvorum --keep 7
       kvorum backup /backups/rescue --from-survivors    (two zones are lost for good)
     """  # noqa: D301  # click needs a real backspace character
-    if only_verify and from_survivors:
-        raise UsageError("--verify and --from-survivors exclude each other", field="--verify")
+    if only_verify and (from_survivors or keep):
+        other = "--keep" if keep else "--from-survivors"
+        raise UsageError(f"--verify and {other} exclude each other", field="--verify")
     others: list[str] = []
     if only_verify:
         storage = open_storage(series.newest(location))
@@ -85,13 +87,11 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
         verify(storage, manifest)
         summary = manifest.summary
     else:
-        target = series.next_location(location) if keep else location
-        storage = open_storage(target)
 
-        async def take(admin: AsyncAdmin) -> Summary:
+        async def take(target: str, admin: AsyncAdmin) -> Summary:
             run = BackupRun(
                 admin,
-                storage,
+                open_storage(target),
                 zone=connection.zone,
                 bytes_per_s=bytes_per_s or float("inf"),
                 retry_s=connection.timeout_s,
@@ -105,9 +105,14 @@ def command(  # noqa: PLR0913  # click gives each flag as an argument
                         run.discard()
                 raise
 
-        summary = run_admin(connection, take)
+        def write(target: str) -> Summary:
+            return run_admin(connection, partial(take, target))
+
         if keep:
+            target, summary = series.write_next(location, write)
             others = series.prune(location, target, keep)
+        else:
+            summary = write(location)
     head = f"{'verified the backup of' if only_verify else 'backed up'} {summary.contents()}"
     value = {**msgspec.to_builtins(summary), "losses": summary.losses(), "not_pruned": others}
     lines = [head, *summary.losses()]
