@@ -91,12 +91,12 @@ def test_the_strong_tier_takes_a_codec_only_for_tensors(connect):
     assert connect(TENSORS, tier="strong", codec="lossless", ttl_s=60) == []
 
 
-def test_an_update_refuses_a_lossy_codec_and_warns_of_a_useless_one(connect, cluster, capsys):
+def test_an_update_refuses_a_lossy_codec_and_a_useless_one(connect, cluster, capsys):
     connect(tier="strong")
     update = ["namespace", "update", "n", "--endpoint", cluster.endpoints[0], "--codec"]
     assert run([*update, "fp8"]) != 0
     assert "--kv-cache-dtype fp8" in " ".join(capsys.readouterr().err.split())
-    assert run([*update, "lossless"]) == 0
+    assert run([*update, "lossless"]) != 0
     assert "does not compress" in capsys.readouterr().err
 
 

@@ -18,7 +18,7 @@ from kvorum.cli.options import acting_options, common_options, connection_option
 from kvorum.cli.output import print_result
 from kvorum.cli.parameters import SIZE, duration
 from kvorum.client import AsyncAdmin, Consistency, Locality, NamespaceInfo, NamespacePolicy, Tier
-from kvorum.core.config.codec_policy import codec_policy_of
+from kvorum.core.config.codec_policy import CodecPolicy, codec_policy_of
 from kvorum.core.config.setting_scopes import SCOPES
 from kvorum.core.errors import KvorumError, UnavailableError
 from kvorum.core.limits import (
@@ -210,6 +210,8 @@ def update(
     async def work(admin: AsyncAdmin) -> tuple[NamespaceInfo, NamespaceInfo]:
         before = await admin.namespace(name, tenant=tenant, consistency=Consistency.LINEARIZABLE)
         policy = _updated(before.policy, given)
+        if "codec" in given:
+            _check_codec(given["codec"], before)
         return before, await admin.update(name, policy, if_revision=before.revision, tenant=tenant)
 
     before, after = run_admin(connection, work)
@@ -223,10 +225,15 @@ def update(
             "--locality spread to replicate all blocks",
             err=True,
         )
-    is_strong_opaque = after.policy.tier == Tier.STRONG and after.fingerprint.layout == "opaque"
-    if "codec" in given and is_strong_opaque and _codec(after) != "raw":
-        click.echo("warning: the strong tier does not compress an engine's blocks", err=True)
     print_result(as_json, _value(after), text)
+
+
+def _check_codec(name: str, namespace: NamespaceInfo) -> None:
+    codec = codec_policy_of(name, "policy.codec")
+    codec.check(namespace.fingerprint)
+    is_opaque = namespace.fingerprint.layout == "opaque"
+    if is_opaque and namespace.policy.tier == Tier.STRONG and codec is not CodecPolicy.RAW:
+        raise UsageError("the strong tier does not compress an engine's blocks", field="--codec")
 
 
 def _ends_sooner(before: NamespacePolicy, after: NamespacePolicy) -> bool:

@@ -22,7 +22,7 @@ from kvorum.core.errors import KvorumError
 from kvorum.core.pacing.rate_limiter import UNLIMITED_BYTES_PER_S
 from kvorum.core.parsing.values import parse_size_per_s
 from kvorum.tools.connection import ConnectionOptions, run_admin
-from kvorum.tools.errors import ExitCode, UsageError
+from kvorum.tools.errors import ExitCode, NotFoundError, UsageError
 from kvorum.tools.text import Table, format_count, format_size
 
 POLL_S: Final = 1.0
@@ -116,10 +116,9 @@ def retire(*, shards: Sequence[int], connection: ConnectionOptions, as_json: boo
         return {shard: await admin.shards.retire(shard) for shard in dict.fromkeys(shards)}
 
     retired = run_admin(connection, work)
-    lines = [
-        f"shard {shard} retired: {', '.join(names)}" if names else f"shard {shard} has no members"
-        for shard, names in retired.items()
-    ]
+    lines = [f"shard {at} retired: {', '.join(names)}" for at, names in retired.items() if names]
+    if absent := [f"shard {at} has no members" for at, names in retired.items() if not names]:
+        raise NotFoundError("; ".join([*absent, *lines]))
     value = {"retired": [name for names in retired.values() for name in names]}
     print_result(as_json, value, "\n".join(lines))
 
@@ -164,6 +163,10 @@ def cancel(*, batches: Sequence[int], connection: ConnectionOptions, as_json: bo
     """Cancel each BATCH, or all batches, whose owner has not changed yet."""
     count = run_admin(connection, lambda admin: admin.shards.cancel(batches))
     text = f"{count} {'batch' if count == 1 else 'batches'} cancelled"
+    if count < len(set(batches)):
+        raise NotFoundError(
+            f"{text} of {len(set(batches))}: the others are unknown, or have changed their owner"
+        )
     print_result(as_json, {"cancelled_batches": count}, text)
 
 

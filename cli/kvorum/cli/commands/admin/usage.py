@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -18,7 +19,9 @@ from kvorum.cli.commands.data.prompt_options import token_prompt
 from kvorum.cli.groups import with_subcommands
 from kvorum.cli.options import admin_options, common_options, connection_options, observer_options
 from kvorum.cli.output import FunctionT, print_result
+from kvorum.client import AsyncAdmin
 from kvorum.client.admin.billing import DailyUsage
+from kvorum.core.errors import PermissionDeniedError, shown
 from kvorum.core.parsing.values import parse_date
 from kvorum.core.pricing import EXACT, PriceList, format_amount
 from kvorum.placement.cluster_file import DEFAULT_TENANT
@@ -67,6 +70,8 @@ def show(  # noqa: PLR0913  # one per flag
             tenant=tenant, namespace=namespace, since=first, until=last
         ),
     )
+    if not found and (tenant or namespace):
+        run_admin(connection, partial(_check_scope, tenant, namespace))
     rows = [{name: _plain(getattr(one, name)) for name in _COLUMNS} for one in found]
     if as_csv:
         cells = ([_csv_cell(str(value)) for value in row.values()] for row in rows)
@@ -82,6 +87,32 @@ def show(  # noqa: PLR0913  # one per flag
         }
     text = _table([*rows, {"day": "total", **total}]) if rows else "no usage"
     print_result(as_json, {"usage": rows, "total": total}, text)
+
+
+async def _check_scope(tenant: str, namespace: str, admin: AsyncAdmin) -> None:
+    """Raise unless a tenant or a namespace exists, or has left usage. Either name may be empty."""
+    try:
+        tenants = [one.principal for one in await admin.credentials.all() if one.is_tenant]
+    except PermissionDeniedError:  # a tenant's token, which needs no name
+        tenants = [""]
+    selected = [name for name in tenants if not name or tenant in ("", name)]
+    if selected and not namespace:
+        return
+    for name in selected:
+        if namespace in [one.name for one in await admin.namespaces(tenant=name)]:
+            return
+    if await admin.billing.usage(tenant=tenant, namespace=namespace):
+        return
+    if not selected:
+        raise UsageError(
+            f"unknown tenant {shown(tenant)}",
+            field="--tenant",
+            limit=f"one of {', '.join(tenants)}",
+        )
+    raise NotFoundError(
+        f"--namespace is {shown(namespace)}, but no namespace or served model has that name; "
+        "an engine creates its namespace at its first start"
+    )
 
 
 def _plain(value: object) -> object:
@@ -153,6 +184,8 @@ def set_prices(
     """
     wanted = PriceList(**values)
     namespace = resolve_namespace(connection, namespace, tenant)
+    if tenant and namespace:
+        run_admin(connection, partial(_check_scope, tenant, namespace))
     run_admin(
         connection,
         lambda admin: admin.billing.set_prices(wanted, tenant=tenant, namespace=namespace),

@@ -10,10 +10,10 @@ from typing import Any, Final
 import click
 
 from kvorum.cli.commands.data.options import NAMESPACE_DEFAULT
-from kvorum.cli.commands.data.prompt_options import SOURCES, prompt_options
+from kvorum.cli.commands.data.prompt_options import prompt_options, require_name_or_prompt
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_result
-from kvorum.client import Client, KeyExtras
+from kvorum.client import Client
 from kvorum.client.api.explain import Explanation, ReplicaView, explain
 from kvorum.core.errors import NamespaceNotFoundError
 from kvorum.tools.connection import ConnectionOptions
@@ -98,21 +98,12 @@ def command(
     Exits with 3 unless every full block is cached. It does not run the prompt, and does not count
     as a use of the blocks. Without --url, the default namespace is that of files.
     """
-    if (name is None) != (prompt.tokens is not None or prompt.has_request):
-        raise UsageError(
-            "exactly one name or prompt is required", field="NAME", limit=f"NAME, {SOURCES}"
-        )
+    require_name_or_prompt(name, prompt)
     if name is not None and prompt.server is not None:
         raise UsageError(
             "--url does not apply to a name",
             field="NAME",
             hint=f"for a saved request, use --request {shlex.quote(name)}",
-        )
-    if name is not None and (prompt.request.cache_salt or prompt.extras != KeyExtras()):
-        raise UsageError(
-            "--cache-salt, --adapter and --media do not apply to a name",
-            field="NAME",
-            limit=SOURCES,
         )
     if prompt.has_request:
         prompt.require_server()

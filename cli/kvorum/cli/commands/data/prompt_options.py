@@ -93,6 +93,20 @@ def prompt_options(function: FunctionT) -> FunctionT:
     return wrapped  # type: ignore[return-value]  # click calls it with the flags' names
 
 
+def require_name_or_prompt(name: str | None, prompt: Prompt) -> None:
+    """Raise `UsageError` unless a command has either its argument NAME or a prompt's flags."""
+    if (name is None) != (prompt.tokens is not None or prompt.has_request):
+        raise UsageError(
+            "exactly one name or prompt is required", field="NAME", limit=f"NAME, {SOURCES}"
+        )
+    if name is not None and (prompt.request.cache_salt or prompt.extras != KeyExtras()):
+        raise UsageError(
+            "--cache-salt, --adapter and --media do not apply to a name",
+            field="NAME",
+            limit=SOURCES,
+        )
+
+
 def token_prompt(naming: FileAddress) -> Prompt:
     """Return the prompt that `token_options` describe."""
     tokens, extras = read_tokens(naming.listed, naming.token_file), naming.extras or KeyExtras()

@@ -5,11 +5,10 @@ from __future__ import annotations
 import click
 
 from kvorum.cli.commands.data.pins import pin_report, store_option
-from kvorum.cli.commands.data.prompt_options import SOURCES, prompt_options
+from kvorum.cli.commands.data.prompt_options import prompt_options, require_name_or_prompt
 from kvorum.cli.options import acting_options, common_options, connection_options
 from kvorum.cli.output import print_result
 from kvorum.tools.connection import ConnectionOptions
-from kvorum.tools.errors import UsageError
 from kvorum.tools.prompts.pins import list_pins, unpin
 from kvorum.tools.prompts.prompt import Prompt
 
@@ -36,10 +35,7 @@ def command(
     Blocks that another pin needs stay pinned. --url or --namespace is needed only if several
     models have such a pin.
     """
-    if (name is None) != (prompt.tokens is not None or prompt.has_request):
-        raise UsageError(
-            "exactly one name or prompt is required", field="NAME", limit=f"NAME, {SOURCES}"
-        )
+    require_name_or_prompt(name, prompt)
     suffix = f"-{prompt.digest()}"
 
     def is_selected(its_owner: str, its_name: str) -> bool:

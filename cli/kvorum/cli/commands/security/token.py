@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
+from click.core import ParameterSource
 
 from kvorum.cli.commands.security.certs import LIFETIME_S_DEFAULT, open_bundles
 from kvorum.cli.groups import Group
@@ -132,6 +133,9 @@ def rotate_principal(  # noqa: PLR0913  # click gives each flag as an argument
         return
     if outputs:
         raise UsageError("--finish creates no token to write", field="--output")
+    source = click.get_current_context().get_parameter_source("overlap_s")
+    if overlap_s and source is ParameterSource.COMMANDLINE:
+        raise UsageError("--finish revokes the other tokens at once", field="--overlap")
     behind = run_admin(connection, lambda admin: admin.credentials.finish_rotation(principal))
     try:
         stopped = confirm_removal(connection, change, tenant=tenant)

@@ -47,6 +47,9 @@ class FakeAdmin:
             raise state
         return state
 
+    async def retire(self, shard: int) -> tuple[str, ...]:
+        return ("k-a-1",) if shard == 1 else ()
+
     async def cancel(self, batches: tuple[int, ...]) -> int:
         self.requested.append({"cancel": tuple(batches)})
         return 1
@@ -104,6 +107,12 @@ def test_status_shows_progress_active_batches_and_time_left(called: Any) -> None
     assert "driver: kvorum-a-0\nbatch 7: shard 0 -> 3, 256 slots, copy for 2 s\n" in text
     value = json.loads(called(FakeAdmin(HALF_WAY), "status", "--json", *TOKEN))
     assert (value["moved"], value["eta_s"], value["batches"][0]["step"]) == (2_000, 61.7, "copy")
+
+
+def test_an_unknown_batch_or_shard_is_not_confirmed(called: Any) -> None:
+    called(FakeAdmin(), "cancel", "7", "99", *TOKEN, code=ExitCode.NOT_FOUND)
+    called(FakeAdmin(), "retire", "1", "9", *TOKEN, code=ExitCode.NOT_FOUND)
+    assert called(FakeAdmin(), "retire", "1", *TOKEN) == "shard 1 retired: k-a-1\n"
 
 
 def test_cancel_sends_the_batch_numbers(called: Any) -> None:
