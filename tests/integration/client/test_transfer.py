@@ -8,10 +8,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from kvorum.client import AsyncClient
 from kvorum.client.buffers.tensors import Array
 from kvorum.core.errors import InvalidArgumentError, OverloadedError
-from kvorum.core.keys import chain
+from kvorum.core.keys import KnownKeys, chain
 from kvorum.core.layout import BlockLayout
+from kvorum.core.tokens import token_array
 from kvorum.v1 import cache_pb2
 from tests.integration.client.conftest import LONG_TIMEOUTS, Case, Connect, draw_tensor
 from tests.integration.client.faulty_cluster import FaultyCluster, faulty_cluster
@@ -106,6 +108,13 @@ async def test_large_stores_are_sent_in_batches(cluster: FaultyCluster, connect:
     assert case.is_prefix(await client.fetch(await case.find(client)), 7)
 
 
+async def set_pins(client: AsyncClient, case: Case, *, pinned: bool) -> int:
+    """Pin or unpin below the registry, for which these nodes have no strong tier."""
+    keys = await client.use().keys(token_array(case.tokens), None)
+    known = KnownKeys(tuple(keys), client.fingerprint.block_tokens)
+    return await client.use().pin(known, pinned=pinned)
+
+
 async def test_calls_above_the_request_block_limit_succeed(connect: Connect) -> None:
     async with faulty_cluster(zones="a") as cluster:
         client, case = await connect(cluster), Case(2_600)
@@ -113,7 +122,7 @@ async def test_calls_above_the_request_block_limit_succeed(connect: Connect) -> 
         await case.store(client)
         hit = await case.find(client)
         assert case.is_prefix(await client.fetch(hit), 2_600)
-        assert await client.pin(case.tokens) == 2_600
+        assert await set_pins(client, case, pinned=True) == 2_600
         assert len(await client.stat(case.tokens)) == 2_600
         assert await client.delete(case.tokens) == 2_600
         assert (await client.lookup(case.tokens)).tokens == 0
@@ -212,18 +221,17 @@ async def test_calls_without_payload_go_to_every_replica(
     cluster.copy(cluster.node("a"), cluster.node("c"))
     hit = await case.find(client)
     assert await client.touch(hit, lease_s=3) == 3
-    assert await client.pin(case.tokens) == 3
+    assert await set_pins(client, case, pinned=True) == 3
     assert [len(node.pinned) for node in cluster.nodes.values()] == [3, 0, 3]
     stats = await client.stat(case.tokens)
     assert [stat.zones for stat in stats] == [("a", "c")] * 3
     assert [stat.size_bytes for stat in stats] == [len(data) for data in case.data]
-    assert await client.unpin(case.tokens) == 3
+    assert await set_pins(client, case, pinned=False) == 3
     assert not cluster.node("c").pinned
     assert await client.delete(case.tokens) == 3
     assert not cluster.node("a").blocks
     assert not cluster.node("c").blocks
-    # A pin first reads the earlier pins, to be able to undo itself.
-    for method, calls in {"Touch": 1, "Pin": 1, "Unpin": 1, "Stat": 2, "Delete": 1}.items():
+    for method, calls in {"Touch": 1, "Pin": 1, "Unpin": 1, "Stat": 1, "Delete": 1}.items():
         assert [node.calls[method] for node in cluster.nodes.values()] == [calls] * 3
 
 
@@ -241,7 +249,7 @@ async def test_a_delete_that_reaches_one_replica_succeeds(
         await client.delete(case.tokens)
     cluster.every(lambda faults: faults.errors.update(Pin=OverloadedError("busy")))
     with pytest.raises(OverloadedError):
-        await client.pin(case.tokens)
+        await set_pins(client, case, pinned=True)
 
 
 @pytest.mark.smoke

@@ -41,16 +41,16 @@ def pin_blocks(client, tokens, ttl_ms=0):
     assert chains.run(lambda driver: driver.pin(known, pinned=True, ttl_ms=ttl_ms))
 
 
-def before_next_change(monkeypatch, pins, action):
-    """Run `action` when `pins` has read the entries, and is about to pin or unpin blocks."""
-    apply, actions = pins._registry._apply, [action]
+def before_next_change(monkeypatch, action):
+    """Run `action` when a worker has read the entries, and is about to pin or unpin blocks."""
+    apply, actions = registry.PinRegistry._apply, [action]
 
     def interrupted(*arguments):
         while actions:
             actions.pop()()
         return apply(*arguments)
 
-    monkeypatch.setattr(pins._registry, "_apply", interrupted)
+    monkeypatch.setattr(registry.PinRegistry, "_apply", interrupted)
 
 
 def versions(client):
@@ -95,7 +95,7 @@ def test_a_version_that_is_replaced_just_before_its_last_pin_does_not_stay(
     old, new = (compute(client, text(seed, 2)) for seed in (2, 3))
     other = PinnedPrefixes(pins.store, client)
     pins.pin("a", old)
-    before_next_change(monkeypatch, pins, lambda: other.pin("a", new))
+    before_next_change(monkeypatch, lambda: other.pin("a", new))
     pins.pin("a", old)
     assert (pinned(client, old), pinned(client, new)) == (0, 2)
 
@@ -191,7 +191,7 @@ def test_the_external_blocks_of_an_earlier_release_stay_pinned(pins, client, is_
 def test_an_unpin_corrects_what_it_did_to_a_concurrent_pin(pins, client, monkeypatch):
     old, new = versions(client)
     pins.pin("a", old)
-    before_next_change(monkeypatch, pins, lambda: client.pin(new))
+    before_next_change(monkeypatch, lambda: client.pin(new))
     pins.unpin("a")
     assert (pinned(client, old), pinned(client, new)) == (20, 22)
 

@@ -107,9 +107,9 @@ def test_pins_outlive_a_rolling_restart(tmp_path, replicas):
         check_under_pressure(client, kept, [unpinned, stored(client)])
 
 
-@pytest.mark.parametrize("zones", [1, 2])
+@pytest.mark.parametrize("zones", [1, 3])
 def test_pins_with_a_cold_tier_outlive_a_kill_of_all_nodes(tmp_path, zones):
-    """With two nodes, the second misses the unpin and returns with its pin."""
+    """With three nodes, the last misses the unpin and returns with its pin."""
     with (
         started(tmp_path, zones=zones, disk_bytes=32 << 20) as cluster,
         connect(cluster, zones) as client,
@@ -124,10 +124,11 @@ def test_pins_with_a_cold_tier_outlive_a_kill_of_all_nodes(tmp_path, zones):
             holds=lambda nodes: not any(one.counters.get("cold_unwritten_blocks") for one in nodes),
         )
         first, *others = names = [member.name for member in cluster.members]
-        for name in others:
+        for name in others[1:]:
             cluster.kill(name)
         client.unpin(unpinned.tokens)
-        cluster.kill(first)
+        for name in names[:2]:
+            cluster.kill(name)
         with ThreadPoolExecutor() as pool:
             list(pool.map(cluster.restart, names))
         wait_healthy(cluster)
@@ -135,8 +136,8 @@ def test_pins_with_a_cold_tier_outlive_a_kill_of_all_nodes(tmp_path, zones):
         store_others(client, 100)
         check_under_pressure(client, kept, [])
         wait_pinned(cluster, 2 * zones)
-        if others:
-            cluster.kill(first)
+        for name in (first, others[0]) if others else ():
+            cluster.kill(name)
         assert not any(stat.pinned for stat in client.stat(unpinned.tokens))
         assert all(stat.pinned for prompt in kept for stat in client.stat(prompt.tokens))
 
