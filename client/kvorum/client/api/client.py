@@ -23,7 +23,7 @@ from kvorum.client.monitoring.stats import ClientStats
 from kvorum.client.ops import calls
 from kvorum.client.ops.async_driver import AsyncDriver
 from kvorum.client.ops.calls import CallValidator, FetchCall, LookupCall, StoreCall, ViewCall
-from kvorum.client.ops.pins.registry import UNREACHABLE, PinRegistry
+from kvorum.client.ops.pins.registry import PinRegistry
 from kvorum.client.ops.pins.tables import PinTables
 from kvorum.client.ops.view import view_of_copy, view_shared
 from kvorum.client.transport.rpc import ChannelPool
@@ -405,9 +405,9 @@ class AsyncClient:
             await operations.begin(confirms_absence=True)
             stats = await operations.stat(ids, checked, Consistency.LINEARIZABLE)
             await self.pins.unpin_prompt([stat.key for stat in stats])
-            if any(stat.reason in UNREACHABLE for stat in stats):  # only the unpin waits for those
-                stats = await operations.stat(ids, checked, Consistency.LINEARIZABLE)
-            return sum(stat.reason is None for stat in stats)
+            if any(stat.reason for stat in stats):  # only the unpin has waited for a hung node
+                stats += await operations.stat(ids, checked, Consistency.LINEARIZABLE)
+            return len({stat.index for stat in stats if stat.reason is None})
         return 0
 
     async def stat(
